@@ -25,6 +25,7 @@
 //! one that writes to the log) and the segment preparer (zero-fills spare segments ahead of need).
 
 mod admission;
+mod commands;
 mod config;
 mod election;
 mod encode;
@@ -62,6 +63,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
+pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
 pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
 pub use crate::key::ClusterKey;
@@ -116,6 +118,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// The durable state. Called once, at start, on a blocking thread. Entries after it are handed over
     /// again.
     fn applied(&self) -> std::io::Result<AppliedState>;
+
+    /// Takes a reader of the log. Called once, before the first entry is handed over.
+    fn log_opened(&self, commands: Commands) {
+        let _ = commands;
+    }
 
     /// Entries that it may have applied before this start, newest first. The log may not know that they are
     /// committed, as it records that with the entry that follows.

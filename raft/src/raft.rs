@@ -30,8 +30,8 @@ use crate::status;
 use crate::timing::Timing;
 use crate::types::C;
 use crate::{
-    AppliedState, Bulk, Committed, Message, NodeId, Peer, RaftConfig, RaftError, RaftStatus, RequestError,
-    RequestHandler, ServerState, StartError, StateMachine,
+    AppliedState, Bulk, Commands, Committed, Message, NodeId, Peer, RaftConfig, RaftError, RaftStatus,
+    RequestError, RequestHandler, ServerState, StartError, StateMachine,
 };
 
 /// Limit for a change of membership, a transfer or a purge to take effect.
@@ -154,6 +154,7 @@ impl Raft {
         let applied = applied?;
         let core_config = core_config(&timing)?;
         recover::check_applied(&applied, &log)?;
+        machine.log_opened(Commands(log.reader()));
         let target = machine.clone();
         let given_up = recover::given_up(&config.dir, &log)?;
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);

@@ -4,7 +4,7 @@
 //! `QUIRE_FAULT=name` kills at the first pass, `QUIRE_FAULT=name:n` at the n-th, by SIGKILL, so that the process cleans
 //! nothing up. In the life of a commit the points of an app are, in order:
 //! `commit.begin` `part.sent` `part.taken` (both once for each part of a large transaction) `commit.sent`
-//! `commit.decided` `commit.framed` `release.published` `release.unlocked`; those of a node `part.staged`
+//! `commit.decided` `commit.framed` `release.published` `release.unlocked`; those of a node `part.hashed`
 //! `part.judged` `run.admitted` (a large transaction has committed, and nothing is in the WAL yet)
 //! `apply.framed` `apply.indexed` `apply.published` `gate.decided`. Other points of a node are
 //!

@@ -35,9 +35,9 @@ use tempfile::TempDir;
 
 /// The first bytes of a gzip stream.
 pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// A load needs this many times the file's size beside the staged file: in the log, in the staged parts, in
-/// the WAL, and in the database file.
-const ROOM: u64 = 4;
+/// A load needs this many times the file's size beside the staged file: in the log, in the WAL, and in the
+/// database file.
+const ROOM: u64 = 3;
 /// Bytes between two checks of the disk.
 const LOOK: u64 = 16 << 20;
 /// How long a load waits for its turn to write.

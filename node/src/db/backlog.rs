@@ -46,11 +46,8 @@ impl Backlog {
 }
 
 impl Context {
-    /// Resolves when the node may read more entries from the log: neither too many pages wait to be staged,
-    /// nor too many entries for workers.
+    /// Resolves when the node may read more entries from the log.
     pub async fn room(&self) {
-        const MAX_UNSTAGED: usize = 32 << 20;
-        let _ = self.unstaged.subscribe().wait_for(|bytes| *bytes < MAX_UNSTAGED).await;
         loop {
             // Subscribed before the check, so that no change is missed.
             let shorter = self.backlog.shorter.notified();

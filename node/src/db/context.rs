@@ -8,7 +8,7 @@ use crate::core::clock;
 use crate::core::command::DbId;
 use crate::core::leadership::Leadership;
 use crate::core::lease::{Patience, SessionId, Who};
-use quire_raft::NodeId;
+use quire_raft::{Commands, NodeId};
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -48,8 +48,8 @@ pub struct Context {
     pub settings: Settings,
     /// Entries that wait for workers.
     pub backlog: Backlog,
-    /// Parts of large transactions that aren't staged yet.
-    pub unstaged: watch::Sender<usize>,
+    /// Reads the parts of large transactions back from the log, once that is open.
+    pub commands: OnceLock<Commands>,
     /// The boot of the operating system, once there is a registry.
     pub boot: OnceLock<Boot>,
     /// The last log entry on this node's disk, once Raft has started.
@@ -106,7 +106,7 @@ impl Context {
             changed,
             settings,
             backlog: Backlog::default(),
-            unstaged: watch::Sender::default(),
+            commands: OnceLock::new(),
             boot: OnceLock::new(),
             flushed: OnceLock::new(),
             fed: OnceLock::new(),

@@ -25,7 +25,7 @@ use super::growth::Growth;
 use super::install::{InstallError, Received};
 use super::lag::Behind;
 use super::lessor::Lessor;
-use super::parts::{Large, PartWork, Stager};
+use super::parts::{Large, PartWork};
 use super::pending::Pending;
 use super::publish::Unpublished;
 use super::queue::Queue;
@@ -54,7 +54,7 @@ use tokio::sync::{oneshot, watch};
 #[derive(Debug)]
 pub enum Work {
     Entry(Entry),
-    /// A committed part of a large transaction, whose pages are being staged.
+    /// A committed part of a large transaction, whose pages stay in the log.
     Part(PartWork),
     /// Marks discarded entries up to this one (`super::lag`).
     Skipped(u64),
@@ -265,7 +265,6 @@ pub struct Database {
     pub(super) state: Mutex<State>,
     pub(super) changed: Condvar,
     pub(super) files: Mutex<Files>,
-    pub(super) stager: Arc<Stager>,
     /// The last entry that was handled, for callers that wait for it.
     pub(super) progress: watch::Sender<u64>,
     pub(super) dropped: AtomicBool,

@@ -23,7 +23,7 @@
 //! | `queue`, [`worker`] | what is yet to be done, and the thread that does it |
 //! | [`publish`] | judges a transaction and makes it visible, by its app or by the applier |
 //! | [`applier`] | writes a transaction into the WAL beside its readers |
-//! | [`parts`] | stages the parts of large transactions in files |
+//! | [`parts`] | keeps track of the parts of large transactions, and reads them back from the log |
 //! | `applied` | the state after the last entry, and how much of it the files have |
 //! | [`backlog`], `lag` | bound what waits for workers, and for an app that is stalled |
 //!

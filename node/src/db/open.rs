@@ -13,7 +13,7 @@ use super::incoming::Incoming;
 use super::install::{install_into_file, take_over};
 use super::lag::{Behind, behind_path};
 use super::lessor::Lessor;
-use super::parts::{Large, Stager};
+use super::parts::Large;
 use super::queue::Queue;
 use super::recovering::Remembered;
 use super::side_file::{Contents, RING_LEN, Record, SideFile};
@@ -114,7 +114,6 @@ impl Database {
             let beside = durable.target > base && durable.target < index;
             durable.position.index == index || (durable.position.index <= base && !beside)
         });
-        let stager = Arc::new(Stager::new(path, context.clone()));
         let published = match plan {
             Plan::Rebuild => {
                 // After an interrupted checkpoint, the file may have pages of later entries, so even a stock
@@ -223,7 +222,6 @@ impl Database {
             state: Mutex::new(state),
             changed: Condvar::new(),
             files: Mutex::new(Files { wal, side }),
-            stager,
             progress: watch::Sender::new(index),
             dropped: AtomicBool::new(false),
             placement: Placement::of(path),

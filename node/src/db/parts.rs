@@ -1,237 +1,80 @@
-//! Keeps the parts of large transactions on this node, from their entries until the last part's.
+//! Keeps track of the parts of large transactions on this node, from their entries until the last part's.
 //!
 //! ```text
-//! log ──part──► waiting ──► stager: hashes and images ──► file `NAME.db-parts-ID`
-//!      └──────► queue ────► worker: judge (core::run) ──► open run ──last part──► publish: frames from the file
+//! log ──part──► hashes ──► queue ──► worker: judge (core::run) ──► open run ──last part──► publish: pages from the log
 //! ```
 //!
-//! A part's pages are in memory only until they are staged. Staging waits only for the disk, and not for the
-//! worker, which may be blocked for seconds, or the gate lock. After that, a page takes 16 bytes of memory.
-//! The file isn't synced, as the log delivers the parts again after a restart. It is removed after its last
-//! use, and a start removes leftovers.
-//!
-//! The writing app's own node stages as well, as the applier needs the pages if the app dies between the
-//! commit and its publication. Only then a failed write matters, so the error is reported only then.
+//! A part's pages stay in the log, and each takes 16 bytes of memory. The log keeps them until the database file has
+//! them, as a restart needs them, too. Only a database that is behind ([`super::lag`]) loses them, and that one gets its
+//! state from another node.
 
 use super::DbError;
 use super::applier::{TakePage, Wal};
-use super::context::Context;
 use super::database::{Database, Work};
 use super::entry::Logged;
 use super::gate::Begun;
 use super::pending::{self, Pending};
 use super::publish::Unpublished;
-use crate::core::files::beside;
+use crate::core::command::Command;
 use crate::core::lease::SessionId;
-use crate::core::lock::lock;
 use crate::core::rule::{self, Candidate, Verdict};
 use crate::core::run::{Last, Part, Runs, Taken};
-use bytes::Bytes;
+use quire_raft::Commands;
 use quire_vfs::fault;
+use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes, page_hash};
-use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::format::transaction::{Piece, Transaction};
 use quire_vfs::format::wal_index::IndexHeader;
-use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::gate::proto::Outcome;
-use quire_vfs::pace::Pace;
-use std::collections::{HashMap, VecDeque};
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::path::Path;
+use std::sync::Arc;
 use tracing::{debug, warn};
 
-/// Bytes of staged pages that are read at once.
-const READ_BYTES: usize = 1 << 20;
-
-/// A file of staged page images, one after the other. Removed with its last user.
+/// The pages of a part, without their content.
 #[derive(Debug)]
-struct StageFile {
-    path: PathBuf,
-    file: Option<File>,
-    runtime: tokio::runtime::Handle,
-}
-
-impl Drop for StageFile {
-    fn drop(&mut self) {
-        // Removing a large file takes long, and the caller may hold locks.
-        let (path, file) = (std::mem::take(&mut self.path), self.file.take());
-        self.runtime.spawn_blocking(move || {
-            let _ = std::fs::remove_file(path);
-            drop(file);
-        });
-    }
-}
-
-/// The length that is written.
-#[derive(Debug)]
-struct Written {
-    file: Weak<StageFile>,
-    end: u64,
-    pace: Pace,
-}
-
-/// A part whose pages are in a file.
-#[derive(Debug)]
-pub(super) struct Staged {
+pub(super) struct PartPages {
+    /// The entry that has the content.
+    index: u64,
     /// Ascending, with the hash of each page.
     pages: Vec<(PageNo, u64)>,
     fills: u32,
-    /// The file, and the offset of the first image.
-    place: Result<(Arc<StageFile>, u64), NotStaged>,
 }
 
-/// Why a part could not be staged: the file, and its error. To be told again for as long as the part is needed.
-type NotStaged = (PathBuf, io::Error);
-const STAGING: &str = "staging a large transaction's pages";
+impl PartPages {
+    fn new(index: u64, part: &Transaction<'_>) -> PartPages {
+        PartPages { index, pages: hashes(part).collect(), fills: part.fill_count() }
+    }
 
-impl Staged {
-    /// Reads the pages back, some at a time, and checks them against their hashes.
-    fn each(&self, page_size: PageSize, take: &mut TakePage<'_>) -> Result<(), DbError> {
-        let (staged, start) = match &self.place {
-            Ok(place) => place,
-            Err((path, error)) => {
-                return Err(DbError::io(path, STAGING)(io::Error::new(error.kind(), error.to_string())));
-            }
+    /// Reads the pages back from the log, and checks them against their hashes. Errors name the `database`.
+    fn each(&self, database: &Path, log: Option<&Commands>, take: &mut TakePage<'_>) -> Result<(), DbError> {
+        let failed = |error| DbError::io(database, "reading a large transaction's pages from the log")(error);
+        let differs =
+            || failed(io::Error::other(format!("entry {} has other pages than before", self.index)));
+        let log = log.ok_or_else(|| failed(io::Error::other("the log is closed")))?;
+        let Ok(Command::Part { body, .. }) = Command::decode(&log.read(self.index).map_err(failed)?) else {
+            return Err(differs());
         };
-        let Some(file) = &staged.file else { return Ok(()) };
-        let size = page_size.bytes();
-        let mut buffer = vec![0; (READ_BYTES / size).clamp(1, self.pages.len().max(1)) * size];
-        let mut at = *start;
-        for chunk in self.pages.chunks(buffer.len() / size) {
-            let bytes = &mut buffer[..chunk.len() * size];
-            file.read_exact_at(bytes, at).map_err(DbError::io(&staged.path, "reading staged pages"))?;
-            at += bytes.len() as u64;
-            for (&(page, hash), data) in chunk.iter().zip(bytes.chunks_exact(size)) {
-                if page_hash(page, data) != hash {
-                    let why = format!(
-                        "page {page} is not what was written; restart the node: it reads the log again"
-                    );
-                    return Err(DbError::io(&staged.path, "reading staged pages")(io::Error::other(why)));
-                }
-                take(page, data)?;
-            }
-        }
-        Ok(())
+        let part = Transaction::decode(&body).ok().filter(|part| hashes(part).eq(self.pages.iter().copied()));
+        part.ok_or_else(differs)?.pages().try_for_each(|(page, data)| take(page, data))
     }
 }
 
-/// Gives the worker a part once it is staged.
-pub(super) type Slot = Arc<OnceLock<Arc<Staged>>>;
-
-/// Parts that aren't staged yet, and their files.
-#[derive(Debug)]
-pub(super) struct Stager {
-    database: PathBuf,
-    context: Arc<Context>,
-    waiting: Mutex<VecDeque<(Slot, Bytes)>>,
-    /// The file of each transaction. The thread that stages holds the lock.
-    files: Mutex<HashMap<TxnId, Written>>,
+fn hashes(txn: &Transaction<'_>) -> impl Iterator<Item = (PageNo, u64)> {
+    txn.pages().map(|(page, data)| (page, page_hash(page, data)))
 }
 
-/// Separates the database's path and the transaction's id in the name of a staged file.
-const INFIX: &str = "-parts-";
-
-/// At the start: removes files that an earlier process has left.
+/// Removes the files `NAME.db-parts-ID` at the start, in which earlier versions kept copies of parts.
 pub(super) fn sweep(directory: &Path) -> Result<(), DbError> {
     for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let id = name.rsplit_once(INFIX).filter(|(before, _)| before.ends_with(".db")).map(|(_, id)| id);
+        let id = name.rsplit_once("-parts-").filter(|(before, _)| before.ends_with(".db")).map(|(_, id)| id);
         if id.is_some_and(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())) {
             std::fs::remove_file(&path).map_err(DbError::io(&path, "removing it"))?;
         }
     }
     Ok(())
-}
-
-impl Stager {
-    /// An idle stager.
-    pub(super) fn new(database: &Path, context: Arc<Context>) -> Stager {
-        Stager { database: database.to_owned(), context, waiting: Mutex::default(), files: Mutex::default() }
-    }
-
-    /// Takes a part; it is staged on a blocking thread.
-    fn push(self: &Arc<Self>, body: Bytes) -> Slot {
-        let slot = Slot::default();
-        let mut waiting = lock(&self.waiting);
-        // The thread that is staging continues until nothing waits.
-        if waiting.is_empty() {
-            let stager = self.clone();
-            self.context.runtime.spawn_blocking(move || stager.stage());
-        }
-        self.context.unstaged.send_modify(|bytes| *bytes += body.len());
-        waiting.push_back((slot.clone(), body));
-        slot
-    }
-
-    fn stage(&self) {
-        let mut files = lock(&self.files);
-        loop {
-            // Not in one expression with the loop: the lock on the queue must not be held while writing.
-            let next = lock(&self.waiting).pop_front();
-            let Some((slot, body)) = next else { return };
-            let _ = slot.set(Arc::new(self.write(&mut files, &body)));
-            self.context.unstaged.send_modify(|bytes| *bytes -= body.len());
-            fault::point("part.staged");
-        }
-    }
-
-    /// Returns a part that was pushed. Stages it now if that wasn't done yet.
-    fn get(&self, slot: &Slot) -> Option<Arc<Staged>> {
-        if slot.get().is_none() {
-            // Either it still waits, or the thread that has taken it holds this lock.
-            self.stage();
-        }
-        slot.get().cloned()
-    }
-
-    fn write(&self, files: &mut HashMap<TxnId, Written>, body: &Bytes) -> Staged {
-        let (mut pages, mut fills) = (Vec::new(), 0);
-        let place = Transaction::decode(body)
-            .map_err(|error| (self.database.clone(), io::Error::other(error)))
-            .and_then(|txn| {
-                pages = txn.pages().map(|(page, data)| (page, page_hash(page, data))).collect();
-                fills = txn.fill_count();
-                let (staged, at) = self.file(files, txn.id())?;
-                let (file, images) = (staged.file.as_ref(), txn.images());
-                if let Some((file, state)) = file.zip(files.get_mut(&txn.id())) {
-                    let written = file.write_all_at(images, at);
-                    let written = written.and_then(|()| state.pace.wrote(images.len(), || file.sync_data()));
-                    written.map_err(|error| (staged.path.clone(), error))?;
-                    state.end = at + images.len() as u64;
-                }
-                Ok((staged, at))
-            });
-        if let Err((path, error)) = &place {
-            warn!("{}: {STAGING}: {error}", path.display());
-        }
-        Staged { pages, fills, place }
-    }
-
-    /// The file of a transaction, and its end.
-    fn file(
-        &self,
-        files: &mut HashMap<TxnId, Written>,
-        id: TxnId,
-    ) -> Result<(Arc<StageFile>, u64), NotStaged> {
-        if let Some(written) = files.get(&id)
-            && let Some(file) = written.file.upgrade()
-        {
-            return Ok((file, written.end));
-        }
-        files.retain(|_, written| written.file.strong_count() > 0);
-        let path = beside(&self.database, &format!("{INFIX}{id}"));
-        let file = match OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path) {
-            Ok(file) => Some(file),
-            Err(error) => return Err((path, error)),
-        };
-        let staged = Arc::new(StageFile { path, file, runtime: self.context.runtime.clone() });
-        let written = Written { file: Arc::downgrade(&staged), end: 0, pace: Pace::default() };
-        files.insert(id, written);
-        Ok((staged, 0))
-    }
 }
 
 /// The large transactions of one database.
@@ -240,7 +83,7 @@ pub(super) struct Large {
     /// As far as they have been judged.
     pub(super) runs: Runs,
     /// The parts of the open run.
-    staged: Vec<Arc<Staged>>,
+    pages: Vec<Arc<PartPages>>,
 }
 
 impl Large {
@@ -253,7 +96,7 @@ impl Large {
     pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut Runs) -> T) -> T {
         let done = change(&mut self.runs);
         if self.runs.open().is_none() {
-            self.staged.clear();
+            self.pages.clear();
         }
         done
     }
@@ -264,22 +107,22 @@ impl Large {
         &self,
         entry: &Candidate,
         txn: &Transaction<'_>,
-    ) -> Result<Vec<Arc<Staged>>, &'static str> {
+    ) -> Result<Vec<Arc<PartPages>>, &'static str> {
         let Some(last) = Last::of(txn) else { return Ok(Vec::new()) };
         if self.runs.is_complete(entry, &last) {
-            return Ok(self.staged.clone());
+            return Ok(self.pages.clone());
         }
         Err("the parts before its last one are void")
     }
 }
 
 /// The pages that a transaction changes, its parts included.
-pub(super) fn delta(before: &[Arc<Staged>], txn: &Transaction<'_>) -> HashDelta {
+pub(super) fn delta(before: &[Arc<PartPages>], txn: &Transaction<'_>) -> HashDelta {
     if before.is_empty() {
         return PageHashes::delta(txn.db_size(), txn.pages());
     }
     let mut pages: Vec<_> = before.iter().flat_map(|part| part.pages.iter().copied()).collect();
-    pages.extend(txn.pages().map(|(page, data)| (page, page_hash(page, data))));
+    pages.extend(hashes(txn));
     HashDelta::from_hashes(txn.db_size(), pages)
 }
 
@@ -288,11 +131,11 @@ pub(super) fn delta(before: &[Arc<Staged>], txn: &Transaction<'_>) -> HashDelta 
 pub struct PartWork {
     pub(super) entry: Candidate,
     pub(super) part: Part,
-    slot: Slot,
+    pages: Arc<PartPages>,
 }
 
 impl PartWork {
-    /// Bytes that it keeps in memory once it is staged.
+    /// Bytes that it keeps in memory.
     pub(super) fn held_bytes(&self) -> usize {
         self.part.pages as usize * size_of::<(PageNo, u64)>()
     }
@@ -301,7 +144,7 @@ impl PartWork {
 impl Database {
     /// Takes the next committed part.
     pub(super) fn take_part(self: &Arc<Self>, logged: Logged) {
-        let Some(work) = self.stage(logged) else { return };
+        let Some(work) = self.part_work(logged) else { return };
         let mut state = self.state();
         self.judge_part(&mut state, &work.entry, &work.part);
         self.keep(&mut state, Work::Part(work));
@@ -309,20 +152,21 @@ impl Database {
         self.wake(&mut state);
     }
 
-    /// Begins to stage a part's pages. `None` if they aren't a valid part: every node skips it, which ends
+    /// Hashes a part's pages. `None` if they aren't a valid part: every node skips it, which ends
     /// its run.
-    fn stage(&self, Logged { position, head, body }: Logged) -> Option<PartWork> {
+    fn part_work(&self, Logged { position, head, body }: Logged) -> Option<PartWork> {
         let txn = Transaction::decode(&body).ok().filter(|txn| txn.page_size() == self.page_size);
         if txn.is_none() {
             warn!(database = self.name, %position, "a part that isn't one of this database");
         }
-        let part = Part::new(&head, &txn?)?;
-        Some(PartWork { entry: Candidate::new(position, &head), part, slot: self.stager.push(body) })
+        let txn = txn?;
+        let (part, pages) = (Part::new(&head, &txn)?, Arc::new(PartPages::new(position.index, &txn)));
+        fault::point("part.hashed");
+        Some(PartWork { entry: Candidate::new(position, &head), part, pages })
     }
 
     /// Handles a committed part, on the worker.
-    pub(super) fn part(&self, PartWork { entry, part, slot }: &PartWork) {
-        let staged = self.stager.get(slot);
+    pub(super) fn part(&self, PartWork { entry, part, pages }: &PartWork) {
         let mut state = self.state();
         // A fenced database doesn't know its last entry. It tracks the run nevertheless, which counts if the
         // database has the run's base when the last part comes.
@@ -333,10 +177,10 @@ impl Database {
         let large = &mut state.large;
         let taken = large.update(|runs| runs.part(verdict, part));
         if taken == Taken::Begun {
-            large.staged.clear();
+            large.pages.clear();
         }
         if !matches!(taken, Taken::Skipped(_)) {
-            large.staged.extend(staged);
+            large.pages.push(pages.clone());
         }
         if let Taken::Skipped(why) = taken {
             debug!(database = self.name, index = entry.index, transaction = %part.id, sequence = part.sequence, why, "part skipped");
@@ -394,7 +238,10 @@ impl Database {
             entry.before.iter().flat_map(|part| part.pages.iter().map(|&(page, _)| page)).collect();
         numbers.extend(txn.pages().map(|(page, _)| page));
         wal.prepare_from(&self.holder, numbers.into_iter(), txn.db_size(), |frame| {
-            entry.before.iter().try_for_each(|part| part.each(self.page_size, frame))?;
+            entry
+                .before
+                .iter()
+                .try_for_each(|part| part.each(self.path(), self.context.commands.get(), frame))?;
             txn.pages().try_for_each(|(page, data)| frame(page, data))
         })
     }
@@ -404,7 +251,7 @@ impl Database {
     pub(super) fn fills_before(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
         let mut fills = Vec::new();
         for part in entry.before.iter().filter(|part| part.fills > 0) {
-            part.each(self.page_size, &mut |page, data| {
+            part.each(self.path(), self.context.commands.get(), &mut |page, data| {
                 if page.0 > entry.old_size && data.iter().all(|&byte| byte == 0) {
                     fills.push(page);
                 }
@@ -418,86 +265,60 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quire_vfs::format::transaction::encode_piece;
+    use crate::core::command::{DbId, TransactionHead};
+    use bytes::Bytes;
+    use quire_raft::simulation::{Disk, Log};
+    use quire_raft::{Committed, LogPosition, Payload};
+    use quire_vfs::format::PageSize;
+    use quire_vfs::format::transaction::{TxnId, encode_piece};
 
-    fn part(id: u8, sequence: u32, numbers: &[u32]) -> Bytes {
+    fn part(numbers: &[u32]) -> Bytes {
         let page_size = PageSize::new(512).unwrap();
         let pages: Vec<_> = numbers.iter().map(|&page| PageNo(page)).collect();
         let mut out = vec![];
-        encode_piece(&mut out, Piece::Part { sequence }, TxnId([id; 16]), page_size, 99, &pages, 0);
-        numbers.iter().for_each(|&page| out.extend([page as u8 ^ id; 512]));
+        encode_piece(&mut out, Piece::Part { sequence: 0 }, TxnId([1; 16]), page_size, 99, &pages, 0);
+        numbers.iter().for_each(|&page| out.extend([page as u8; 512]));
         out.into()
     }
 
-    fn read(staged: &Staged) -> Result<Vec<(u32, u8)>, DbError> {
-        let mut found = vec![];
-        staged.each(PageSize::new(512).unwrap(), &mut |page, data| {
-            found.push((page.0, data[0]));
-            Ok(())
-        })?;
-        Ok(found)
-    }
-
-    fn files(dir: &Path) -> Vec<String> {
-        let names = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap());
-        let mut names: Vec<_> = names.filter(|name| name.contains("-parts-")).collect();
-        names.sort();
-        names
+    #[test]
+    fn pages_come_back_from_the_log_or_the_error_says_why_not() {
+        let at = |index| LogPosition { term: 1, leader: 1, index };
+        let head =
+            TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum: DbChecksum(0), origin: 1 };
+        let entry = |n: u32| {
+            let command = Command::Part { head, body: part(&[n, n + 50]) };
+            Committed { position: at(n.into()), payload: Payload::Command(command.encode()) }
+        };
+        let mut log = Log::open(&Disk::default(), 1).unwrap();
+        // More than the log caches; the last one isn't on disk yet.
+        log.append((1..40).map(entry).collect()).unwrap();
+        log.write().unwrap();
+        log.append(vec![entry(40)]).unwrap();
+        let commands = log.commands();
+        let read = |index, numbers: &[u32]| {
+            let (pages, mut found) =
+                (PartPages::new(index, &Transaction::decode(&part(numbers)).unwrap()), vec![]);
+            let read = pages.each(Path::new("a.db"), Some(&commands), &mut |page, data| {
+                found.push((page.0, data[0]));
+                Ok(())
+            });
+            read.map(|()| found).map_err(|error| error.to_string())
+        };
+        assert_eq!(read(2, &[2, 52]).unwrap(), [(2, 2), (52, 52)]);
+        assert_eq!(read(40, &[40, 90]).unwrap(), [(40, 40), (90, 90)]);
+        assert!(read(3, &[2, 52]).unwrap_err().contains("entry 3 has other pages than before"));
+        log.skip(at(30)).unwrap();
+        assert!(read(2, &[2, 52]).unwrap_err().contains("the log has no command at entry 2"));
     }
 
     #[test]
-    fn parts_are_staged_by_transaction_and_go_with_their_last_user() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+    fn copies_that_an_earlier_version_left_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let db = dir.path().join("a.db");
-        let id = |n: u8| TxnId([n; 16]).to_string();
-        // What is left from before goes, what only looks like it stays.
-        let kept = format!("a.db-parts-{}.db", id(1));
-        for name in [&format!("a.db-parts-{}", id(1)), &kept, &format!("b.db-parts-{}", id(1))] {
-            std::fs::write(dir.path().join(name), "x").unwrap();
-        }
+        let left = dir.path().join(format!("a.db-parts-{}", TxnId([1; 16])));
+        let database = dir.path().join(format!("a.db-parts-{}.db", TxnId([1; 16])));
+        [&left, &database].iter().for_each(|path| std::fs::write(path, "x").unwrap());
         sweep(dir.path()).unwrap();
-        assert_eq!(files(dir.path()), [kept]);
-        let _guard = runtime.enter();
-        let stager = Arc::new(Stager::new(&db, Arc::new(Context::alone())));
-
-        let slots: Vec<_> = [part(1, 0, &[1, 2]), part(2, 0, &[5]), part(1, 1, &[7, 9])]
-            .into_iter()
-            .map(|body| stager.push(body))
-            .collect();
-        let staged: Vec<_> = slots.iter().map(|slot| stager.get(slot).unwrap()).collect();
-        assert_eq!(read(&staged[0]).unwrap(), [(1, 0), (2, 3)]);
-        assert_eq!(read(&staged[1]).unwrap(), [(5, 7)]);
-        assert_eq!(read(&staged[2]).unwrap(), [(7, 6), (9, 8)]);
-        assert_eq!(files(dir.path()).len(), 3);
-
-        // What stands in the file is not believed without its hash.
-        let path = dir.path().join(format!("a.db-parts-{}", id(1)));
-        let file = File::options().write(true).open(&path).unwrap();
-        file.write_all_at(&[0xff], 2 * 512).unwrap();
-        assert!(read(&staged[0]).is_ok());
-        let why = read(&staged[2]).unwrap_err().to_string();
-        assert!(why.contains("page 7 is not what was written"), "{why}");
-        file.set_len(700).unwrap();
-        assert!(read(&staged[0]).is_err());
-
-        drop((staged, slots));
-        let patience = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while files(dir.path()).len() > 1 {
-            assert!(std::time::Instant::now() < patience, "{:?}", files(dir.path()));
-            std::thread::yield_now();
-        }
-        // A file that can't be made is reported when it is needed.
-        std::fs::create_dir(dir.path().join(format!("a.db-parts-{}", id(3)))).unwrap();
-        let staged = stager.get(&stager.push(part(3, 0, &[1]))).unwrap();
-        assert!(read(&staged).unwrap_err().to_string().contains("staging a large transaction's pages"));
-    }
-
-    /// The database was fenced without the advice to make room on the disk.
-    #[test]
-    fn a_part_that_had_no_room_says_so_when_it_is_needed() {
-        let place = Err(("a.db-parts".into(), io::ErrorKind::StorageFull.into()));
-        let staged = Staged { pages: vec![], fills: 0, place };
-        assert!(read(&staged).unwrap_err().is_for_want_of_room());
+        assert!(!left.exists() && database.exists());
     }
 }

@@ -18,7 +18,7 @@ use super::DbError;
 use super::database::{Database, Files, Publishing, State, Work, remember};
 use super::entry::{Entry, Logged};
 use super::found::Found;
-use super::parts::{self, Staged};
+use super::parts::{self, PartPages};
 use super::pending;
 use super::side_file::Record;
 use crate::core::blocking;
@@ -47,7 +47,7 @@ pub struct Unpublished {
     /// The transaction, or its last part.
     pub(super) body: Bytes,
     /// The parts before the last one.
-    pub(super) before: Vec<Arc<Staged>>,
+    pub(super) before: Vec<Arc<PartPages>>,
 }
 
 /// How often a worker tries to get the gate lock.

@@ -81,7 +81,7 @@ impl Database {
     fn entry(self: &Arc<Self>, entry: Entry) {
         match entry {
             Entry::Transaction(logged) => self.transaction(&logged),
-            // It comes as `Work::Part`, as its pages are staged beforehand.
+            // It comes as `Work::Part`, without its pages.
             Entry::Part(_) => {}
             Entry::Void { index, id } => {
                 let mut state = self.state();

@@ -25,7 +25,7 @@ use crate::node::manifest::{Dropped, Manifest, ManifestError};
 use bytes::Bytes;
 use fetch::Fetches;
 use futures_util::future::BoxFuture;
-use quire_raft::{AppliedState, Committed, LogPosition, NodeId, Payload, StateMachine, members_of};
+use quire_raft::{AppliedState, Commands, Committed, LogPosition, NodeId, Payload, StateMachine, members_of};
 use quire_vfs::format::FormatError;
 use quire_vfs::format::transaction::Transaction;
 use std::collections::BTreeSet;
@@ -272,6 +272,10 @@ impl Machine {
 impl StateMachine for Machine {
     fn applied(&self) -> io::Result<AppliedState> {
         Ok(lock(&self.state).manifest.applied())
+    }
+
+    fn log_opened(&self, commands: Commands) {
+        let _ = self.context.commands.set(commands);
     }
 
     fn remembered(&self) -> Vec<u64> {

@@ -384,6 +384,7 @@ impl World {
                 member.durable = member.durable.max(durable);
             }
             self.recover(id, member, &all)?;
+            machine.log_opened(member.log.as_ref().expect("a recovered log").commands());
             let kept = member.replica.len();
             if durable > kept {
                 return Err(format!("its state is that of {durable} entries, its log has {kept}"));

@@ -30,7 +30,7 @@ pub(crate) mod simdisk;
 #[cfg(feature = "simulation")]
 pub(crate) mod simulated;
 mod state;
-mod store;
+pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 pub(crate) mod vote;

@@ -19,7 +19,7 @@ use super::simdisk::SimDisk;
 use super::writer::Writer;
 use super::{LogOptions, LogStore};
 use crate::types::{Entry, Membership, Vote, log_id, position};
-use crate::{Committed, LogPosition, NodeId, Payload, Peer, encode};
+use crate::{Commands, Committed, LogPosition, NodeId, Payload, Peer, encode};
 
 /// Few entries fill a segment, so that many segments come and go.
 const SEGMENT: u64 = 16 << 10;
@@ -153,7 +153,12 @@ impl Log {
             };
             Committed { position, payload }
         };
-        Ok(self.store.read_here(from, to)?.into_iter().map(entry).collect())
+        Ok(self.store.reader().read_here(from, to)?.into_iter().map(entry).collect())
+    }
+
+    /// The reader that a state machine gets.
+    pub fn commands(&self) -> Commands {
+        Commands(self.store.reader())
     }
 
     /// Takes openraft's commit position, which is written with the next entry.

@@ -135,10 +135,8 @@ impl LogStore {
         self.reader.read(start, end, self.reader.read_bytes).await
     }
 
-    /// Entries from `start` on, before `end`, read on the caller's thread.
-    #[cfg(feature = "simulation")]
-    pub(crate) fn read_here(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.reader.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
+    pub(crate) fn reader(&self) -> LogReader {
+        self.reader.clone()
     }
 
     /// The purge mark.
@@ -249,6 +247,11 @@ impl LogReader {
             found.push(item);
         }
         Ok(found)
+    }
+
+    /// Entries from `start` on, before `end`, read on the caller's thread.
+    pub(crate) fn read_here(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
     }
 
     async fn read(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<Entry>> {

@@ -34,24 +34,10 @@ fn unfinished(scene: &Scene, node: u64) -> Option<u64> {
     scene.test.node(node).database_status(DATABASE)["unfinished_parts"].as_u64()
 }
 
-/// Files of staged parts, on all nodes.
-fn staged(scene: &Scene) -> Vec<String> {
-    let mut found = Vec::new();
-    for node in &scene.test.cluster.nodes {
-        for entry in std::fs::read_dir(node.dir.join("db")).unwrap() {
-            let name = entry.unwrap().file_name().into_string().unwrap();
-            if name.contains(".db-parts-") {
-                found.push(format!("node {}: {name}", node.id));
-            }
-        }
-    }
-    found
-}
-
 /// Waits until no running node has anything of an unfinished transaction.
 fn nothing_remains(scene: &Scene) {
     let running: Vec<_> = scene.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
-    let done = || running.iter().all(|&node| unfinished(scene, node) == Some(0)) && staged(scene).is_empty();
+    let done = || running.iter().all(|&node| unfinished(scene, node) == Some(0));
     scene.test.wait("unfinished transactions to be gone", done);
 }
 
@@ -349,7 +335,7 @@ fn follower_killed(scene: &mut Scene, batch: &mut u64) {
 
 fn follower_points(scene: &mut Scene, batch: &mut u64) {
     let points = [
-        "part.staged:1",
+        "part.hashed:1",
         "part.judged:5",
         "run.admitted",
         "apply.framed",
@@ -386,7 +372,7 @@ fn leader_points(scene: &mut Scene, batch: &mut u64) {
     // Whether the transaction has committed when the leader dies, and whether its app dies, too, so that the
     // leader itself has to publish it.
     for (fault, committed, app_fault) in [
-        ("part.staged:5", false, None),
+        ("part.hashed:5", false, None),
         ("part.judged:5", false, None),
         ("run.admitted", true, None),
         ("gate.decided", true, None),

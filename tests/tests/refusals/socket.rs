@@ -363,9 +363,7 @@ fn parts_that_make_no_transaction_are_refused() {
         host.sql("INSERT INTO t VALUES (2)").unwrap_or_else(|why| panic!("after {what}: {why}"));
     }
     assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["5"]);
-    let is_left = |name: &std::ffi::OsStr| name.to_str().unwrap().contains("-parts-");
-    let gone = || std::fs::read_dir(directory).unwrap().all(|e| !is_left(&e.unwrap().file_name()));
-    test.wait("staged parts to be gone", gone);
+    test.wait("unfinished parts to be gone", || test.node(1).database_status("app")["unfinished_parts"] == 0);
     drop(host);
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }
