@@ -10,7 +10,8 @@
 //!   So a wrong guess costs a message, and a leader that a majority hears stays.
 //! - **Turns**: the voters stand one after the other, in the order of their ids, each with enough time to be elected,
 //!   so that they don't split the votes. After each attempt they wait longer. A term without a leader has a candidate
-//!   that a majority agreed to: it gets a whole round of turns.
+//!   that a majority agreed to: it gets a whole round of turns. A voter whose log is shorter than this node's, as that of
+//!   a spare member is (`majority.rs`), can't get this node's vote, so this node doesn't wait for its turn to end.
 //!
 //! openraft refuses to stand, and to vote, while the lease lasts that its leader's last message gave. That lease only
 //! serves stability, as no read and no write relies on it; a node whose leader is gone ends it
@@ -22,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::raft::TransferLeaderRequest;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::machine::{Core, look};
 use crate::net::link::Links;
@@ -55,6 +56,8 @@ pub(crate) struct Elections {
     status: watch::Receiver<RaftStatus>,
     stands: AtomicBool,
     heard: Mutex<Heard>,
+    /// This node's turn has come closer.
+    sooner: Notify,
 }
 
 /// The leader's last message.
@@ -64,6 +67,8 @@ struct Heard {
     from: Option<SocketAddr>,
     /// The term whose leader is known to be gone.
     gone: Option<u64>,
+    /// Turns that candidates with a shorter log have taken since.
+    lost_turns: u32,
     /// When this node last led with a quorum; at first, when it started.
     led: Instant,
     /// When this node last checked for a leader, and since when it has done so without a long break. After a
@@ -87,8 +92,25 @@ impl Elections {
         status: watch::Receiver<RaftStatus>,
     ) -> Self {
         let now = Instant::now();
-        let heard = Mutex::new(Heard { at: now, from: None, gone: None, led: now, looked: now, awake: now });
-        Elections { node, core, links, timing, status, stands: AtomicBool::new(true), heard }
+        let heard = Mutex::new(Heard {
+            at: now,
+            from: None,
+            gone: None,
+            lost_turns: 0,
+            led: now,
+            looked: now,
+            awake: now,
+        });
+        Elections {
+            node,
+            core,
+            links,
+            timing,
+            status,
+            stands: AtomicBool::new(true),
+            heard,
+            sooner: Notify::new(),
+        }
     }
 
     fn last_heard(&self) -> MutexGuard<'_, Heard> {
@@ -109,6 +131,14 @@ impl Elections {
         heard.at = Instant::now();
         heard.from = Some(from);
         heard.gone = heard.gone.filter(|gone| *gone != term);
+        heard.lost_turns = 0;
+    }
+
+    /// A candidate has asked for a pre-vote with a shorter log than this node's.
+    pub(crate) fn candidate_lags(&self) {
+        let mut heard = self.last_heard();
+        heard.lost_turns = heard.lost_turns.saturating_add(1);
+        self.sooner.notify_one();
     }
 
     /// The leader, as far as this node can tell now, or how long it has had none.
@@ -183,8 +213,12 @@ impl Elections {
             let pause = self.look(&now, &mut turns).await;
             let pause = pause.min(IDLE);
             let changed = status.wait_for(|s| key(s) != key(&now) || s.running.is_err());
-            if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await.map(|changed| changed.map(drop)) {
-                return;
+            tokio::select! {
+                changed = changed => if changed.is_err() {
+                    return;
+                },
+                () = self.sooner.notified() => {}
+                () = tokio::time::sleep(pause) => {}
             }
         }
     }
@@ -224,6 +258,7 @@ impl Elections {
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
         let slot = ELECTION + 2 * self.timing.round_trip();
         let due = turns.due(Instant::now(), status, grace, slot);
+        let due = due.saturating_sub(slot * turns.skipped(status, self.last_heard().lost_turns));
         if !due.is_zero() {
             return due;
         }
@@ -291,6 +326,11 @@ impl Turns {
         due.saturating_duration_since(now)
     }
 
+    /// How many of the turns before its first one this node skips, after other voters have `lost` theirs.
+    fn skipped(&self, status: &RaftStatus, lost: u32) -> u32 {
+        if self.attempts == 0 && status.leader.is_some() { lost.min(rank(status)) } else { 0 }
+    }
+
     /// Notes that this node has stood; returns the time until it does so again.
     fn has_stood(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
         let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_GROWTH)) + part_of(slot);
@@ -351,6 +391,15 @@ mod tests {
         let turns = [1, 3, 4, 5].map(|node| first(node, Some(2)));
         assert!(turns[0] <= SLOT / 4, "the first waits for nobody: {turns:?}");
         assert!(turns.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{turns:?}");
+    }
+
+    #[test]
+    fn turns_of_voters_with_shorter_logs_are_skipped_in_the_first_round() {
+        let mut turns = Turns::default();
+        assert_eq!([0, 1, 9].map(|lost| turns.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
+        assert_eq!(turns.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
+        turns.has_stood(Instant::now(), &status(4, Some(2), 7), SLOT);
+        assert_eq!(turns.skipped(&status(4, Some(2), 7), 1), 0);
     }
 
     /// The old leader had no turn yet, and took its first one at once.

@@ -2,6 +2,9 @@
 //! their answers, and hands the entry over once a majority has it. openraft reaches the same result some task
 //! switches later, and skips the entries.
 //!
+//! The count also finds the *spare* members: those whose answers come when a majority has the entry already. They get
+//! entries in batches (`net/appends.rs`). That decides when an entry is sent, never whether it is committed.
+//!
 //! [`Count`] is the rule; [`Majority`] supplies its input.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,11 +28,13 @@ pub(crate) struct Count {
     has: BTreeMap<NodeId, u64>,
     /// The last entry that this count has found to be committed.
     committed: u64,
+    /// Members whose last answer wasn't needed. The others are always a majority.
+    spare: BTreeSet<NodeId>,
 }
 
 impl Count {
     pub(crate) fn new(leader: NodeId, term: u64, groups: Vec<BTreeSet<NodeId>>) -> Count {
-        Count { leader, term, groups, has: BTreeMap::new(), committed: 0 }
+        Count { leader, term, groups, has: BTreeMap::new(), committed: 0, spare: BTreeSet::new() }
     }
 
     /// Notes that a member has everything up to `at` on its disk, and the leader everything up to `durable`.
@@ -40,9 +45,15 @@ impl Count {
         if (at.term, at.leader) != (self.term, self.leader) {
             return false;
         }
-        self.has.insert(member, at.index);
+        let is_progress = self.has.insert(member, at.index) < Some(at.index);
         let has =
             |id: &NodeId| *id == self.leader || self.has.get(id).is_some_and(|index| *index >= at.index);
+        if is_progress {
+            match is_majority(&self.groups, |id| *id != member && !self.spare.contains(id) && has(id)) {
+                true => self.spare.insert(member),
+                false => self.spare.remove(&member),
+            };
+        }
         let is_news = at.index > self.committed && durable >= at.index;
         if !is_news || self.groups.is_empty() || !is_majority(&self.groups, has) {
             return false;
@@ -84,10 +95,20 @@ impl Majority {
             *count = self.begin(&at).map(|count| (count, membership));
         }
         let Some((count, _)) = &mut *count else { return };
-        if count.has(member, at, self.log.durable()) {
+        let is_committed = count.has(member, at, self.log.durable());
+        // A member with a waiting client gets each entry at once anyway, so that another one can be spare.
+        count.spare.retain(|id| !self.links.haste.of(*id).is_on());
+        if is_committed {
             self.machine.hand_over_early(&self.log, at);
             self.links.haste.committed(at);
         }
+    }
+
+    /// Whether the next entries may wait for a member: it is spare, and was `sent` the whole log.
+    pub(crate) fn can_spare(&self, member: NodeId, sent: Option<&LogId>) -> bool {
+        let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        count.as_ref().is_some_and(|(count, _)| count.spare.contains(&member))
+            && sent.map(position) == self.log.last()
     }
 
     /// `None` until openraft has reported this node's leadership.

@@ -27,6 +27,10 @@ pub(crate) async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest)
     if leads && request.is_for_members() && from != node.id() && !status.peers.contains_key(&from) {
         return PeerResponse::Refused(format!("node {from} is not a member of this cluster"));
     }
+    if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
+        // A reader there waits for the entry that the answer names.
+        node.raft().hurry(from);
+    }
     serve(node, request).await
 }
 

@@ -254,3 +254,39 @@ fn no_rule_of_the_count_can_be_spared() {
         assert!(first_loss(without, 20_000).0.is_some(), "nothing is lost without {without:?}");
     }
 }
+
+fn spare_after(voters: &[NodeId], answers: &[(NodeId, u64)]) -> Vec<NodeId> {
+    let mut count = Count::new(1, 1, vec![voters.iter().copied().collect()]);
+    for &(member, index) in answers {
+        count.has(member, LogPosition { term: 1, leader: 1, index }, index);
+    }
+    count.spare.into_iter().collect()
+}
+
+#[test]
+fn members_are_spare_while_a_majority_answers_before_them() {
+    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5)]), [3]);
+    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]), [3], "an answer to news says nothing");
+    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6)]), [0; 0], "node 2 is silent");
+    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6), (2, 6)]), [2]);
+    assert_eq!(spare_after(&[1, 2, 3, 4, 5], &[(5, 5), (2, 5), (3, 5), (4, 5)]), [3, 4]);
+    assert_eq!(
+        spare_after(&[1, 2], &[(2, 5), (9, 5), (9, 6), (2, 6)]),
+        [0; 0],
+        "a learner replaces no voter"
+    );
+}
+
+#[test]
+fn the_members_that_are_not_spare_are_always_a_majority() {
+    let mut rng = crate::rng::Rng::new(1);
+    let groups = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 3, 4, 5, 6])];
+    let (mut count, mut has) = (Count::new(1, 1, groups.clone()), [0; 8]);
+    for newest in 1..10_000 {
+        let member = 2 + rng.below(6);
+        let index = &mut has[member as usize];
+        *index += rng.below(newest - *index + 1);
+        count.has(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
+        assert!(is_majority(&groups, |id| !count.spare.contains(id)), "{count:?}");
+    }
+}

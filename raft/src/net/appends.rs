@@ -4,9 +4,15 @@
 //! answers in order. An answer that doesn't come within the stall limit, with no byte accepted meanwhile,
 //! ends the stream.
 //!
-//! openraft tells a member of each commit by a request without entries. Most of these wait for the next append, which
-//! carries the same news. If a client on the member waits for the commit ([`Hurry`]), this module tells the member at
-//! once, by a request of its own, as soon as the leader has counted a majority ([`Majority`]).
+//! While commits follow each other closely, a member does only what the next commit waits for, and the rest in batches:
+//!
+//! - A *spare* member, without which the others are a majority ([`Majority`]), gets an append every [`BATCH`], and syncs
+//!   its log once for all entries in it. If another member falls silent, one commit waits for that batch.
+//! - Every member learns of commits every [`NEWS`], and applies them together. openraft sends a request without entries
+//!   for each commit; most of these are merged with the next append.
+//!
+//! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and is told by a request
+//! of this module's own as soon as the leader has counted a majority.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -29,12 +35,15 @@ use crate::majority::Majority;
 use crate::read::Told;
 use crate::types::{C, LogId, Vote, log_id};
 
-/// How long news of a commit waits for the next append.
+/// The time between two appends to a spare member.
+const BATCH: Duration = Duration::from_millis(4);
+/// How long news of a commit waits for the next append, and for further commits.
 const NEWS: Duration = Duration::from_millis(3);
 /// The same for news that the member already has.
 const OLD_NEWS: Duration = Duration::from_millis(20);
 
 /// The member, and this node's account of it.
+#[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) id: NodeId,
     pub(crate) link: Arc<Link>,
@@ -64,7 +73,7 @@ where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
     let flight = Arc::new(Flight::new(outlet.window));
-    let requests = Box::pin(write_requests(input, outlet, member.hurry.clone(), flight.clone()));
+    let requests = Box::pin(write_requests(input, outlet, member.clone(), flight.clone()));
     let pipe = Pipe { member, answers, flight, requests: Some(requests), stall, next: None, ended: false };
     stream::unfold((pipe, stalled), |(mut pipe, stalled)| async move {
         let item = pipe.next(&stalled).await?;
@@ -132,13 +141,24 @@ struct Sent {
     last: Option<LogId>,
     /// What it knows to be committed.
     committed: Option<LogId>,
+    /// When it was told that.
+    told_at: Instant,
 }
 
 impl Sent {
     fn after(before: Option<&Sent>, req: &AppendEntriesRequest<C>) -> Sent {
         let last = req.entries.last().map(|entry| entry.log_id).or(req.prev_log_id);
         let committed = before.and_then(|sent| sent.committed).max(req.leader_commit);
-        Sent { vote: req.vote, last, committed }
+        let told_at =
+            before.filter(|sent| sent.committed == committed).map_or_else(Instant::now, |sent| sent.told_at);
+        Sent { vote: req.vote, last, committed, told_at }
+    }
+
+    /// Takes the news of commits out of an append, if the member had news a moment ago. Returns the news.
+    fn withhold(&self, req: &mut AppendEntriesRequest<C>, now: Instant) -> Option<LogId> {
+        let is_early =
+            !req.entries.is_empty() && req.leader_commit > self.committed && now < self.told_at + NEWS;
+        is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
     /// A request that tells the member that entries up to `upto` are committed, if it has them and doesn't
@@ -163,7 +183,7 @@ impl Sent {
 async fn write_requests<S>(
     input: S,
     outlet: Outlet,
-    hurry: Arc<Hurry>,
+    Member { id, hurry, majority, .. }: Member,
     flight: Arc<Flight>,
 ) -> Result<(), Error>
 where
@@ -173,13 +193,21 @@ where
     let mut input = input.fuse();
     let mut committed = hurry.news();
     let mut sent = None::<Sent>;
+    let mut withheld = None;
     loop {
+        // The next append takes withheld news along. This deadline is for when none comes.
+        let overdue = async {
+            let (sent, upto) = sent.as_ref().zip(withheld)?;
+            tokio::time::sleep_until((sent.told_at + 2 * NEWS).into()).await;
+            sent.news(upto)
+        };
         let (mut req, mut asked) = tokio::select! {
             biased;
             req = input.next() => match req {
                 Some(req) => (req, Asked::This),
                 None => break,
             },
+            Some(news) = overdue => (news, Asked::Nothing),
             Ok(()) = committed.changed() => {
                 let upto = committed.borrow_and_update().map(log_id);
                 match sent.as_ref().zip(upto).and_then(|(sent, upto)| sent.news(upto)) {
@@ -198,7 +226,9 @@ where
                 asked = Asked::News(std::mem::replace(&mut req, next).prev_log_id);
             }
         }
-        sent = Some(Sent::after(sent.as_ref(), &req));
+        withheld =
+            sent.as_ref().filter(|_| !hurry.is_on()).and_then(|sent| sent.withhold(&mut req, Instant::now()));
+        let last = sent.insert(Sent::after(sent.as_ref(), &req)).last;
         told.tell(req.leader_commit.as_ref());
         let mut body = codec::append(&req);
         if let Some(packer) = &mut packer {
@@ -219,6 +249,9 @@ where
             rest = &mut rest[written.chunks..];
         }
         tracing::trace!(target: "quire_commit", "append sent");
+        if !req.entries.is_empty() && majority.can_spare(id, last.as_ref()) {
+            hurry.unless(tokio::time::timeout(BATCH, std::future::pending::<()>())).await;
+        }
     }
     send.finish().map_err(network)
 }
@@ -333,6 +366,19 @@ mod tests {
             entries: entries.filter_map(entry).collect(),
             leader_commit: at(committed),
         }
+    }
+
+    #[test]
+    fn news_of_commits_is_withheld_from_appends_for_a_moment() {
+        let sent = Sent::after(None, &request(4, 5..6, 4));
+        let withhold = |entries, later| {
+            let mut req = request(5, entries, 5);
+            (sent.withhold(&mut req, sent.told_at + later), req.leader_commit)
+        };
+        assert_eq!(withhold(6..7, NEWS / 2), (at(5), at(4)));
+        assert_eq!(withhold(6..7, NEWS), (None, at(5)));
+        assert_eq!(withhold(0..0, NEWS / 2), (None, at(5)), "a request that is only news");
+        assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).told_at, sent.told_at);
     }
 
     #[test]

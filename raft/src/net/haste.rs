@@ -69,7 +69,7 @@ impl Default for Hurry {
 }
 
 impl Hurry {
-    fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         (self.start.elapsed().as_millis() as u64) < self.until.load(Ordering::Relaxed)
     }
 

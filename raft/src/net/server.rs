@@ -33,7 +33,7 @@ use crate::admission::Admission;
 use crate::election::Elections;
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, look};
-use crate::types::{C, LogId, Vote, position};
+use crate::types::{C, LogId, Vote, log_id, position};
 use crate::{NodeId, RaftStatus, RequestHandler, StateMachine};
 
 /// Connections of peers; more are refused.
@@ -250,6 +250,9 @@ impl Server {
             }
             Call::PreVote(req) => {
                 self.hears(&req.vote, peer)?;
+                if req.last_log_id < self.log.last().map(log_id) {
+                    self.elections.candidate_lags();
+                }
                 let answer = match self.elections.lets_stand(peer).await {
                     true => self.core.pre_vote(req).await,
                     false => self.refusal().await,
