@@ -1,5 +1,8 @@
 #!/usr/bin/python3
-"""Each room of node/src, a folder or a file, imports only rooms below its own. CONTRIBUTING.md says what they hold."""
+"""Each room of node/src, a folder or a file, imports only rooms below its own. CONTRIBUTING.md says what they hold.
+
+Types that other files can use have names of their own, so that a search finds one thing.
+"""
 
 import re
 import sys
@@ -11,6 +14,7 @@ ROOMS = """
 """.split()  # From the top down.
 APART = {"main", "lib", "golden", "sim"}  # The crate itself, and tests of all rooms.
 TEST_FILE = re.compile(r"#\[cfg\(test\)\]\s+mod (\w+);")
+SHARED_TYPE = re.compile(r"(?m)^pub(?:\(.*?\))? (?:struct|enum|trait|type) (\w+)")
 
 
 def without_tests(text: str) -> str:
@@ -41,6 +45,7 @@ def main() -> int:
     rank, wrong = {room: rank for rank, room in enumerate(ROOMS)}, []
     sources = sorted(SOURCE.rglob("*.rs"))
     tests = {name for file in sources for name in TEST_FILE.findall(file.read_text())}
+    homes: dict[str, Path] = {}
     for file in sources:
         room = file.relative_to(SOURCE).parts[0].removesuffix(".rs")
         if room in APART or file.stem in tests:
@@ -48,7 +53,10 @@ def main() -> int:
         if room not in rank:
             wrong.append(f"{file}: {room} is in no room; see ROOMS in {sys.argv[0]}")
             continue
-        above = {other for other in imported(without_tests(file.read_text())) if rank.get(other, 99) < rank[room]}
+        text = without_tests(file.read_text())
+        taken = [name for name in SHARED_TYPE.findall(text) if homes.setdefault(name, file) != file]
+        wrong += [f"{file}: {homes[name]} has a type {name}, too; rename one of them" for name in taken]
+        above = {other for other in imported(text) if rank.get(other, 99) < rank[room]}
         wrong += [f"{file}: {room} imports {other}, which is above it" for other in sorted(above)]
     print("\n".join(wrong) or f"{len(ROOMS)} rooms: each imports only rooms below its own")
     return bool(wrong)

@@ -15,7 +15,7 @@ pub fn run(data: &[u8]) {
 }
 
 fn pages(body: &[u8]) -> Result<(), String> {
-    let (mut decoder, mut last) = (ltx::Decoder::default(), 0);
+    let (mut decoder, mut last) = (ltx::LtxDecoder::default(), 0);
     for bytes in body.chunks(97) {
         decoder.push(bytes);
         while let Some((page, image)) = decoder.page()? {
@@ -28,7 +28,7 @@ fn pages(body: &[u8]) -> Result<(), String> {
 }
 
 fn transactions(body: &[u8]) -> Result<(), String> {
-    let mut decoder = journal::Decoder::new().map_err(|error| error.to_string())?;
+    let mut decoder = journal::JournalDecoder::new().map_err(|error| error.to_string())?;
     for bytes in body.chunks(97) {
         decoder.push(bytes);
         while decoder.read()?.is_some() {}

@@ -7,14 +7,14 @@
 use crate::core::abridged;
 use crate::forward_message as writers;
 use crate::sql::forward as statements;
-use crate::transfer_frames::{Ask, Offer, decode_pages};
+use crate::transfer_frames::{Offer, TransferRequest, decode_pages};
 use bytes::Bytes;
 use quire_vfs::format::{PageNo, PageSize};
 
 /// A database of empty pages.
 struct Zeros;
 
-impl abridged::Pages for Zeros {
+impl abridged::PageSource for Zeros {
     fn page_size(&self) -> usize {
         512
     }
@@ -31,22 +31,22 @@ pub fn run(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(body);
     match what % 10 {
         0 => {
-            let Some(request) = writers::Request::decode(&bytes) else {
+            let Some(request) = writers::LeaseRequest::decode(&bytes) else {
                 assert!(!writers::why_not(&bytes).is_empty());
                 return;
             };
             assert!(writers::is_one(&bytes));
             let mut again = request.encode().to_vec();
-            if let writers::Request::Propose { command, .. } = &request {
+            if let writers::LeaseRequest::Propose { command, .. } = &request {
                 again.extend_from_slice(command);
             } else {
-                assert_eq!(writers::Request::decode(&bytes.slice(..bytes.len() - 1)), None, "cut short");
+                assert_eq!(writers::LeaseRequest::decode(&bytes.slice(..bytes.len() - 1)), None, "cut short");
             }
             assert_eq!(again, bytes);
         }
         1 => {
-            let Some(answer) = writers::Answer::decode(&bytes) else { return };
-            assert_eq!(writers::Answer::decode(&answer.encode()), Some(answer));
+            let Some(answer) = writers::LeaseAnswer::decode(&bytes) else { return };
+            assert_eq!(writers::LeaseAnswer::decode(&answer.encode()), Some(answer));
         }
         2 => {
             let Some(forward) = statements::Forward::decode(&bytes) else { return };
@@ -54,11 +54,11 @@ pub fn run(data: &[u8]) {
             assert_eq!(statements::Forward::decode(&forward.encode()), Some(forward));
         }
         3 => {
-            let Some(answer) = statements::Answer::decode(&bytes) else { return };
-            assert_eq!(statements::Answer::decode(&answer.encode()), Some(answer));
+            let Some(answer) = statements::ForwardAnswer::decode(&bytes) else { return };
+            assert_eq!(statements::ForwardAnswer::decode(&answer.encode()), Some(answer));
         }
         7 => {
-            let Some(question) = statements::Question::decode(&bytes) else { return };
+            let Some(question) = statements::ConsentRequest::decode(&bytes) else { return };
             assert!(statements::is_question(&bytes) && !statements::is_request(&bytes));
             assert_eq!(question.encode(), bytes);
         }
@@ -73,7 +73,7 @@ pub fn run(data: &[u8]) {
             assert!(whole.is_none_or(|whole| whole.len() <= max));
         }
         4 => {
-            let Ok(ask) = Ask::decode(bytes.clone()) else { return };
+            let Ok(ask) = TransferRequest::decode(bytes.clone()) else { return };
             assert_eq!(ask.encode()[4..], bytes[4..]);
         }
         5 => {

@@ -1,7 +1,7 @@
 //! Pages of a database, as a damaged disk or archive may give them: 512 bytes each, then what the other state has otherwise, three
 //! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
 
-use crate::core::rows::{Comparison, Error, Go, Pages, Parents, Side, State, pairs};
+use crate::core::rows::{Comparison, Go, Pages, Parents, RowsError, Side, TablesAt, pairs};
 use crate::db::schema;
 use bytes::Bytes;
 
@@ -16,8 +16,8 @@ impl Pages for Image {
         self.0.len() as u32
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, Error> {
-        self.0.get(page as usize - 1).cloned().ok_or(Error::Damaged(page))
+    fn read(&self, page: u32) -> Result<Bytes, RowsError> {
+        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Damaged(page))
     }
 }
 
@@ -41,12 +41,14 @@ pub fn run(data: &[u8]) {
     let _ = compare(&new, &old, None);
 }
 
-fn compare(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<(), Error> {
+fn compare(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<(), RowsError> {
     let (old, new) = (Side::new(old)?, Side::new(new)?);
     let (tables, new_tables) = (schema::tables(&old.schema()?)?, schema::tables(&new.schema()?)?);
     let mut parents = Parents::look(&old, &tables)?;
     let comparison = match changed {
-        Some(changed) => Comparison::new(State { side: &old, tables: &tables }, &new, changed, &mut parents)?,
+        Some(changed) => {
+            Comparison::new(TablesAt { side: &old, tables: &tables }, &new, changed, &mut parents)?
+        }
         None => Comparison::of_all(&old, &new),
     };
     for pair in pairs(&tables, &new_tables) {

@@ -14,7 +14,9 @@ use crate::node::identity::Identity;
 use crate::node::manifest::{Dropped, Manifest};
 use crate::sql::forward as statements;
 use crate::sql::request::Kind;
-use crate::transfer::frames::{Ask, DONE, Offer, decode_pages, encode_hashes, encode_refusal, pages_frame};
+use crate::transfer::frames::{
+    DONE, Offer, TransferRequest, decode_pages, encode_hashes, encode_refusal, pages_frame,
+};
 use bytes::Bytes;
 use files::golden;
 use quire_raft::LogPosition;
@@ -142,8 +144,8 @@ fn golden_side_file() {
 fn golden_change_feed() {
     let (table, events) =
         ("orders".to_owned(), br#"{"op":"DELETE","table":"orders","old_row_id":7}"#.to_vec());
-    let part = segment::Record { index: 77, time: 1_777_630_830_123, more: true, table, events };
-    let last = segment::Record { index: 77, time: 1_777_630_830_123, ..Default::default() };
+    let part = segment::FeedRecord { index: 77, time: 1_777_630_830_123, more: true, table, events };
+    let last = segment::FeedRecord { index: 77, time: 1_777_630_830_123, ..Default::default() };
     let mut bytes = segment::header(DB.0, 76);
     [&part, &last].iter().for_each(|record| record.encode(&mut bytes).unwrap());
     let kept = golden("changes-1", &bytes);
@@ -181,7 +183,7 @@ fn golden_incoming_state() {
 
 #[test]
 fn golden_requests_of_writers() {
-    let acquire = |claim| writers::Request::Acquire {
+    let acquire = |claim| writers::LeaseRequest::Acquire {
         database: DB,
         session: 5,
         ticket: 6,
@@ -192,37 +194,37 @@ fn golden_requests_of_writers() {
     };
     let requests = [
         acquire(None),
-        writers::Request::Propose { database: DB, token: 7, ahead: None, command: Bytes::new() },
-        writers::Request::Release { database: DB, token: 7, linger: true },
-        writers::Request::Settle { database: DB, token: 7, life: 4, id: ID },
+        writers::LeaseRequest::Propose { database: DB, token: 7, ahead: None, command: Bytes::new() },
+        writers::LeaseRequest::Release { database: DB, token: 7, linger: true },
+        writers::LeaseRequest::Settle { database: DB, token: 7, life: 4, id: ID },
         acquire(Some(77)),
-        writers::Request::Propose { database: DB, token: 7, ahead: Some((5, 6)), command: Bytes::new() },
-        writers::Request::Look { database: DB, token: 7, session: 5 },
+        writers::LeaseRequest::Propose { database: DB, token: 7, ahead: Some((5, 6)), command: Bytes::new() },
+        writers::LeaseRequest::Look { database: DB, token: 7, session: 5 },
     ];
     let names = ["acquire", "propose", "release", "settle", "acquire-claimed", "propose-ahead", "look"];
     for (name, request) in names.iter().zip(requests) {
         let kept = golden(&format!("writers-1-{name}"), &request.encode());
-        assert_eq!(writers::Request::decode(&kept.into()), Some(request));
+        assert_eq!(writers::LeaseRequest::decode(&kept.into()), Some(request));
     }
     let refusal = Refusal::new(RefusalCode::Full, "no room");
     let answers = [
-        writers::Answer::Leased(Lease { token: 7, term: 3, head: 76 }),
-        writers::Answer::Refused(refusal),
-        writers::Answer::Done(78),
-        writers::Answer::Unknown("who knows".into()),
-        writers::Answer::NotLeader,
-        writers::Answer::Sign(Sign { pid: 4711, goes_on: true }),
+        writers::LeaseAnswer::Leased(Lease { token: 7, term: 3, head: 76 }),
+        writers::LeaseAnswer::Refused(refusal),
+        writers::LeaseAnswer::Done(78),
+        writers::LeaseAnswer::Unknown("who knows".into()),
+        writers::LeaseAnswer::NotLeader,
+        writers::LeaseAnswer::Sign(Sign { pid: 4711, goes_on: true }),
     ];
     for (name, answer) in ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(answers) {
         let kept = golden(&format!("writers-1-{name}"), &answer.encode());
-        assert_eq!(writers::Answer::decode(&kept), Some(answer));
+        assert_eq!(writers::LeaseAnswer::decode(&kept), Some(answer));
     }
 }
 
 #[test]
 fn golden_transfer_and_statements() {
-    let ask = Ask { hashes: 3, database: DB, at_least: 77 };
-    assert_eq!(Ask::decode(golden("transfer-1-ask", &ask.encode()).into()).unwrap(), ask);
+    let ask = TransferRequest { hashes: 3, database: DB, at_least: 77 };
+    assert_eq!(TransferRequest::decode(golden("transfer-1-ask", &ask.encode()).into()).unwrap(), ask);
     let offer =
         Offer { page_size: 512, position: AT, as_of: 80, checksum: DbChecksum(9), pages: 6, differing: 5 };
     assert_eq!(Offer::decode(golden("transfer-1-state", &offer.encode()).into()).unwrap(), offer);
@@ -237,7 +239,7 @@ fn golden_transfer_and_statements() {
     golden("transfer-1-refused", &encode_refusal("no such database"));
     let mut newer = ask.encode().to_vec();
     newer[1] = 2;
-    let why = Ask::decode(newer.into()).unwrap_err();
+    let why = TransferRequest::decode(newer.into()).unwrap_err();
     assert!(why.contains("version 2"), "{why}");
 
     let forward = statements::Forward {
@@ -254,18 +256,18 @@ fn golden_transfer_and_statements() {
     let kept = golden("statements-1-numbered", &numbered.encode());
     assert_eq!(statements::Forward::decode(&kept.into()), Some(numbered));
     let requests = vec![(7, Some(Bytes::from_static(b"{\"results\":[]}"))), (8, None)];
-    let question = statements::Question { id: ID, requests };
+    let question = statements::ConsentRequest { id: ID, requests };
     let kept = golden("statements-1-question", &question.encode());
-    assert_eq!(statements::Question::decode(&kept.into()), Some(question));
+    assert_eq!(statements::ConsentRequest::decode(&kept.into()), Some(question));
     let kept = golden("statements-1-consent", &statements::encode_consent(&[7, 8]));
     assert_eq!(statements::decode_consent(&kept), Some(vec![7, 8]));
-    let answer = statements::Answer::Response {
+    let answer = statements::ForwardAnswer::Response {
         status: 200,
         retry: false,
         body: Bytes::from_static(b"{\"results\":[]}"),
     };
     let kept = golden("statements-1-answer", &answer.encode());
-    assert_eq!(statements::Answer::decode(&kept.into()), Some(answer));
+    assert_eq!(statements::ForwardAnswer::decode(&kept.into()), Some(answer));
 }
 
 /// One message a line.

@@ -14,7 +14,7 @@ use std::path::Path;
 
 /// A directory can't be recovered.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum RecoveryError {
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The directory belongs to no node, or to another one.
@@ -36,14 +36,14 @@ pub struct Survivor {
 
 impl Survivor {
     /// Locks and opens the directory of a stopped node.
-    pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, Error> {
+    pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, RecoveryError> {
         let identity = dir.join("identity");
         // First, so that no file is created in a directory without a node.
         let found = match std::fs::read_to_string(&identity) {
             Ok(text) => Identity::decode(&text)
-                .map_err(|why| Error::Directory(format!("{}: {why}", identity.display())))?,
+                .map_err(|why| RecoveryError::Directory(format!("{}: {why}", identity.display())))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(Error::Directory(format!(
+                return Err(RecoveryError::Directory(format!(
                     "{} is no node's data directory (there is no file identity in it); nothing to recover",
                     dir.display()
                 )));
@@ -52,13 +52,13 @@ impl Survivor {
         };
         let Identity { cluster, node } = found;
         if let Some(expected) = node_id.filter(|&id| id != node) {
-            return Err(Error::Directory(format!(
+            return Err(RecoveryError::Directory(format!(
                 "{} belongs to node {node}, not to node {expected}",
                 dir.display()
             )));
         }
         let held = lock(&dir.join("lock")).map_err(|error| match error {
-            NodeError::Locked(_) => Error::Directory(format!(
+            NodeError::Locked(_) => RecoveryError::Directory(format!(
                 "a node is running on {}; stop it first. If it still answers, look with `quire status` whether \
                  there is anything to recover at all",
                 dir.display()
@@ -67,7 +67,7 @@ impl Survivor {
         })?;
         let path = dir.join("manifest");
         let manifest = Manifest::load(&path)
-            .map_err(|error| Error::Directory(format!("{}: {error}", path.display())))?;
+            .map_err(|error| RecoveryError::Directory(format!("{}: {error}", path.display())))?;
         let membership = (!manifest.membership.is_empty()).then(|| manifest.membership.into());
         let applied = AppliedState { position: manifest.position, membership, ahead: manifest.ahead };
         let recovery = Recovery::open(&dir.join("raft"), cluster, node, &applied).await?;

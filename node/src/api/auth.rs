@@ -35,7 +35,7 @@ const MAX_CHECKING: usize = 64;
 
 /// The decision about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Authorization {
     Allowed,
     /// It has no name and password, or wrong ones.
     Denied,
@@ -91,12 +91,12 @@ impl Auth {
     }
 
     /// Whether a request with these headers, from this address, has all these permissions.
-    pub async fn check(&self, from: IpAddr, headers: &HeaderMap, needed: &[&str]) -> Verdict {
+    pub async fn check(&self, from: IpAddr, headers: &HeaderMap, needed: &[&str]) -> Authorization {
         let users = self.users();
         let has =
             |perms: &HashSet<String>| perms.contains("all") || needed.iter().all(|perm| grants(perms, perm));
         if has(&users.everyone) {
-            return Verdict::Allowed;
+            return Authorization::Allowed;
         }
         let user = match self.user(&users, from, headers).await {
             Ok(user) => user,
@@ -106,7 +106,7 @@ impl Auth {
             has(&user.perms)
                 || needed.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
         };
-        if all(user) { Verdict::Allowed } else { Verdict::Denied }
+        if all(user) { Authorization::Allowed } else { Authorization::Denied }
     }
 
     /// The user of a request with these headers, if its password is right, and the sender's permissions.
@@ -114,11 +114,11 @@ impl Auth {
         &self,
         from: IpAddr,
         headers: &HeaderMap,
-    ) -> Result<(Option<String>, BTreeSet<String>), Verdict> {
+    ) -> Result<(Option<String>, BTreeSet<String>), Authorization> {
         let users = self.users();
         let user = match self.user(&users, from, headers).await {
             Ok(user) => Some(user),
-            Err(Verdict::Denied) => None,
+            Err(Authorization::Denied) => None,
             Err(verdict) => return Err(verdict),
         };
         let own = user.into_iter().flat_map(|user| &user.perms);
@@ -131,23 +131,23 @@ impl Auth {
         users: &'a Users,
         from: IpAddr,
         headers: &HeaderMap,
-    ) -> Result<&'a User, Verdict> {
+    ) -> Result<&'a User, Authorization> {
         let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Some((name, password)) = value.and_then(users::credentials) else {
-            return Err(Verdict::Denied);
+            return Err(Authorization::Denied);
         };
         let throttle = || lock(&self.throttle);
         let who = digest(&self.key, &[&name]);
         if let Some(seconds) = throttle().put_off(from, who, Instant::now()) {
-            return Err(Verdict::Later(seconds));
+            return Err(Authorization::Later(seconds));
         }
         let user = users.users.iter().find(|user| user.name == name);
         let Some(right) = self.is_right(users, user, &name, password).await else {
-            return Err(Verdict::Later(1));
+            return Err(Authorization::Later(1));
         };
         user.filter(|_| right).ok_or_else(|| {
             throttle().failed(from, who, Instant::now());
-            Verdict::Denied
+            Authorization::Denied
         })
     }
 
@@ -252,7 +252,7 @@ mod tests {
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     async fn allows(auth: &Auth, headers: &HeaderMap, needed: &[&str]) -> bool {
-        auth.check(HERE, headers, needed).await == Verdict::Allowed
+        auth.check(HERE, headers, needed).await == Authorization::Allowed
     }
 
     fn basic(name: &str, password: &str) -> HeaderMap {
@@ -325,14 +325,17 @@ mod tests {
         let mut later = 0;
         for n in 0..30 {
             match auth.check(HERE, &basic("bob", &format!("guess {n}")), &["query"]).await {
-                Verdict::Later(_) => later += 1,
-                verdict => assert_eq!((verdict, later), (Verdict::Denied, 0), "guess {n}"),
+                Authorization::Later(_) => later += 1,
+                verdict => assert_eq!((verdict, later), (Authorization::Denied, 0), "guess {n}"),
             }
         }
         assert!(later >= 10, "{later} of 30 guesses were put off");
-        assert!(matches!(auth.check(HERE, &basic("bob", "plain"), &["query"]).await, Verdict::Later(1..)));
+        assert!(matches!(
+            auth.check(HERE, &basic("bob", "plain"), &["query"]).await,
+            Authorization::Later(1..)
+        ));
         let elsewhere = "192.0.2.1".parse().unwrap();
-        assert_eq!(auth.check(elsewhere, &basic("bob", "plain"), &["query"]).await, Verdict::Allowed);
+        assert_eq!(auth.check(elsewhere, &basic("bob", "plain"), &["query"]).await, Authorization::Allowed);
         assert!(allows(&auth, &basic("ann", "x"), &["query"]).await, "another user");
         assert!(
             allows(&auth, &basic("bob", "no"), &["ready"]).await,
@@ -360,10 +363,10 @@ mod tests {
             (auth.checking.available_permits(), auth.check(from(7777), &known, &["all"]).await)
         };
         let (verdicts, known) = futures_util::future::join(verdicts, known).await;
-        assert_eq!(known, (0, Verdict::Allowed));
-        let put_off = verdicts.iter().filter(|verdict| **verdict == Verdict::Later(1)).count();
+        assert_eq!(known, (0, Authorization::Allowed));
+        let put_off = verdicts.iter().filter(|verdict| **verdict == Authorization::Later(1)).count();
         assert_eq!((put_off, verdicts.len() - put_off), (20, MAX_CHECKING));
-        assert!(!verdicts.contains(&Verdict::Allowed));
+        assert!(!verdicts.contains(&Authorization::Allowed));
     }
 
     /// Where a check has no place, what would cost one is put off.
@@ -376,20 +379,24 @@ mod tests {
         );
         let mixed = auth(&text).unwrap();
         for (name, password) in [("eve", "right"), ("eve", "plain"), ("bob", "right")] {
-            assert_eq!(mixed.check(HERE, &basic(name, password), &["all"]).await, Verdict::Denied, "{name}");
+            assert_eq!(
+                mixed.check(HERE, &basic(name, password), &["all"]).await,
+                Authorization::Denied,
+                "{name}"
+            );
         }
         let _places = mixed.checking.acquire_many(MAX_CHECKING as u32).await.unwrap();
         for (name, password) in [("eve", "right"), ("bob", "wrong"), ("ann", "wrong")] {
             assert_eq!(
                 mixed.check(HERE, &basic(name, password), &["all"]).await,
-                Verdict::Later(1),
+                Authorization::Later(1),
                 "{name}"
             );
         }
         assert!(allows(&mixed, &basic("bob", "plain"), &["all"]).await);
         let plain = auth(r#"[{"username":"bob","password":"plain","perms":["all"]}]"#).unwrap();
         let _places = plain.checking.acquire_many(MAX_CHECKING as u32).await.unwrap();
-        assert_eq!(plain.check(HERE, &basic("eve", "plain"), &["all"]).await, Verdict::Denied);
+        assert_eq!(plain.check(HERE, &basic("eve", "plain"), &["all"]).await, Authorization::Denied);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 use super::Params;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
-use super::sink::{self, Sink};
+use super::sink::{self, BodySink};
 use crate::archive::moment::{Moment, rfc3339};
 use crate::archive::past::Past;
 use crate::backup::dump;
@@ -19,7 +19,7 @@ use crate::backup::stop::Stop;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{self, PeerRequest};
 use crate::db::database::Database;
-use crate::db::export::{Journal, set_journal};
+use crate::db::export::{JournalMode, set_journal};
 use crate::db::sql;
 use crate::db::view::View;
 use crate::node::leader;
@@ -58,7 +58,7 @@ struct Wanted {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Form {
-    File(Journal),
+    File(JournalMode),
     Sql(Vec<String>),
 }
 
@@ -66,8 +66,8 @@ impl Wanted {
     fn new(params: &Params) -> Result<Wanted, String> {
         let tables = params.get("tables").map(|text| text.split(',').map(str::to_owned).collect::<Vec<_>>());
         let form = match params.get("fmt").unwrap_or("binary") {
-            "binary" | "" => Form::File(Journal::Wal),
-            "delete" => Form::File(Journal::Delete),
+            "binary" | "" => Form::File(JournalMode::Wal),
+            "delete" => Form::File(JournalMode::Delete),
             "sql" => Form::Sql(tables.clone().unwrap_or_default()),
             other => return Err(format!("fmt={other}: give binary, delete or sql")),
         };
@@ -282,7 +282,7 @@ fn open(
     Ok((source, headers))
 }
 
-fn send(source: Source, wanted: &Wanted, mut sink: Sink) -> anyhow::Result<()> {
+fn send(source: Source, wanted: &Wanted, mut sink: BodySink) -> anyhow::Result<()> {
     let (sink, sent) = if wanted.compress {
         let mut gzip = GzEncoder::new(sink, Compression::fast());
         let written = write(source, wanted, &mut gzip);
@@ -301,7 +301,7 @@ fn send(source: Source, wanted: &Wanted, mut sink: Sink) -> anyhow::Result<()> {
 }
 
 fn write(source: Source, wanted: &Wanted, out: &mut impl Write) -> anyhow::Result<()> {
-    let journal = if let Form::File(journal) = wanted.form { journal } else { Journal::Wal };
+    let journal = if let Form::File(journal) = wanted.form { journal } else { JournalMode::Wal };
     match source {
         Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
         Source::View(database, view) => view.write_file(&database, journal, out)?,
@@ -319,12 +319,12 @@ fn write(source: Source, wanted: &Wanted, out: &mut impl Write) -> anyhow::Resul
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_past(past: &Past, journal: Journal, out: &mut impl Write) -> anyhow::Result<()> {
+fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> anyhow::Result<()> {
     let mut sum = 0;
     for page in (1..=past.pages()).map(PageNo) {
         let mut image = past.image(page).map_err(|why| anyhow!("the archive: {why}"))?.to_vec();
         if page == PageNo(1) {
-            set_journal(&mut image, Journal::Wal);
+            set_journal(&mut image, JournalMode::Wal);
         }
         sum ^= page_hash(page, &image);
         if page == PageNo(1) {

@@ -17,7 +17,7 @@
 
 use super::common::{self, ARCHIVE, Api, ApiState};
 use super::refused::Refused;
-use super::sink::{self, Sink};
+use super::sink::{self, BodySink};
 use super::tally::Tally;
 use super::{Params, live};
 use crate::archive::changes::{At, Changes, Event, Wanted};
@@ -87,7 +87,7 @@ struct Form {
     says_begin: bool,
 }
 
-fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: Sink) -> io::Result<()> {
+fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::LONGEST), sink.is_gone());
     let may_go_on = || match stop.why() {
         Some(why) => Err(why.to_owned()),
@@ -109,7 +109,7 @@ fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: Sink) -
 }
 
 struct Lines {
-    sink: Sink,
+    sink: BodySink,
     /// The line that is being written.
     open: Option<(At, Json)>,
     /// The counts of a transaction, if requested.

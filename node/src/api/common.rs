@@ -11,7 +11,7 @@
 use super::Params;
 use super::auth::Auth;
 use super::refused::Refused;
-use super::upload::Place;
+use super::upload::LoadPermit;
 use crate::archive::ArchiveError;
 use crate::archive::changes::Wanted;
 use crate::archive::moment::Moment;
@@ -79,8 +79,8 @@ impl Api {
     }
 
     /// Permits a load, unless too many are running.
-    pub(super) fn place_to_load(&self) -> Result<Place, Refused> {
-        Ok(Place::new(place(&self.loads, "loads")?, self.node.socket_path()))
+    pub(super) fn place_to_load(&self) -> Result<LoadPermit, Refused> {
+        Ok(LoadPermit::new(place(&self.loads, "loads")?, self.node.socket_path()))
     }
 }
 

@@ -16,7 +16,7 @@
 //! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would ask for
 //! another one each time that a user lacks a permission. `/console/session` tells the page what the user may do.
 
-use super::auth::Verdict;
+use super::auth::Authorization;
 use super::common::ApiState;
 use super::{Params, body, error, sender};
 use crate::node::Node;
@@ -95,7 +95,7 @@ pub(super) async fn session(State(api): ApiState, params: Params, request: Reque
         None => (None, ["all".to_owned()].into()),
         Some(auth) => match auth.rights(sender(request.extensions()), request.headers()).await {
             Ok(rights) => rights,
-            Err(Verdict::Later(seconds)) => {
+            Err(Authorization::Later(seconds)) => {
                 let retry = [(header::RETRY_AFTER, seconds.to_string())];
                 return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
             }

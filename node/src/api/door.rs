@@ -4,7 +4,7 @@
 //! It is plain code instead of layers of the router, as each layer costs every request a copy of its route
 //! and two allocations.
 
-use super::auth::{self, Auth, Verdict};
+use super::auth::{self, Auth, Authorization};
 use super::common::Api;
 use super::{RQLITE_VERSION, console, counts, error, origin, sender};
 use crate::feed::keep::Feeds;
@@ -82,17 +82,17 @@ impl Door {
         }
         let auth = self.api.auth.as_ref()?;
         match auth.check(sender(extensions), headers, auth::needed(method, uri.path())).await {
-            Verdict::Allowed => None,
-            Verdict::Denied if console::sent(headers) => Some(error(
+            Authorization::Allowed => None,
+            Authorization::Denied if console::sent(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,
                 "this user may not do that, or the password is wrong by now",
             )),
             // No body, as rqlite has it.
-            Verdict::Denied => Some(
+            Authorization::Denied => Some(
                 (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")])
                     .into_response(),
             ),
-            Verdict::Later(seconds) => Some(
+            Authorization::Later(seconds) => Some(
                 (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
             ),
         }

@@ -14,14 +14,14 @@
 
 use super::Params;
 use super::common::{self, Api};
-use super::older::{Archived, Older};
+use super::older::{ArchivedChanges, Older};
 use super::refused::Refused;
 use crate::cluster::catalog;
 use crate::core::command::DbId;
 use crate::feed::event;
 use crate::feed::keep::{Feeds, Over};
-use crate::feed::segment::Record;
-use crate::feed::tail::{Step, Tail};
+use crate::feed::segment::FeedRecord;
+use crate::feed::tail::{Tail, TailItem};
 use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -164,7 +164,7 @@ impl Lines {
         self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
     }
 
-    fn take(&mut self, record: &Record) -> io::Result<()> {
+    fn take(&mut self, record: &FeedRecord) -> io::Result<()> {
         if !record.events.is_empty() && self.wants(&record.table) {
             match &mut self.open {
                 Some(line) if line.len() + record.events.len() <= LINE => line.push(b','),
@@ -260,7 +260,7 @@ impl Follower {
         let _ = pieces.try_send(Err(failed));
     }
 
-    async fn read_archive(mut self, older: Archived) -> io::Result<Follower> {
+    async fn read_archive(mut self, older: ArchivedChanges) -> io::Result<Follower> {
         let reading = spawn_blocking(move || {
             let Follower { lines, pieces, .. } = &mut self;
             let runtime = Handle::current();
@@ -322,16 +322,16 @@ impl Follower {
         let (mut follower, step) = reading.await.map_err(io::Error::other)?;
         let step = step?;
         let (is_last, is_idle) = match &step {
-            Step::Record(_) => (false, false),
-            Step::Wait => {
+            TailItem::Record(_) => (false, false),
+            TailItem::Wait => {
                 follower.mark_if_due(position)?;
                 (false, true)
             }
-            Step::Over(over) => {
+            TailItem::Over(over) => {
                 follower.lines.end(*over)?;
                 (true, false)
             }
-            Step::Gone(oldest) => match follower.fall_back(*oldest).await {
+            TailItem::Gone(oldest) => match follower.fall_back(*oldest).await {
                 Ok(()) => (false, false),
                 Err(why) => {
                     let line = json!({ "oldest": oldest, "error": gone(*oldest) + &why });
@@ -369,10 +369,10 @@ impl Follower {
     }
 
     /// Formats changes up to the size of a piece. Returns why it has ended.
-    fn read(&mut self) -> io::Result<Step> {
+    fn read(&mut self) -> io::Result<TailItem> {
         loop {
             let step = self.tail.step()?;
-            let Step::Record(record) = &step else { return Ok(step) };
+            let TailItem::Record(record) = &step else { return Ok(step) };
             self.lines.take(record)?;
             self.last = record.index;
             if self.lines.out.len() >= PIECE {

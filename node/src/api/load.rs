@@ -12,9 +12,9 @@
 
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
-use super::upload::{self, Place};
+use super::upload::{self, LoadPermit};
 use super::{Params, body};
-use crate::backup::load::{self, Kind, LoadError, Written};
+use crate::backup::load::{self, LoadError, ScriptResult, UploadKind};
 use crate::backup::stop::Stop;
 use crate::cluster::catalog::{self, OpenError};
 use crate::core::command::DbId;
@@ -99,7 +99,7 @@ async fn there(
 
 async fn take(
     api: &Arc<Api>,
-    place: &Place,
+    place: &LoadPermit,
     name: &str,
     params: &Params,
     (patience, is_boot): (Duration, bool),
@@ -114,7 +114,7 @@ async fn take(
     let idle = params.duration("idle")?;
     let staged = upload::receive(api, place, idle, request).await?;
     let kind = staged.kind()?;
-    if is_boot && kind != Kind::File {
+    if is_boot && kind != UploadKind::File {
         return Err("/boot takes a SQLite file; POST a script to /db/load".into());
     }
     let stop = Stop::after(patience);
@@ -123,7 +123,7 @@ async fn take(
     info!(database = name, bytes, ?kind, "received what is to be loaded");
     let socket = node.socket_path();
     // A failed script must not leave an empty database.
-    let (database, written) = if kind == Kind::Script && !params.flag("replace") && found.is_some() {
+    let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
         let database = catalog::open(node, name, false, None).await?;
         let path = database.path().to_owned();
         let written = place.blocking(move || load::add(&staged, (&path, &socket), &stop)).await??;
@@ -161,9 +161,8 @@ async fn take(
     database.settled().await;
     let status = database.status();
     info!(database = name, bytes, index = status.index, pages = status.pages, "loaded");
-    let kind = if kind == Kind::File { "file" } else { "script" };
-    let result =
-        |written: Written| json!({ "last_insert_id": written.last_insert_id, "rows_affected": written.rows });
+    let kind = if kind == UploadKind::File { "file" } else { "script" };
+    let result = |written: ScriptResult| json!({ "last_insert_id": written.last_insert_id, "rows_affected": written.rows });
     let results: Vec<Value> = written.map(result).into_iter().collect();
     Ok(json!({ "results": results, "database": name, "kind": kind, "bytes": bytes, "pages": status.pages,
         "index": status.index }))

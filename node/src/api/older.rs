@@ -7,7 +7,7 @@ use crate::archive::changes::{Changes, Event, Wanted};
 use crate::archive::diff::MayGoOn;
 use crate::archive::moment::Moment;
 use crate::core::command::DbId;
-use crate::feed::event::{Events, Take};
+use crate::feed::event::{Events, TakeRecord};
 use crate::feed::member::Member;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub(super) enum Older {
     Member(Member),
-    Archive(Archived),
+    Archive(ArchivedChanges),
 }
 
 impl Older {
@@ -28,20 +28,20 @@ impl Older {
     ) -> Result<Older, String> {
         match Member::find(&api.node, id, range).await {
             Some(member) => Ok(Older::Member(member)),
-            None => Box::pin(Archived::new(api, name, range)).await.map(Older::Archive),
+            None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
         }
     }
 }
 
-pub(super) struct Archived {
+pub(super) struct ArchivedChanges {
     api: Arc<Api>,
     changes: Changes,
     wanted: Wanted,
     _place: OwnedSemaphorePermit,
 }
 
-impl Archived {
-    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<Archived, String> {
+impl ArchivedChanges {
+    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, String> {
         if api.node.config().archive.is_none() {
             return Err(String::new());
         }
@@ -50,11 +50,11 @@ impl Archived {
         let moments = (Moment::Entry(from), Moment::Entry(to));
         let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
         let changes = changes.map_err(|why| text(&why))?;
-        Ok(Archived { api: api.clone(), changes, wanted: Wanted::default(), _place: place })
+        Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _place: place })
     }
 
     /// Delivers them. Blocks.
-    pub(super) fn read(&self, may_go_on: MayGoOn<'_>, take: Take<'_>) -> io::Result<()> {
+    pub(super) fn read(&self, may_go_on: MayGoOn<'_>, take: TakeRecord<'_>) -> io::Result<()> {
         let mut events: Option<Events> = None;
         let read = self.changes.read(&self.wanted, &self.api.staging, may_go_on, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {

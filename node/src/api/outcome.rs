@@ -3,7 +3,7 @@
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::cluster::outcome::{self, Absent, Outcome};
+use crate::cluster::outcome::{self, Absent, TxnOutcome};
 use axum::extract::State;
 use axum::http::StatusCode;
 use quire_vfs::format::transaction::TxnId;
@@ -30,15 +30,15 @@ pub(super) async fn get(State(api): ApiState, params: Params) -> HttpResult {
     Ok(body(&json(id, outcome::find(node, only, id, base).await), params.flag("pretty")))
 }
 
-fn json(id: TxnId, outcome: Outcome) -> Value {
+fn json(id: TxnId, outcome: TxnOutcome) -> Value {
     let id = id.to_string();
     match outcome {
-        Outcome::Logged { db, index, is_committed } => {
+        TxnOutcome::Logged { db, index, is_committed } => {
             let outcome = if is_committed { "committed" } else { "refused" };
             let why = (!is_committed).then_some(WITHOUT_EFFECT);
             json!({ "id": id, "outcome": outcome, "db": db, "index": index, "why": why })
         }
-        Outcome::Absent(Absent { seen, doubt }) => {
+        TxnOutcome::Absent(Absent { seen, doubt }) => {
             let outcome = if doubt.is_some() { "unknown" } else { "not in the log" };
             let seen = seen.into_iter().map(|(name, since)| json!({ "db": name, "since": since }));
             json!({ "id": id, "outcome": outcome, "why": doubt, "databases": seen.collect::<Vec<_>>() })
@@ -49,7 +49,7 @@ fn json(id: TxnId, outcome: Outcome) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::outcome::{Seen, look_up};
+    use crate::cluster::outcome::{Evidence, look_up};
     use crate::core::head::Fate;
 
     fn told(fate: Option<Fate>) -> Value {
@@ -57,8 +57,8 @@ mod tests {
     }
 
     fn told_with(reaches: Option<bool>, fate: Option<Fate>) -> Value {
-        let other = Seen { db: "other".into(), fate: Some(Fate::Absent(Some(3))), reaches: Some(true) };
-        let seen = [other, Seen { db: "a".into(), fate, reaches }];
+        let other = Evidence { db: "other".into(), fate: Some(Fate::Absent(Some(3))), reaches: Some(true) };
+        let seen = [other, Evidence { db: "a".into(), fate, reaches }];
         json(TxnId::default(), look_up(seen.into_iter()))
     }
 

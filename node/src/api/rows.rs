@@ -9,8 +9,8 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body, upload};
-use crate::backup::import::{self, Column, Commas, Options, Work};
-use crate::backup::load::Kind;
+use crate::backup::import::{self, Commas, ImportColumn, ImportJob, ImportOptions};
+use crate::backup::load::UploadKind;
 use crate::cluster::catalog;
 use crate::node::leader;
 use axum::extract::{Request, State};
@@ -25,12 +25,12 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     if !is_preview && leader::is_given_up(node) {
         return Err(Refused::unavailable("leader not found"));
     }
-    let work = Work { options: options(&params)?, is_preview, foreign_keys: node.config().foreign_keys };
+    let work = ImportJob { options: options(&params)?, is_preview, foreign_keys: node.config().foreign_keys };
     let patience = common::patience(&params)?;
     let place = api.place_to_load()?;
     let database = catalog::open(node, &name, false, None).await?;
     let staged = upload::receive(&api, &place, params.duration("idle")?, request).await?;
-    if matches!(staged.kind(), Ok(Kind::File)) {
+    if matches!(staged.kind(), Ok(UploadKind::File)) {
         return Err("this is a SQLite database, and no text with rows: POST it to /db/load".into());
     }
     let table = work.options.table.clone();
@@ -46,7 +46,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     Ok(body(&answer, params.flag("pretty")))
 }
 
-fn column(column: &Column) -> Value {
+fn column(column: &ImportColumn) -> Value {
     let commas = column.commas.map(|commas| match commas {
         Commas::Decimal => "decimal",
         Commas::Thousands => "thousands",
@@ -54,9 +54,9 @@ fn column(column: &Column) -> Value {
     json!({ "name": column.name, "type": column.kind, "commas": commas })
 }
 
-fn options(params: &Params) -> Result<Options, String> {
+fn options(params: &Params) -> Result<ImportOptions, String> {
     let wrong = |key: &str, value: &str, ways: &str| Err(format!("{key}={value:?}; it can be {ways}"));
-    Ok(Options {
+    Ok(ImportOptions {
         table: params
             .get("table")
             .filter(|table| !table.is_empty())
@@ -80,6 +80,6 @@ fn options(params: &Params) -> Result<Options, String> {
             Some(other) => return wrong("commas", other, "decimal or thousands"),
         },
         does_replace: params.flag("replace"),
-        ..Options::default()
+        ..ImportOptions::default()
     })
 }

@@ -32,7 +32,7 @@ enum Frame {
 }
 
 /// The thread's end.
-pub(super) struct Sink {
+pub(super) struct BodySink {
     frames: mpsc::Sender<Frame>,
     runtime: Handle,
     buffer: BytesMut,
@@ -43,10 +43,10 @@ pub(super) struct Sink {
 }
 
 /// A body and its source. To be called on the runtime that sends it.
-pub(super) fn sink(grace: Duration) -> (Sink, Body) {
+pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
     let (frames, ready) = mpsc::channel(BACKLOG);
     let buffer = BytesMut::with_capacity(PIECE);
-    let sink = Sink { frames, runtime: Handle::current(), buffer, began: Instant::now(), grace, sent: 0 };
+    let sink = BodySink { frames, runtime: Handle::current(), buffer, began: Instant::now(), grace, sent: 0 };
     let body = futures_util::stream::unfold(Some(ready), |ready| async {
         let mut ready = ready?;
         match ready.recv().await {
@@ -66,7 +66,7 @@ fn deadline(began: Instant, now: Instant, grace: Duration, sent: u64) -> Instant
     average.min(now + grace).min(began + LONGEST)
 }
 
-impl Sink {
+impl BodySink {
     fn send(&self, frame: Frame) -> io::Result<()> {
         let late = |why| Err(io::Error::new(io::ErrorKind::TimedOut, why));
         let now = Instant::now();
@@ -116,7 +116,7 @@ impl Sink {
     }
 }
 
-impl Write for Sink {
+impl Write for BodySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() >= PIECE {
             self.hand_on()?;

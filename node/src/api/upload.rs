@@ -29,15 +29,15 @@ const BACKLOG: usize = 8;
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// The place of a load on this node, until the last of its threads has ended, even if the client is gone.
-pub(super) struct Place {
+pub(super) struct LoadPermit {
     permit: Arc<OwnedSemaphorePermit>,
     /// Where the node lets apps write.
     socket: PathBuf,
 }
 
-impl Place {
-    pub(super) fn new(permit: OwnedSemaphorePermit, socket: PathBuf) -> Place {
-        Place { permit: Arc::new(permit), socket }
+impl LoadPermit {
+    pub(super) fn new(permit: OwnedSemaphorePermit, socket: PathBuf) -> LoadPermit {
+        LoadPermit { permit: Arc::new(permit), socket }
     }
 
     pub(super) fn blocking<T: Send + 'static>(
@@ -97,7 +97,7 @@ fn next_within(idle: Duration, taken: Duration, sent: u64) -> Option<Duration> {
 /// Stages a body whose client may be silent for the time `idle`. The disk is written on a thread of its own.
 pub(super) async fn receive(
     api: &Arc<Api>,
-    place: &Place,
+    place: &LoadPermit,
     idle: Option<Duration>,
     request: Request,
 ) -> Result<Staged, Refused> {

@@ -56,7 +56,7 @@ impl File {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Files {
+pub(crate) struct ArchiveFiles {
     /// By `max`.
     pub(crate) ltx: Vec<File>,
     pub(crate) journals: Vec<File>,
@@ -89,7 +89,7 @@ pub(crate) fn cover<'a>(files: impl Iterator<Item = &'a File>, mut at: u64, thro
     chosen
 }
 
-impl Files {
+impl ArchiveFiles {
     pub(crate) fn extend(&mut self, files: impl IntoIterator<Item = File>) {
         for file in files {
             match file.level {
@@ -101,7 +101,7 @@ impl Files {
         }
     }
 
-    pub(crate) fn sorted(mut self) -> Files {
+    pub(crate) fn sorted(mut self) -> ArchiveFiles {
         // If two end with the same entry, the one with all pages comes first.
         self.ltx.sort_unstable_by_key(|file| (file.max, file.min));
         self.journals.sort_unstable_by_key(|file| (file.max, file.min));
@@ -175,7 +175,7 @@ impl Files {
     }
 
     /// The others.
-    pub(crate) fn without(&self, gone: &HashSet<File>) -> Files {
+    pub(crate) fn without(&self, gone: &HashSet<File>) -> ArchiveFiles {
         let mut files = self.clone();
         files.ltx.retain(|file| !gone.contains(file));
         files.journals.retain(|file| !gone.contains(file));
@@ -207,10 +207,13 @@ pub(crate) async fn header(folder: &Folder, file: &File) -> Result<ltx::Header, 
 }
 
 /// The first and last transaction of a journal.
-pub(crate) async fn records(folder: &Folder, file: &File) -> Result<Vec<journal::Record>, ArchiveError> {
+pub(crate) async fn records(
+    folder: &Folder,
+    file: &File,
+) -> Result<Vec<journal::JournalRecord>, ArchiveError> {
     let (mut journal, mut all) = (Journal::open(folder, file).await?, Vec::new());
     while let Some(next) = journal.next().await? {
-        if let journal::Next::Record(record) = next {
+        if let journal::JournalItem::Record(record) = next {
             all.push(record);
         }
     }
@@ -221,8 +224,8 @@ pub(crate) async fn records(folder: &Folder, file: &File) -> Result<Vec<journal:
 mod tests {
     use super::*;
 
-    fn files(all: &[(u8, u64, u64)]) -> Files {
-        let mut files = Files::default();
+    fn files(all: &[(u8, u64, u64)]) -> ArchiveFiles {
+        let mut files = ArchiveFiles::default();
         files.extend(all.iter().map(|&(level, min, max)| File::new(level, min, max)));
         files.sorted()
     }

@@ -2,13 +2,13 @@
 //! after it. It needs only the archive.
 
 use super::chain::{File, cover};
-use super::diff::{MayGoOn, Reading};
+use super::diff::{AwaitedPast, MayGoOn};
 use super::past::Past;
 use super::reader::Journal;
-use super::replay::{Replay, State};
+use super::replay::{Replay, ReplayedState};
 use super::store::Folder;
 use super::summary::holes;
-use super::written::Next;
+use super::written::NextPages;
 use super::{ArchiveError, journal};
 use crate::core::rows::{self, Change, Object, Pair, Row, Table, Value};
 use crate::db::changed::Changed;
@@ -55,14 +55,14 @@ pub struct At {
     pub time: u64,
 }
 
-pub type Take<'a> = &'a mut dyn FnMut(At, Event<'_>) -> io::Result<()>;
+pub type TakeEvent<'a> = &'a mut dyn FnMut(At, Event<'_>) -> io::Result<()>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ChangesError {
     #[error("the archive: {0}")]
     Archive(#[from] ArchiveError),
     #[error("the rows at entry {0}: {1}")]
-    Rows(u64, rows::Error),
+    Rows(u64, rows::RowsError),
     #[error("there was no table {0} in that time")]
     NoTable(String),
     /// The pages can't be kept, or the receiver of the changes has ended.
@@ -102,9 +102,9 @@ impl Changes {
         wanted: &Wanted,
         directory: &Path,
         may_go_on: MayGoOn<'_>,
-        take: Take<'_>,
+        take: TakeEvent<'_>,
     ) -> Result<(), ChangesError> {
-        let base = self.base.as_deref().map(|past| Reading { past, may_go_on });
+        let base = self.base.as_deref().map(|past| AwaitedPast { past, may_go_on });
         let at = self.base.as_ref().map_or(0, |base| base.index);
         let replay = Replay::new(base, directory)?;
         let missing = wanted.tables.clone();
@@ -156,7 +156,7 @@ struct Reader<'a> {
     /// Requested tables that didn't exist yet.
     missing: Vec<String>,
     changed: Changed,
-    take: Take<'a>,
+    take: TakeEvent<'a>,
 }
 
 impl Reader<'_> {
@@ -169,10 +169,10 @@ impl Reader<'_> {
                 continue;
             }
             let mut journal = runtime.block_on(Journal::open(folder, &file))?;
-            let (mut is_first, mut next, mut record) = (file.is_first(), Next::default(), None);
+            let (mut is_first, mut next, mut record) = (file.is_first(), NextPages::default(), None);
             while let Some(found) = runtime.block_on(journal.next())? {
                 match found {
-                    journal::Next::Record(found) => {
+                    journal::JournalItem::Record(found) => {
                         may_go_on().map_err(io::Error::other)?;
                         if found.index > self.changes.through {
                             return Ok(());
@@ -182,7 +182,7 @@ impl Reader<'_> {
                         }
                         record = Some((found, found.pieces)).filter(|_| found.index > self.at);
                     }
-                    journal::Next::Piece(_, txn) => {
+                    journal::JournalItem::Piece(_, txn) => {
                         let Some((record, left)) = &mut record else { continue };
                         self.replay.take(&mut next, &txn)?;
                         *left -= 1;
@@ -213,17 +213,17 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn transaction(&mut self, at: At, next: Next) -> Result<(), ChangesError> {
+    fn transaction(&mut self, at: At, next: NextPages) -> Result<(), ChangesError> {
         self.compare(at, &next).map_err(|error| match error {
-            rows::Error::Taker(error) => ChangesError::Io(error),
+            rows::RowsError::Taker(error) => ChangesError::Io(error),
             error => ChangesError::Rows(at.index, error),
         })?;
         self.replay.apply(next);
         Ok(())
     }
 
-    fn compare(&mut self, at: At, next: &Next) -> Result<(), rows::Error> {
-        let [before, after] = [None, Some(next)].map(|next| State { replay: &self.replay, next });
+    fn compare(&mut self, at: At, next: &NextPages) -> Result<(), rows::RowsError> {
+        let [before, after] = [None, Some(next)].map(|next| ReplayedState { replay: &self.replay, next });
         let Reader { wanted, missing, changed, take, .. } = self;
         changed.compare(
             (&before, &after),
@@ -241,7 +241,11 @@ impl Reader<'_> {
 
 impl Wanted {
     /// The requested tables of a state.
-    fn tables(&self, schema: &[Object], missing: &mut Vec<String>) -> Result<Vec<Arc<Table>>, rows::Error> {
+    fn tables(
+        &self,
+        schema: &[Object],
+        missing: &mut Vec<String>,
+    ) -> Result<Vec<Arc<Table>>, rows::RowsError> {
         let mut all = schema::tables(schema)?;
         let is_it = |table: &Table, name: &String| name.eq_ignore_ascii_case(&table.name);
         missing.retain(|name| !all.iter().any(|table| is_it(table, name)));

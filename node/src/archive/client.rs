@@ -43,16 +43,16 @@ pub(super) trait Uploads: ObjectStore + MultipartStore {}
 impl<S: ObjectStore + MultipartStore> Uploads for S {}
 
 /// A store, as files are read from it and written to it.
-pub(super) struct Client {
+pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// Requests have no time limit, as a part may be large, and the line slow.
     pub(super) uploads: Arc<dyn Uploads>,
     pub(super) dialect: Dialect,
 }
 
-impl Client {
+impl StoreClient {
     /// The client of a store on a network; `None` for a directory.
-    pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Option<Client>> {
+    pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Option<StoreClient>> {
         let (retry_timeout, max_retries) = RETRIES;
         let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
         let client = match scheme {
@@ -60,7 +60,7 @@ impl Client {
                 // Files are removed one by one, and not all stores can do more at once.
                 let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
                 let builder = builder.with_disable_bulk_delete(true);
-                Client::new(Dialect::S3, |options| {
+                StoreClient::new(Dialect::S3, |options| {
                     let builder = builder.clone().with_client_options(from_env("AWS_", options));
                     let credentials = Explained(builder.clone().build()?.credentials().clone());
                     builder.with_credentials(Arc::new(credentials)).build()
@@ -68,13 +68,13 @@ impl Client {
             }
             ObjectStoreScheme::GoogleCloudStorage => {
                 let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
-                Client::new(Dialect::Google, |options| {
+                StoreClient::new(Dialect::Google, |options| {
                     builder.clone().with_client_options(from_env("GOOGLE_", options)).build()
                 })
             }
             ObjectStoreScheme::MicrosoftAzure => {
                 let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry);
-                Client::new(Dialect::Azure, |options| {
+                StoreClient::new(Dialect::Azure, |options| {
                     builder.clone().with_client_options(from_env("AZURE_", options)).build()
                 })
             }
@@ -86,17 +86,17 @@ impl Client {
     pub(super) fn new<S: Uploads>(
         dialect: Dialect,
         build: impl Fn(ClientOptions) -> Result<S>,
-    ) -> Result<Client> {
+    ) -> Result<StoreClient> {
         // Self-hosted stores often use HTTP.
         let plain = ClientOptions::new().with_timeout_disabled().with_allow_http(true);
         let store = Arc::new(build(plain.clone().with_read_timeout(SILENCE))?);
-        Ok(Client { store, uploads: Arc::new(build(plain)?), dialect })
+        Ok(StoreClient { store, uploads: Arc::new(build(plain)?), dialect })
     }
 
     #[cfg(test)]
-    pub(super) fn in_memory() -> Client {
+    pub(super) fn in_memory() -> StoreClient {
         let store = Arc::new(object_store::memory::InMemory::new());
-        Client { store: store.clone(), uploads: store, dialect: Dialect::S3 }
+        StoreClient { store: store.clone(), uploads: store, dialect: Dialect::S3 }
     }
 }
 

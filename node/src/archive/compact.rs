@@ -4,10 +4,10 @@
 //! Merged files stay until the next round, for readers that have just listed them.
 
 use super::ArchiveError;
-use super::chain::{File, Files, JOURNAL};
+use super::chain::{ArchiveFiles, File, JOURNAL};
 use super::expire::{Limit, expire};
 use super::merge;
-use super::reader::{Journal, Pages};
+use super::reader::{Journal, LtxPages};
 use super::store::Folder;
 use super::upload::upload_end;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -25,7 +25,7 @@ async fn read_all(folder: &Folder, file: &File) -> Result<(), ArchiveError> {
         let mut journal = Journal::open(folder, file).await?;
         while journal.next().await?.is_some() {}
     } else {
-        let mut pages = Pages::open(folder, file).await?;
+        let mut pages = LtxPages::open(folder, file).await?;
         while pages.next.is_some() {
             pages.advance().await?;
         }
@@ -51,7 +51,11 @@ pub(super) async fn is_sound(folder: &Folder, file: &File) -> Result<bool, Archi
 
 /// Removes files with entries after `recorded` that aren't whole: they were being written to a directory when its machine
 /// lost power.
-pub(super) async fn mend(folder: &Folder, files: &mut Files, recorded: u64) -> Result<(), ArchiveError> {
+pub(super) async fn mend(
+    folder: &Folder,
+    files: &mut ArchiveFiles,
+    recorded: u64,
+) -> Result<(), ArchiveError> {
     for files in [&mut files.ltx, &mut files.journals] {
         let mut whole = Vec::with_capacity(files.len());
         for file in std::mem::take(files) {
@@ -65,7 +69,7 @@ pub(super) async fn mend(folder: &Folder, files: &mut Files, recorded: u64) -> R
 }
 
 /// Whether there is something to do in a database's folder.
-pub(super) fn is_due(files: &Files, limit: Option<&Limit>) -> bool {
+pub(super) fn is_due(files: &ArchiveFiles, limit: Option<&Limit>) -> bool {
     files.all().any(|file| file.size == 0)
         || limit.is_some_and(|limit| limit.is_due(files))
         || !merge::merged(files).is_empty()

@@ -6,7 +6,7 @@
 use super::ArchiveError;
 use super::past::Past;
 use crate::core::rows::{
-    self, Change, Comparison, Go, Object, Pages, Pair, Parents, Row, Side, State, Table,
+    self, Change, Comparison, Go, Object, Pages, Pair, Parents, Row, Side, Table, TablesAt,
 };
 use crate::db::schema;
 use bytes::Bytes;
@@ -24,19 +24,19 @@ const HELD: usize = 64 << 20;
 pub type MayGoOn<'a> = &'a dyn Fn() -> Result<(), String>;
 
 /// A past state, while its client still waits.
-pub(super) struct Reading<'a> {
+pub(super) struct AwaitedPast<'a> {
     pub(super) past: &'a Past,
     pub(super) may_go_on: MayGoOn<'a>,
 }
 
-impl Pages for Reading<'_> {
+impl Pages for AwaitedPast<'_> {
     fn count(&self) -> u32 {
         self.past.pages()
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, rows::Error> {
-        (self.may_go_on)().map_err(rows::Error::Read)?;
-        self.past.image(PageNo(page)).map_err(|error| rows::Error::Read(error.to_string()))
+    fn read(&self, page: u32) -> Result<Bytes, rows::RowsError> {
+        (self.may_go_on)().map_err(rows::RowsError::Read)?;
+        self.past.image(PageNo(page)).map_err(|error| rows::RowsError::Read(error.to_string()))
     }
 }
 
@@ -48,7 +48,7 @@ pub struct Diff {
 }
 
 /// Takes a table with another SQL, or a row of it that has changed.
-pub type Take<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<Go, rows::Error>;
+pub type TakeDifference<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<Go, rows::RowsError>;
 
 /// The schemas and pages of the two states.
 struct Both<'s> {
@@ -83,9 +83,9 @@ impl Diff {
     fn compare<T>(
         &self,
         may_go_on: MayGoOn<'_>,
-        work: impl FnOnce(Both<'_>) -> Result<T, rows::Error>,
-    ) -> Result<T, rows::Error> {
-        let [old, new] = self.states.each_ref().map(|past| Reading { past, may_go_on });
+        work: impl FnOnce(Both<'_>) -> Result<T, rows::RowsError>,
+    ) -> Result<T, rows::RowsError> {
+        let [old, new] = self.states.each_ref().map(|past| AwaitedPast { past, may_go_on });
         let (old, new) = (Side::new(&old)?, Side::new(&new)?);
         let (was, is) = (old.schema()?, new.schema()?);
         let tables = schema::tables(&was)?;
@@ -94,7 +94,7 @@ impl Diff {
         let (mut parents, comparison);
         if is_comparable {
             parents = Parents::look(&old, &tables)?;
-            let state = State { side: &old, tables: &tables };
+            let state = TablesAt { side: &old, tables: &tables };
             comparison = Comparison::new(state, &new, &self.changed, &mut parents)?;
         } else {
             parents = Parents::default();
@@ -106,7 +106,11 @@ impl Diff {
     /// Hands over the tables that have another SQL, and the rows that have changed, paired by their primary keys. `take` says when it
     /// has enough of a table. The rows of a table that is gone are left out. Returns the indexes, views and triggers with another SQL, as
     /// JSON: `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
-    pub fn changes(&self, may_go_on: MayGoOn<'_>, take: Take<'_>) -> Result<Vec<Value>, rows::Error> {
+    pub fn changes(
+        &self,
+        may_go_on: MayGoOn<'_>,
+        take: TakeDifference<'_>,
+    ) -> Result<Vec<Value>, rows::RowsError> {
         self.compare(may_go_on, |mut both| {
             for pair in rows::pairs(both.tables, both.new_tables) {
                 let told = match self.is_backwards {
@@ -136,11 +140,11 @@ impl Diff {
     /// The differences as JSON: `{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}` with the values as
     /// SQL has them and one row more than `limit` if there are more, or `"more": true` if they are too large;
     /// and `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
-    pub fn differences(&self, limit: usize, may_go_on: MayGoOn<'_>) -> Result<Vec<Value>, rows::Error> {
+    pub fn differences(&self, limit: usize, may_go_on: MayGoOn<'_>) -> Result<Vec<Value>, rows::RowsError> {
         self.compare(may_go_on, |both| self.listed(both, limit))
     }
 
-    fn listed(&self, both: Both<'_>, limit: usize) -> Result<Vec<Value>, rows::Error> {
+    fn listed(&self, both: Both<'_>, limit: usize) -> Result<Vec<Value>, rows::RowsError> {
         let Both { was, is, tables, new_tables, comparison, mut parents } = both;
         let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
         let print = Connection::open_in_memory()?;
@@ -267,7 +271,7 @@ impl Found {
 }
 
 /// Formats a row as SQL.
-fn line(print: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rows::Error> {
+fn line(print: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rows::RowsError> {
     let mut line = vec![json!(mark)];
     for column in table.declared() {
         if !table.columns[column].is_generated {
@@ -278,7 +282,7 @@ fn line(print: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Valu
 }
 
 /// Formats a value as SQL.
-pub(super) fn quoted(print: &Connection, value: &rows::Value) -> Result<String, rows::Error> {
+pub(super) fn quoted(print: &Connection, value: &rows::Value) -> Result<String, rows::RowsError> {
     let value = ToSqlOutput::Borrowed(schema::value_ref(value));
     let text = print.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {
         Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes().unwrap_or_default()).into_owned())

@@ -15,9 +15,10 @@ pub(super) const ATTEMPTS: u32 = 5;
 /// Pause between attempts, which grows with their number.
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
-pub(super) type Part = BoxStream<'static, object_store::Result<Bytes>>;
+pub(super) type ByteStream = BoxStream<'static, object_store::Result<Bytes>>;
 /// Asks for the bytes from an offset on.
-pub(super) type Ask = Box<dyn Fn(u64) -> BoxFuture<'static, Result<Part, ArchiveError>> + Send>;
+pub(super) type RangeRequest =
+    Box<dyn Fn(u64) -> BoxFuture<'static, Result<ByteStream, ArchiveError>> + Send>;
 
 pub(super) struct Download {
     name: String,
@@ -27,12 +28,12 @@ pub(super) struct Download {
     told: u64,
     /// Since something came.
     attempts: u32,
-    bytes: Part,
-    ask: Ask,
+    bytes: ByteStream,
+    ask: RangeRequest,
 }
 
 impl Download {
-    pub(super) fn new(name: String, size: u64, bytes: Part, ask: Ask) -> Download {
+    pub(super) fn new(name: String, size: u64, bytes: ByteStream, ask: RangeRequest) -> Download {
         Download { name, size, came: 0, told: 0, attempts: 0, bytes, ask }
     }
 
@@ -89,7 +90,7 @@ mod tests {
     const SIZE: u64 = 100;
 
     /// What a store sends from an offset on, before it goes silent or ends.
-    fn part(from: u64, bytes: u64, is_silent: bool) -> Part {
+    fn part(from: u64, bytes: u64, is_silent: bool) -> ByteStream {
         let sent = stream::iter((from..SIZE.min(from + bytes)).map(|byte| Ok(Bytes::from(vec![byte as u8]))));
         if is_silent { sent.chain(stream::pending()).boxed() } else { sent.boxed() }
     }
@@ -106,13 +107,14 @@ mod tests {
     async fn the_rest_is_asked_for_as_long_as_something_comes() {
         let whole: Vec<u8> = (0..SIZE as u8).collect();
         for is_silent in [true, false] {
-            let ask: Ask = Box::new(move |from| Box::pin(async move { Ok(part(from, 3, is_silent)) }));
+            let ask: RangeRequest =
+                Box::new(move |from| Box::pin(async move { Ok(part(from, 3, is_silent)) }));
             let began = tokio::time::Instant::now();
             let found = read(Download::new("a".into(), SIZE, part(0, 3, is_silent), ask)).await;
             assert_eq!(found, Ok(whole.clone()));
             assert!(!is_silent || began.elapsed() > 30 * SILENCE, "longer than any deadline");
         }
-        let ask: Ask = Box::new(|from| Box::pin(async move { Ok(part(from, 0, true)) }));
+        let ask: RangeRequest = Box::new(|from| Box::pin(async move { Ok(part(from, 0, true)) }));
         let why = read(Download::new("a".into(), SIZE, part(0, 3, true), ask)).await.unwrap_err();
         assert!(why.contains("nothing has come"), "{why}");
     }

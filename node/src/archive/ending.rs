@@ -18,13 +18,13 @@ const ASK: Duration = Duration::from_secs(1);
 const LEAST: Duration = Duration::from_secs(1);
 
 /// The node that stops last.
-pub(crate) struct Last<'a> {
+pub(crate) struct LastNode<'a> {
     node: &'a Arc<Node>,
     until: Instant,
 }
 
 /// This node, if it has an archive and no other node will upload to it.
-pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<Last<'_>> {
+pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<LastNode<'_>> {
     // A node whose log has failed ends at once.
     let takes_part = node.raft_status().running.is_ok() && node.leadership().removed().is_none();
     if node.config().archive.is_none() || !takes_part {
@@ -38,7 +38,7 @@ pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<Last<'_>> {
         return None;
     }
     node.archive().end(Ending::Soon);
-    Some(Last { node, until })
+    Some(LastNode { node, until })
 }
 
 /// Whether another leader continues, or enough nodes do to elect one.
@@ -62,7 +62,7 @@ async fn goes_on(node: &Arc<Node>, id: NodeId) -> bool {
     matches!(answer, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
 }
 
-impl Last<'_> {
+impl LastNode<'_> {
     fn left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }

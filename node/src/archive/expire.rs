@@ -2,7 +2,7 @@
 //! enough, too, so this also says when a database has to be uploaded with all pages.
 
 use super::ArchiveError;
-use super::chain::{File, Files, SNAPSHOT, cover, header};
+use super::chain::{ArchiveFiles, File, SNAPSHOT, cover, header};
 use super::compact::is_sound;
 use super::store::Folder;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -46,7 +46,7 @@ impl Limit {
     }
 
     /// Entries at which removable files may end, newest first. The files' own times aren't known yet.
-    fn cuts(&self, files: &Files) -> Vec<File> {
+    fn cuts(&self, files: &ArchiveFiles) -> Vec<File> {
         let bases = files.ltx.iter().filter(|file| file.level == SNAPSHOT);
         let ends = files.journals.iter().filter(|file| file.is_end());
         let old = bases.chain(ends).filter(|file| file.changed <= self.oldest());
@@ -57,13 +57,13 @@ impl Limit {
     }
 
     /// Whether some files may be too old.
-    pub(super) fn is_due(&self, files: &Files) -> bool {
+    pub(super) fn is_due(&self, files: &ArchiveFiles) -> bool {
         !self.cuts(files).is_empty()
     }
 }
 
 /// Whether a database has to be uploaded with all pages again.
-pub(super) fn needs_whole(files: &Files, limit: Option<&Limit>) -> bool {
+pub(super) fn needs_whole(files: &ArchiveFiles, limit: Option<&Limit>) -> bool {
     let Some(base) = files.ltx.iter().rfind(|file| file.level == SNAPSHOT) else {
         // The first one never came, though later ones did.
         return files.all().any(|file| !file.is_first() && !file.is_end());
@@ -78,7 +78,11 @@ pub(super) fn needs_whole(files: &Files, limit: Option<&Limit>) -> bool {
 }
 
 /// Removes files that no state within the limit needs. False: there are none.
-pub(super) async fn expire(folder: &Folder, files: &Files, limit: &Limit) -> Result<bool, ArchiveError> {
+pub(super) async fn expire(
+    folder: &Folder,
+    files: &ArchiveFiles,
+    limit: &Limit,
+) -> Result<bool, ArchiveError> {
     for cut in limit.cuts(files) {
         let time = match cut.level {
             SNAPSHOT => header(folder, &cut).await.map(|header| header.time),

@@ -10,8 +10,8 @@ mod whole;
 
 use super::chain::header;
 use super::compact;
-use super::judge::{Effect, Judge};
-use super::store::{Archive, Head, abort_unfinished};
+use super::judge::{ArchiveJudge, Effect};
+use super::store::{Archive, ArchiveHead, abort_unfinished};
 use super::survey::Survey;
 use super::upload::{Batch, upload_end};
 use super::{ArchiveError, journal};
@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-use uploads::{Uploaded, Waiting};
+use uploads::{UploadQueue, Uploaded};
 use whole::{Delayed, Whole};
 
 /// The default time between uploads: to a directory, and to a store, which charges for each one.
@@ -162,7 +162,7 @@ async fn clear(node: &Node, archive: &Archive) {
 }
 
 /// Reads the archive's own record. Fails if it existed before and is missing now.
-fn look_at(node: &Node, head: Option<&Head>) -> Result<(), ArchiveError> {
+fn look_at(node: &Node, head: Option<&ArchiveHead>) -> Result<(), ArchiveError> {
     match node.archive().found(head.map(|head| head.index)) {
         true => Ok(()),
         false => Err(ArchiveError::Gone),
@@ -263,7 +263,7 @@ async fn feed(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError>
 #[derive(Debug)]
 struct Chain {
     name: String,
-    judge: Judge,
+    judge: ArchiveJudge,
     /// The last uploaded entry.
     archived: u64,
     /// The last entry that is uploaded or being uploaded; 0: the next file has all pages.
@@ -285,7 +285,7 @@ struct Chain {
     /// The number of gaps, by the last survey.
     holes: Option<usize>,
     /// Gathered transactions, to be uploaded next.
-    gathered: Vec<(journal::Record, Bytes)>,
+    gathered: Vec<(journal::JournalRecord, Bytes)>,
 }
 
 struct Feeder<'a> {
@@ -296,7 +296,7 @@ struct Feeder<'a> {
     next: u64,
     chains: BTreeMap<DbId, Chain>,
     /// Databases with gathered transactions, by the entry of the first one.
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, UploadQueue>,
     /// Its size.
     bytes: usize,
     uploads: JoinSet<Result<Uploaded, ArchiveError>>,
@@ -305,7 +305,7 @@ struct Feeder<'a> {
     began: (Instant, u64),
     kept: Instant,
     /// The archive's own record, as last read or written, and the times of both.
-    written: Option<Head>,
+    written: Option<ArchiveHead>,
     recorded: Instant,
     refreshed: Instant,
     wholes: JoinSet<Whole>,
@@ -324,7 +324,7 @@ impl Chain {
     fn new(name: &str, last: u64, archived: u64) -> Chain {
         Chain {
             name: name.to_owned(),
-            judge: Judge::new(last),
+            judge: ArchiveJudge::new(last),
             archived,
             sent: archived,
             is_uploading: false,
@@ -501,7 +501,7 @@ impl<'a> Feeder<'a> {
                     Effect::Nothing => {}
                     Effect::Change(parts) => {
                         chain.newest = (position.index, chain.time(position.index, time));
-                        let record = journal::Record {
+                        let record = journal::JournalRecord {
                             index: position.index,
                             time: chain.newest.1,
                             checksum: head.checksum,
@@ -562,7 +562,7 @@ impl<'a> Feeder<'a> {
         // second may be missing.
         let complete = files.complete_after(chain.archived, id.0);
         if complete > chain.archived.max(id.0) {
-            chain.judge = Judge::new(complete);
+            chain.judge = ArchiveJudge::new(complete);
             (chain.archived, chain.sent) = (complete, complete);
         }
         chain.is_checked = true;

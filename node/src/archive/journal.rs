@@ -27,7 +27,7 @@ const STEP: usize = 1 << 10;
 
 /// A transaction without its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct JournalRecord {
     pub index: u64,
     /// When it was committed, in milliseconds since 1970.
     pub time: u64,
@@ -36,18 +36,18 @@ pub struct Record {
     pub pieces: u32,
 }
 
-pub struct Encoder(zstd::stream::write::Encoder<'static, Vec<u8>>);
+pub struct JournalEncoder(zstd::stream::write::Encoder<'static, Vec<u8>>);
 
-impl Encoder {
-    pub fn new() -> std::io::Result<Encoder> {
+impl JournalEncoder {
+    pub fn new() -> std::io::Result<JournalEncoder> {
         let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), LEVEL)?;
         encoder.window_log(WINDOW)?;
         encoder.include_checksum(true)?;
-        Ok(Encoder(encoder))
+        Ok(JournalEncoder(encoder))
     }
 
     /// Begins a transaction; its pieces must follow.
-    pub fn record(&mut self, record: &Record) -> std::io::Result<()> {
+    pub fn record(&mut self, record: &JournalRecord) -> std::io::Result<()> {
         let mut head = [0; HEAD_SIZE];
         for (at, word) in [(0, record.index), (8, record.time), (16, record.checksum.0)] {
             head[at..at + 8].copy_from_slice(&word.to_le_bytes());
@@ -74,15 +74,15 @@ impl Encoder {
 
 /// An item of a journal.
 #[derive(Debug)]
-pub enum Next<'a> {
+pub enum JournalItem<'a> {
     /// A transaction begins.
-    Record(Record),
+    Record(JournalRecord),
     /// A piece of it, encoded and decoded.
     Piece(&'a [u8], Transaction<'a>),
 }
 
 /// Reads a journal as its bytes come.
-pub struct Decoder {
+pub struct JournalDecoder {
     decoder: zstd::stream::write::Decoder<'static, Vec<u8>>,
     input: BytesMut,
     /// Decompressed bytes that weren't read yet.
@@ -93,13 +93,13 @@ pub struct Decoder {
     has_ended: bool,
 }
 
-impl Decoder {
+impl JournalDecoder {
     /// Begins to read.
-    pub fn new() -> std::io::Result<Decoder> {
+    pub fn new() -> std::io::Result<JournalDecoder> {
         let mut decoder = zstd::stream::write::Decoder::new(Vec::new())?;
         decoder.window_log_max(WINDOW)?;
         let (input, buffer, piece) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
-        Ok(Decoder { decoder, input, buffer, left: 0, piece, has_ended: false })
+        Ok(JournalDecoder { decoder, input, buffer, left: 0, piece, has_ended: false })
     }
 
     pub fn push(&mut self, bytes: &[u8]) {
@@ -149,7 +149,7 @@ impl Decoder {
     }
 
     /// Reads the next item, if it is complete.
-    pub fn read(&mut self) -> Result<Option<Next<'_>>, String> {
+    pub fn read(&mut self) -> Result<Option<JournalItem<'_>>, String> {
         if !self.is_ready()? {
             return Ok(None);
         }
@@ -158,7 +158,7 @@ impl Decoder {
             self.piece.advance(4);
             self.left -= 1;
             let txn = Transaction::decode(&self.piece).map_err(|error| error.to_string())?;
-            return Ok(Some(Next::Piece(&self.piece, txn)));
+            return Ok(Some(JournalItem::Piece(&self.piece, txn)));
         }
         let mut head = self.buffer.split_to(HEAD_SIZE);
         let (index, time, checksum) = (head.get_u64_le(), head.get_u64_le(), DbChecksum(head.get_u64_le()));
@@ -166,7 +166,7 @@ impl Decoder {
         if self.left == 0 {
             return Err(format!("transaction {index} has no pages"));
         }
-        Ok(Some(Next::Record(Record { index, time, checksum, pieces: self.left })))
+        Ok(Some(JournalItem::Record(JournalRecord { index, time, checksum, pieces: self.left })))
     }
 
     /// Checks that the journal is complete, after its last byte.
@@ -192,13 +192,13 @@ mod tests {
     }
 
     fn read(bytes: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
-        let (mut decoder, mut found) = (Decoder::new().unwrap(), vec![]);
+        let (mut decoder, mut found) = (JournalDecoder::new().unwrap(), vec![]);
         for bytes in bytes.chunks(piece) {
             decoder.push(bytes);
             while let Some(next) = decoder.read()? {
                 match next {
-                    Next::Record(record) => found.push((record.index, vec![])),
-                    Next::Piece(_, txn) => found.last_mut().unwrap().1.push(txn.images()[0]),
+                    JournalItem::Record(record) => found.push((record.index, vec![])),
+                    JournalItem::Piece(_, txn) => found.last_mut().unwrap().1.push(txn.images()[0]),
                 }
             }
         }
@@ -208,10 +208,10 @@ mod tests {
 
     #[test]
     fn journals_are_read_as_they_were_written_or_refused() {
-        let mut encoder = Encoder::new().unwrap();
+        let mut encoder = JournalEncoder::new().unwrap();
         let mut bytes = vec![];
         for (index, pieces) in [(7, 1), (9, 3), (10, 1)] {
-            encoder.record(&Record { index, time: 1, checksum: DbChecksum(2), pieces }).unwrap();
+            encoder.record(&JournalRecord { index, time: 1, checksum: DbChecksum(2), pieces }).unwrap();
             (0..pieces).for_each(|n| encoder.piece(&piece(n as u8)).unwrap());
             bytes.extend(encoder.take());
         }

@@ -4,13 +4,13 @@
 use crate::core::command::TransactionHead;
 use crate::core::judge::{self, Judged};
 use crate::core::rule::Candidate;
-use crate::core::run::{Last, Part, Runs, Taken};
+use crate::core::run::{LastPart, Part, Runs, Taken};
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 
 /// The state of a database, as far as the rules ask, and the entries of the large transaction that is under way.
 #[derive(Debug)]
-pub(crate) struct Judge {
+pub(crate) struct ArchiveJudge {
     judge: judge::Judge,
     parts: Vec<u64>,
 }
@@ -25,9 +25,9 @@ pub(crate) enum Effect {
     Gap,
 }
 
-impl Judge {
-    pub(crate) fn new(last: u64) -> Judge {
-        Judge { judge: judge::Judge { last, runs: Runs::default() }, parts: Vec::new() }
+impl ArchiveJudge {
+    pub(crate) fn new(last: u64) -> ArchiveJudge {
+        ArchiveJudge { judge: judge::Judge { last, runs: Runs::default() }, parts: Vec::new() }
     }
 
     /// The first entry of an unfinished large transaction, which will be needed again.
@@ -59,7 +59,7 @@ impl Judge {
         head: &TransactionHead,
         txn: &Transaction<'_>,
     ) -> Effect {
-        let last = Last::of(txn);
+        let last = LastPart::of(txn);
         match self.judge.transaction(&Candidate::new(at, head), last.as_ref()) {
             Judged::Counts if last.is_some() => Effect::Change(std::mem::take(&mut self.parts)),
             Judged::Counts => Effect::Change(Vec::new()),

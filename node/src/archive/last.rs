@@ -1,7 +1,7 @@
 //! Finds where the last transactions of a database begin, so that they can be listed without those before them.
 
 use super::ArchiveError;
-use super::chain::{Files, records};
+use super::chain::{ArchiveFiles, records};
 use super::locate::{attempt, first_transaction, next_state};
 use super::moment::Moment;
 use super::store::Folder;
@@ -45,7 +45,11 @@ pub(super) async fn is_before_creation(folder: &Folder, moment: Moment) -> Resul
     is_before_first(folder, &folder.list().await?, moment).await
 }
 
-async fn is_before_first(folder: &Folder, files: &Files, moment: Moment) -> Result<bool, ArchiveError> {
+async fn is_before_first(
+    folder: &Folder,
+    files: &ArchiveFiles,
+    moment: Moment,
+) -> Result<bool, ArchiveError> {
     Ok(first_transaction(folder, files, 0).await?.is_some_and(|first| match moment {
         Moment::Entry(index) => index < first.index,
         Moment::Time(time) => time < first.time,

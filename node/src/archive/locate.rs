@@ -3,7 +3,7 @@
 //!
 //! The archive's own record (`quire.json`) has the entry and the time up to which it is complete.
 
-use super::chain::{Chain, File, Files, cover, header, records};
+use super::chain::{ArchiveFiles, Chain, File, cover, header, records};
 use super::moment::{Moment, rfc3339};
 use super::reader::first_record;
 use super::store::Folder;
@@ -17,7 +17,7 @@ const SECONDS: u64 = 1_000_000_000;
 /// The files and records of a database.
 pub(crate) struct History<'a> {
     folder: &'a Folder,
-    pub(crate) files: Files,
+    pub(crate) files: ArchiveFiles,
     end: End,
 }
 
@@ -33,9 +33,9 @@ struct End {
 }
 
 /// A complete state: its entry, and the commit time in milliseconds since 1970.
-pub type State = (u64, u64);
+pub type ArchivedState = (u64, u64);
 
-fn say((index, time): State) -> String {
+fn say((index, time): ArchivedState) -> String {
     format!("entry {index} ({})", rfc3339(time))
 }
 
@@ -56,9 +56,9 @@ where
 /// The first transaction of the database whose files come next after an entry, if the archive has its journal.
 pub(super) async fn first_transaction(
     folder: &Folder,
-    files: &Files,
+    files: &ArchiveFiles,
     after: u64,
-) -> Result<Option<journal::Record>, ArchiveError> {
+) -> Result<Option<journal::JournalRecord>, ArchiveError> {
     let whole = files.next_whole(after);
     let life = files.lives_after(after).next();
     match life.filter(|life| whole.is_none_or(|whole| life.max <= whole.max)) {
@@ -70,9 +70,9 @@ pub(super) async fn first_transaction(
 /// The first complete state after an entry.
 pub(super) async fn next_state(
     folder: &Folder,
-    files: &Files,
+    files: &ArchiveFiles,
     after: u64,
-) -> Result<Option<State>, ArchiveError> {
+) -> Result<Option<ArchivedState>, ArchiveError> {
     // The journal of a database's first transactions leads to each of them.
     let first = first_transaction(folder, files, after).await?;
     if let Some(first) = first.filter(|first| first.index > after) {
@@ -279,10 +279,10 @@ impl<'a> History<'a> {
     }
 
     /// The last transaction of some files.
-    async fn last(&self, chain: &Chain) -> Result<Option<State>, ArchiveError> {
+    async fn last(&self, chain: &Chain) -> Result<Option<ArchivedState>, ArchiveError> {
         for journal in chain.journals.iter().rev() {
             let records = records(self.folder, journal).await?;
-            let counts = |record: &&journal::Record| record.index <= chain.through;
+            let counts = |record: &&journal::JournalRecord| record.index <= chain.through;
             if let Some(record) = records.iter().rfind(counts) {
                 return Ok(Some((record.index, record.time)));
             }

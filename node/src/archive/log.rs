@@ -2,7 +2,7 @@
 //! past state that were not uploaded yet.
 
 use super::ArchiveError;
-use super::judge::{Effect, Judge};
+use super::judge::{ArchiveJudge, Effect};
 use super::past::{Local, Past};
 use crate::core::command::{Command, date_of};
 use crate::node::Node;
@@ -46,7 +46,7 @@ pub(super) async fn add_recent(
     if node.raft().bytes_after(recorded) > MOST {
         return Ok(false);
     }
-    let (mut judge, mut next) = (Judge::new(past.index.max(id.0)), recorded + 1);
+    let (mut judge, mut next) = (ArchiveJudge::new(past.index.max(id.0)), recorded + 1);
     while next <= through {
         let entries = node.raft().entries(next, through + 1).await.map_err(|error| failed(next)(&error))?;
         if entries.first().is_none_or(|first| first.position.index != next) {

@@ -114,7 +114,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Writes a file, page by page.
-pub struct Encoder {
+pub struct LtxEncoder {
     header: Header,
     digest: Digest,
     index: Vec<u8>,
@@ -123,10 +123,10 @@ pub struct Encoder {
     last: u32,
 }
 
-impl Encoder {
-    pub fn new(header: Header) -> Encoder {
+impl LtxEncoder {
+    pub fn new(header: Header) -> LtxEncoder {
         let digest = Digest::new(CrcAlgorithm::Crc64GoIso);
-        let mut encoder = Encoder { header, digest, index: vec![], offset: 0, out: vec![], last: 0 };
+        let mut encoder = LtxEncoder { header, digest, index: vec![], offset: 0, out: vec![], last: 0 };
         encoder.put(&header.encode());
         encoder
     }
@@ -182,7 +182,7 @@ impl Encoder {
 }
 
 /// Reads a file as its bytes come.
-pub struct Decoder {
+pub struct LtxDecoder {
     header: Option<Header>,
     digest: Digest,
     buffer: BytesMut,
@@ -191,14 +191,21 @@ pub struct Decoder {
     image: Vec<u8>,
 }
 
-impl Default for Decoder {
-    fn default() -> Decoder {
+impl Default for LtxDecoder {
+    fn default() -> LtxDecoder {
         let digest = Digest::new(CrcAlgorithm::Crc64GoIso);
-        Decoder { header: None, digest, buffer: BytesMut::new(), pages_done: false, last: 0, image: vec![] }
+        LtxDecoder {
+            header: None,
+            digest,
+            buffer: BytesMut::new(),
+            pages_done: false,
+            last: 0,
+            image: vec![],
+        }
     }
 }
 
-impl Decoder {
+impl LtxDecoder {
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -275,7 +282,7 @@ fn decompress(block: &[u8], page_size: PageSize) -> Result<Vec<u8>, String> {
 
 /// The place of a page in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct PageLocation {
     pub page: PageNo,
     pub offset: u64,
     pub length: u32,
@@ -289,7 +296,7 @@ pub fn index_size(tail: &[u8]) -> Result<u64, String> {
     tail.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(|| "it is cut short".into())
 }
 
-pub fn read_index(mut bytes: &[u8]) -> Result<Vec<Place>, String> {
+pub fn read_index(mut bytes: &[u8]) -> Result<Vec<PageLocation>, String> {
     let mut all = Vec::new();
     loop {
         let mut next = || varint(&mut bytes).ok_or("its index of pages is damaged");
@@ -301,7 +308,7 @@ pub fn read_index(mut bytes: &[u8]) -> Result<Vec<Place>, String> {
         let (Ok(page), Ok(length)) = (u32::try_from(page), u32::try_from(length)) else {
             return Err("its index of pages is damaged".into());
         };
-        all.push(Place { page: PageNo(page), offset, length });
+        all.push(PageLocation { page: PageNo(page), offset, length });
     }
 }
 
@@ -318,7 +325,7 @@ mod tests {
     }
 
     fn encode(header: Header, pages: &[(u32, Vec<u8>)]) -> Vec<u8> {
-        let mut encoder = Encoder::new(header);
+        let mut encoder = LtxEncoder::new(header);
         let mut out = Vec::new();
         for (page, image) in pages {
             encoder.page(PageNo(*page), image);
@@ -330,7 +337,7 @@ mod tests {
 
     /// All pages of a file that comes in pieces of this size.
     fn decode(bytes: &[u8], piece: usize) -> Result<(Header, Pages), String> {
-        let (mut decoder, mut pages) = (Decoder::default(), vec![]);
+        let (mut decoder, mut pages) = (LtxDecoder::default(), vec![]);
         for piece in bytes.chunks(piece) {
             decoder.push(piece);
             while let Some((page, image)) = decoder.page()? {

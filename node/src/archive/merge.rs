@@ -5,8 +5,8 @@
 //! Journals are merged wherever the pages of the same entries are. No merge crosses a file with all pages, as what came
 //! before that may be removed one day.
 
-use super::chain::{File, Files, HIGHEST, JOURNAL, SNAPSHOT, cover};
-use super::reader::{Journal, Pages};
+use super::chain::{ArchiveFiles, File, HIGHEST, JOURNAL, SNAPSHOT, cover};
+use super::reader::{Journal, LtxPages};
 use super::store::Folder;
 use super::{ArchiveError, journal, ltx};
 use quire_vfs::format::PageNo;
@@ -29,7 +29,7 @@ pub(super) struct Merge {
 
 /// Files that may be merged, in order: the fewest that cover all of these. Files that need none before them
 /// are left out.
-fn runs<'a>(all: &Files, files: impl Iterator<Item = &'a File>) -> Vec<Vec<File>> {
+fn runs<'a>(all: &ArchiveFiles, files: impl Iterator<Item = &'a File>) -> Vec<Vec<File>> {
     let wholes: Vec<u64> =
         all.ltx.iter().filter(|file| file.level == SNAPSHOT).map(|file| file.max).collect();
     let wholes_before = |file: &File| wholes.partition_point(|whole| *whole < file.max);
@@ -55,7 +55,7 @@ fn runs<'a>(all: &Files, files: impl Iterator<Item = &'a File>) -> Vec<Vec<File>
 }
 
 /// The journals of the entries that a file has.
-fn journals_of<'a>(files: &'a Files, file: &File) -> impl Iterator<Item = &'a File> + use<'a> {
+fn journals_of<'a>(files: &'a ArchiveFiles, file: &File) -> impl Iterator<Item = &'a File> + use<'a> {
     let (min, max) = (file.min, file.max);
     let from = files.journals.partition_point(|journal| journal.max < min);
     let within = files.journals[from..].iter().take_while(move |journal| journal.max <= max);
@@ -83,13 +83,13 @@ fn parts(runs: Vec<Vec<File>>, size: impl Fn(&File) -> u64) -> Vec<(Vec<File>, b
 }
 
 /// The merges that are due, in order, of files that no others contain.
-pub(super) fn due(files: &Files) -> Vec<Merge> {
+pub(super) fn due(files: &ArchiveFiles) -> Vec<Merge> {
     let mut merges = due_pages(files);
     merges.extend(due_journals(files));
     merges
 }
 
-fn due_pages(files: &Files) -> Vec<Merge> {
+fn due_pages(files: &ArchiveFiles) -> Vec<Merge> {
     let last = |level| files.ltx.iter().filter(|file| file.level == level).map(|file| file.max).max();
     let after = |levels: std::ops::Range<u8>| {
         let done = last(levels.end).unwrap_or_default();
@@ -114,7 +114,7 @@ fn due_pages(files: &Files) -> Vec<Merge> {
     many.flat_map(|level| merges(level + 1, parts(runs(files, after(level..level + 1)), bytes))).collect()
 }
 
-fn due_journals(files: &Files) -> Vec<Merge> {
+fn due_journals(files: &ArchiveFiles) -> Vec<Merge> {
     let mut merges = Vec::new();
     for file in runs(files, files.ltx.iter()).into_iter().flatten().filter(|file| file.level > 0) {
         for run in runs(files, journals_of(files, &file)) {
@@ -134,7 +134,7 @@ fn due_journals(files: &Files) -> Vec<Merge> {
 }
 
 /// Files that contain others, with those.
-pub(super) fn merged(files: &Files) -> Vec<(File, Vec<File>)> {
+pub(super) fn merged(files: &ArchiveFiles) -> Vec<(File, Vec<File>)> {
     let mut merged: Vec<(File, Vec<File>)> = Vec::new();
     for files in [&files.ltx, &files.journals] {
         let others = files.iter().filter(|file| !file.is_first() && !file.is_end());
@@ -171,13 +171,13 @@ impl Merge {
 async fn merge_pages(folder: &Folder, files: &[File], file: File) -> Result<(), ArchiveError> {
     let mut inputs = Vec::with_capacity(files.len());
     for file in files {
-        inputs.push(Pages::open(folder, file).await?);
+        inputs.push(LtxPages::open(folder, file).await?);
     }
     let Some(last) = inputs.last().map(|input| input.header) else { return Ok(()) };
     let header = ltx::Header { min: file.min, ..last };
     // Pages that were cut off in between are zeros, unless they were written again.
     let least = inputs.iter().map(|input| input.header.pages).min().unwrap_or_default();
-    let mut encoder = ltx::Encoder::new(header);
+    let mut encoder = ltx::LtxEncoder::new(header);
     let mut upload = folder.create(file, header.time);
     let mut at = least;
     loop {
@@ -207,12 +207,12 @@ async fn merge_pages(folder: &Folder, files: &[File], file: File) -> Result<(), 
 async fn merge_journals(folder: &Folder, files: &[File], file: File) -> Result<(), ArchiveError> {
     let mut upload = folder.create(file, files.last().map_or(0, |last| last.changed));
     let failed = |error: std::io::Error| ArchiveError::Node(error.to_string());
-    let (mut encoder, mut newest) = (journal::Encoder::new().map_err(failed)?, 0);
+    let (mut encoder, mut newest) = (journal::JournalEncoder::new().map_err(failed)?, 0);
     for file in files {
         let (mut journal, mut is_new) = (Journal::open(folder, file).await?, true);
         while let Some(next) = journal.next().await? {
             match next {
-                journal::Next::Record(record) => {
+                journal::JournalItem::Record(record) => {
                     // Two uploaders may both have written it.
                     is_new = record.index > newest;
                     newest = newest.max(record.index);
@@ -220,8 +220,8 @@ async fn merge_journals(folder: &Folder, files: &[File], file: File) -> Result<(
                         encoder.record(&record).map_err(failed)?;
                     }
                 }
-                journal::Next::Piece(bytes, _) if is_new => encoder.piece(bytes).map_err(failed)?,
-                journal::Next::Piece(..) => {}
+                journal::JournalItem::Piece(bytes, _) if is_new => encoder.piece(bytes).map_err(failed)?,
+                journal::JournalItem::Piece(..) => {}
             }
             upload.put(encoder.take()).await?;
         }
@@ -234,8 +234,8 @@ mod tests {
     use super::super::expire::needs_whole;
     use super::*;
 
-    fn files(all: &[(u8, u64, u64, u64)]) -> Files {
-        let mut files = Files::default();
+    fn files(all: &[(u8, u64, u64, u64)]) -> ArchiveFiles {
+        let mut files = ArchiveFiles::default();
         files.extend(all.iter().map(|&(level, min, max, size)| File { size, ..File::new(level, min, max) }));
         files.sorted()
     }
@@ -276,7 +276,7 @@ mod tests {
     }
 
     /// One round, by the rule alone. Merged files have half of their parts' bytes if those were new.
-    fn tidied(files: &Files) -> Files {
+    fn tidied(files: &ArchiveFiles) -> ArchiveFiles {
         let mut files = files.without(&merged(files).into_iter().flat_map(|(_, parts)| parts).collect());
         for merge in due(&files) {
             let bytes: u64 = merge.files.iter().map(|file| file.size).sum();

@@ -5,9 +5,9 @@
 //! repeated alone.
 
 use super::ArchiveError;
-use super::client::{Client, Uploads};
-use super::patience::Patience;
-use super::unfinished::{Begun, Note, Unfinished};
+use super::client::{StoreClient, Uploads};
+use super::patience::StoreTimeouts;
+use super::unfinished::{Note, OpenUpload, OpenUploads};
 use object_store::multipart::PartId;
 use object_store::path::Path;
 use object_store::{Attributes, Error, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload};
@@ -36,9 +36,9 @@ pub(super) struct Outbox {
     url: String,
     store: Arc<dyn Uploads>,
     room: Arc<Semaphore>,
-    pub(super) patience: Patience,
+    pub(super) patience: StoreTimeouts,
     /// The uploads that this node has begun.
-    pub(super) unfinished: Option<Unfinished>,
+    pub(super) unfinished: Option<OpenUploads>,
 }
 
 fn part_size(expected: u64) -> usize {
@@ -46,12 +46,12 @@ fn part_size(expected: u64) -> usize {
 }
 
 impl Outbox {
-    pub(super) fn new(url: &str, client: &Client) -> Outbox {
+    pub(super) fn new(url: &str, client: &StoreClient) -> Outbox {
         Outbox {
             url: url.to_owned(),
             store: client.uploads.clone(),
             room: Arc::new(Semaphore::new(ON_THE_WAY as usize)),
-            patience: Patience::default(),
+            patience: StoreTimeouts::default(),
             unfinished: None,
         }
     }
@@ -172,7 +172,7 @@ impl Sending {
             }
             begun => begun?,
         };
-        let begun = Begun { archive: url.clone(), path: self.path.to_string(), upload: upload.clone() };
+        let begun = OpenUpload { archive: url.clone(), path: self.path.to_string(), upload: upload.clone() };
         let unfinished = unfinished.as_ref().filter(|_| !upload.is_empty());
         let note = unfinished.and_then(|unfinished| unfinished.note(&begun));
         let (on_the_way, there) = (JoinSet::new(), BTreeMap::new());
@@ -255,7 +255,7 @@ mod tests {
     async fn a_large_file_begins_on_azure() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = MicrosoftAzureBuilder::new().with_container_name("c").with_use_emulator(true);
-        let outbox = Outbox::new("", &Client::new(Dialect::Azure, |_| builder.clone().build()).unwrap());
+        let outbox = Outbox::new("", &StoreClient::new(Dialect::Azure, |_| builder.clone().build()).unwrap());
         let time = [(Attribute::Metadata("litestreamtimestamp".into()), "now")];
         let sending = outbox.send(Path::from("a"), Attributes::from_iter(time), 0);
         assert_eq!(sending.begin().await.unwrap().count, 0);
@@ -263,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_arrives_as_it_was_sent() {
-        let client = Client::in_memory();
+        let client = StoreClient::in_memory();
         let outbox = Outbox::new("", &client);
         for size in [0, 1, PART, PART + 1, 3 * PART - 5] {
             let whole: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();

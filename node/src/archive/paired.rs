@@ -30,7 +30,7 @@ impl Diff {
         wanted: &Wanted,
         limit: usize,
         may_go_on: MayGoOn<'_>,
-    ) -> Result<Vec<Json>, rows::Error> {
+    ) -> Result<Vec<Json>, rows::RowsError> {
         let print = Connection::open_in_memory()?;
         let (mut all, mut written) = (Vec::<Found>::new(), 0);
         let others = self.changes(may_go_on, &mut |pair, change| {
@@ -101,10 +101,10 @@ fn columns(table: &Table) -> Vec<&str> {
     own.map(|column| column.name.as_str()).collect()
 }
 
-fn row(print: &Connection, pair: &Pair, change: &Change) -> Result<Json, rows::Error> {
+fn row(print: &Connection, pair: &Pair, change: &Change) -> Result<Json, rows::RowsError> {
     let shape = pair.new.as_ref().or(pair.old.as_ref()).map_or_else(Vec::new, |table| columns(table));
     // Uses the latest names of the columns, as the table may have been altered.
-    let side = |table: &Option<Arc<Table>>, row: &Option<Row>| -> Result<Json, rows::Error> {
+    let side = |table: &Option<Arc<Table>>, row: &Option<Row>| -> Result<Json, rows::RowsError> {
         let Some((table, row)) = table.as_ref().zip(row.as_ref()) else { return Ok(Json::Null) };
         let values = shape.iter().map(|name| {
             let at = table.columns.iter().position(|column| column.name == *name);

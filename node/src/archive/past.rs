@@ -9,7 +9,7 @@ use super::store::Folder;
 use super::{ArchiveError, damaged, journal, ltx};
 use crate::core::lock::lock;
 use crate::db::database::Database;
-use crate::db::export::{Journal as JournalMode, set_journal};
+use crate::db::export::{JournalMode, set_journal};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, StreamExt as _};
@@ -101,7 +101,7 @@ impl Past {
         while let Some((header, found)) = indexes.try_next().await? {
             at += 1;
             places.resize(header.pages as usize, Place::default());
-            for ltx::Place { page, offset, length } in found {
+            for ltx::PageLocation { page, offset, length } in found {
                 if let Some(place) = places.get_mut(page.0 as usize - 1) {
                     *place = Place { file: at, length, offset };
                 }
@@ -141,16 +141,16 @@ impl Past {
         let mut counts = false;
         while let Some(next) = journal.next().await? {
             match next {
-                journal::Next::Record(record) if record.index > through => return Ok(()),
-                journal::Next::Record(record) => {
+                journal::JournalItem::Record(record) if record.index > through => return Ok(()),
+                journal::JournalItem::Record(record) => {
                     counts = record.index > self.index;
                     if counts {
                         (self.index, self.time) = (record.index, record.time);
                         self.checksum = Some(record.checksum);
                     }
                 }
-                journal::Next::Piece(_, txn) if counts => self.change(&txn),
-                journal::Next::Piece(..) => {}
+                journal::JournalItem::Piece(_, txn) if counts => self.change(&txn),
+                journal::JournalItem::Piece(..) => {}
             }
         }
         Ok(())
@@ -339,7 +339,7 @@ impl Past {
 }
 
 /// A file's header, and the places of its pages.
-async fn index(folder: &Folder, file: File) -> Result<(ltx::Header, Vec<ltx::Place>), ArchiveError> {
+async fn index(folder: &Folder, file: File) -> Result<(ltx::Header, Vec<ltx::PageLocation>), ArchiveError> {
     let bad = |why: String| damaged(&folder.name(&file), why);
     // A small file comes whole, by one request.
     let begin = file.size.saturating_sub(BLOCK);

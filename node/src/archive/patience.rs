@@ -25,7 +25,7 @@ const MIB: (u64, u64) = (2_000, 600_000);
 
 /// The time limits, and the requests that are failing now.
 #[derive(Clone, Debug)]
-pub(super) struct Patience {
+pub(super) struct StoreTimeouts {
     per_mib: Arc<AtomicU64>,
     troubles: Arc<watch::Sender<Troubles>>,
 }
@@ -33,13 +33,13 @@ pub(super) struct Patience {
 /// The errors of repeated requests, by their numbers.
 type Troubles = BTreeMap<u64, String>;
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience { per_mib: Arc::new(AtomicU64::new(MIB.0)), troubles: Arc::default() }
+impl Default for StoreTimeouts {
+    fn default() -> StoreTimeouts {
+        StoreTimeouts { per_mib: Arc::new(AtomicU64::new(MIB.0)), troubles: Arc::default() }
     }
 }
 
-impl Patience {
+impl StoreTimeouts {
     /// Sends a request with this many bytes until it is answered, also with a permanent error.
     pub(super) async fn repeat<T, F>(&self, bytes: usize, request: impl Fn() -> F) -> Result<T>
     where
@@ -105,7 +105,7 @@ impl Patience {
         self.troubles.borrow().values().next().cloned()
     }
 
-    /// Waits until [`Patience::trouble`] changes.
+    /// Waits until [`StoreTimeouts::trouble`] changes.
     pub(super) async fn changed(&self) {
         let mut troubles = self.troubles.subscribe();
         // Fails only without a sender, which is here.
@@ -160,7 +160,7 @@ mod tests {
     /// A part of 8 MiB over a line with 20 KB/s, which took longer than any attempt was allowed to.
     #[tokio::test(start_paused = true)]
     async fn a_part_gets_through_however_slow_the_line_is() {
-        let (patience, attempts) = (Patience::default(), Cell::new(0));
+        let (patience, attempts) = (StoreTimeouts::default(), Cell::new(0));
         let part = || async {
             attempts.set(attempts.get() + 1);
             sleep(Duration::from_secs(420)).await;
@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_refused_request_is_repeated_and_said_until_it_is_answered() {
-        let (patience, attempts) = (Patience::default(), Cell::new(0));
+        let (patience, attempts) = (StoreTimeouts::default(), Cell::new(0));
         let request = || async {
             attempts.set(attempts.get() + 1);
             match attempts.get() {

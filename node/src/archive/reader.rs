@@ -8,19 +8,19 @@ use quire_vfs::format::PageNo;
 
 pub(super) struct Journal {
     name: String,
-    decoder: journal::Decoder,
+    decoder: journal::JournalDecoder,
     pub(super) bytes: Download,
 }
 
 impl Journal {
     pub(super) async fn open(folder: &Folder, file: &File) -> Result<Journal, ArchiveError> {
         let name = folder.name(file);
-        let decoder = journal::Decoder::new().map_err(|error| damaged(&name, error.to_string()))?;
+        let decoder = journal::JournalDecoder::new().map_err(|error| damaged(&name, error.to_string()))?;
         Ok(Journal { name, decoder, bytes: folder.download(file).await? })
     }
 
     /// The next item; `None` at the end of a complete journal.
-    pub(super) async fn next(&mut self) -> Result<Option<journal::Next<'_>>, ArchiveError> {
+    pub(super) async fn next(&mut self) -> Result<Option<journal::JournalItem<'_>>, ArchiveError> {
         let name = &self.name;
         let bad = |why: String| damaged(name, why);
         while !self.decoder.is_ready().map_err(bad)? {
@@ -38,27 +38,27 @@ impl Journal {
 pub(super) async fn first_record(
     folder: &Folder,
     file: &File,
-) -> Result<Option<journal::Record>, ArchiveError> {
+) -> Result<Option<journal::JournalRecord>, ArchiveError> {
     match Journal::open(folder, file).await?.next().await? {
-        Some(journal::Next::Record(record)) => Ok(Some(record)),
+        Some(journal::JournalItem::Record(record)) => Ok(Some(record)),
         _ => Ok(None),
     }
 }
 
 /// Reads an LTX file page by page.
-pub(super) struct Pages {
+pub(super) struct LtxPages {
     name: String,
-    decoder: ltx::Decoder,
+    decoder: ltx::LtxDecoder,
     pub(super) bytes: Download,
     pub(super) header: ltx::Header,
     /// The next page; `None` at the end of a complete file.
     pub(super) next: Option<(PageNo, Vec<u8>)>,
 }
 
-impl Pages {
-    pub(super) async fn open(folder: &Folder, file: &File) -> Result<Pages, ArchiveError> {
+impl LtxPages {
+    pub(super) async fn open(folder: &Folder, file: &File) -> Result<LtxPages, ArchiveError> {
         let mut bytes = folder.download(file).await?;
-        let (name, mut decoder) = (folder.name(file), ltx::Decoder::default());
+        let (name, mut decoder) = (folder.name(file), ltx::LtxDecoder::default());
         let header = loop {
             if let Some(header) = decoder.header().map_err(|why| damaged(&name, why))? {
                 break header;
@@ -66,7 +66,7 @@ impl Pages {
             let more = bytes.next().await?.ok_or_else(|| damaged(&name, "it ends too early"))?;
             decoder.push(&more);
         };
-        let mut pages = Pages { name, decoder, bytes, header, next: None };
+        let mut pages = LtxPages { name, decoder, bytes, header, next: None };
         pages.advance().await?;
         Ok(pages)
     }

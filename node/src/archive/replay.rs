@@ -1,9 +1,9 @@
 //! Replays the transactions of a database one after the other, from a past state on.
 
-use super::diff::Reading;
+use super::diff::AwaitedPast;
 use super::images::Images;
-use super::written::{Next, Pool, Written};
-use crate::core::rows::{Error, Pages};
+use super::written::{NextPages, Pool, Written};
+use crate::core::rows::{Pages, RowsError};
 use bytes::Bytes;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::Transaction;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 /// A database before the next transaction.
 pub(super) struct Replay<'a> {
-    base: Option<Reading<'a>>,
+    base: Option<AwaitedPast<'a>>,
     /// Pages of that state up to this one are unchanged, unless they were written.
     kept: u32,
     page_size: PageSize,
@@ -21,14 +21,14 @@ pub(super) struct Replay<'a> {
 }
 
 /// The same; with `next`, after that transaction.
-pub(super) struct State<'r, 'a> {
+pub(super) struct ReplayedState<'r, 'a> {
     pub(super) replay: &'r Replay<'a>,
-    pub(super) next: Option<&'r Next>,
+    pub(super) next: Option<&'r NextPages>,
 }
 
 impl<'a> Replay<'a> {
     /// Begins with a state, or with no database.
-    pub(super) fn new(base: Option<Reading<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
+    pub(super) fn new(base: Option<AwaitedPast<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
         let pool = Arc::new(Mutex::new(Pool::new(Images::new(directory)?, 0)));
         let kept = base.as_ref().map_or(0, Pages::count);
         let page_size = base.as_ref().map_or(PageSize::DEFAULT, |base| base.past.page_size());
@@ -39,11 +39,11 @@ impl<'a> Replay<'a> {
     pub(super) fn clear(&mut self) {
         (self.base, self.kept) = (None, 0);
         // A transaction that leaves no page.
-        self.written.apply(0, Next::default());
+        self.written.apply(0, NextPages::default());
     }
 
     /// Takes a transaction, or a piece of it.
-    pub(super) fn take(&mut self, next: &mut Next, txn: &Transaction<'_>) -> io::Result<()> {
+    pub(super) fn take(&mut self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         if txn.page_size() != self.page_size {
             self.clear();
             self.page_size = txn.page_size();
@@ -52,18 +52,18 @@ impl<'a> Replay<'a> {
     }
 
     /// Moves on to the state after the transaction.
-    pub(super) fn apply(&mut self, next: Next) {
+    pub(super) fn apply(&mut self, next: NextPages) {
         self.kept = self.kept.min(self.written.count(Some(&next)));
         self.written.apply(0, next);
     }
 }
 
-impl Pages for State<'_, '_> {
+impl Pages for ReplayedState<'_, '_> {
     fn count(&self) -> u32 {
         self.replay.written.count(self.next)
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, Error> {
+    fn read(&self, page: u32) -> Result<Bytes, RowsError> {
         let Replay { base, kept, page_size, written } = self.replay;
         match (written.read(self.next, page)?, base) {
             (Some(image), _) => Ok(image),

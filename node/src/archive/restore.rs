@@ -7,11 +7,11 @@
 use super::chain::{Chain, File};
 use super::locate::History;
 use super::moment::{Moment, now};
-use super::reader::{Journal as JournalFile, Pages};
+use super::reader::{Journal, LtxPages};
 use super::store::Folder;
 use super::{ArchiveError, journal, ltx};
 use crate::core::files::{beside, remove_if_there, replace_file, sync_dir};
-use crate::db::export::{Journal, set_journal};
+use crate::db::export::{JournalMode, set_journal};
 use crate::db::replace;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
 use quire_vfs::format::transaction::Piece;
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 const ATTEMPTS: u32 = 5;
 
 /// The progress of a restore.
-pub trait Progress {
+pub trait RestoreProgress {
     /// The number of bytes to read.
     fn begin(&self, bytes: u64);
     /// This many more bytes were read.
@@ -136,7 +136,11 @@ impl Target {
     }
 
     /// Applies all files, proves the result, and gives it its name.
-    async fn complete(&mut self, chain: &Chain, progress: &dyn Progress) -> Result<Restored, ArchiveError> {
+    async fn complete(
+        &mut self,
+        chain: &Chain,
+        progress: &dyn RestoreProgress,
+    ) -> Result<Restored, ArchiveError> {
         progress.begin(chain.size());
         for part in &chain.files {
             apply(part, self, progress).await?;
@@ -163,7 +167,7 @@ impl Target {
         // A copy that can be opened anywhere.
         let (mut head, failed) = ([0; 20], failed(&self.partial));
         self.file.read_exact_at(&mut head, 0).map_err(&failed)?;
-        set_journal(&mut head, Journal::Delete);
+        set_journal(&mut head, JournalMode::Delete);
         self.file.write_all_at(&head, 0).map_err(&failed)?;
         self.file.sync_all().map_err(&failed)?;
         replace::replace(&self.path, &self.file).map_err(self::failed(&self.path))?;
@@ -191,7 +195,7 @@ pub async fn restore(
     folder: &Folder,
     moment: Moment,
     file: &Path,
-    progress: &dyn Progress,
+    progress: &dyn RestoreProgress,
 ) -> Result<Restored, ArchiveError> {
     let file =
         &std::path::absolute(file).map_err(|error| ArchiveError::Io { path: file.to_owned(), error })?;
@@ -230,8 +234,8 @@ pub async fn restore(
     }
 }
 
-async fn apply(part: &File, target: &mut Target, progress: &dyn Progress) -> Result<(), ArchiveError> {
-    let mut input = Pages::open(&target.folder, part).await?;
+async fn apply(part: &File, target: &mut Target, progress: &dyn RestoreProgress) -> Result<(), ArchiveError> {
+    let mut input = LtxPages::open(&target.folder, part).await?;
     while let Some((page, image)) = input.next.take() {
         target.write(page, &image)?;
         input.advance().await?;
@@ -241,24 +245,29 @@ async fn apply(part: &File, target: &mut Target, progress: &dyn Progress) -> Res
     target.is_at(Restored { index, time, page_size, pages, checksum })
 }
 
-async fn replay(part: &File, target: &mut Target, progress: &dyn Progress) -> Result<(), ArchiveError> {
-    let mut journal = JournalFile::open(&target.folder, part).await?;
+async fn replay(
+    part: &File,
+    target: &mut Target,
+    progress: &dyn RestoreProgress,
+) -> Result<(), ArchiveError> {
+    let mut journal = Journal::open(&target.folder, part).await?;
     let mut current = None;
     while let Some(next) = journal.next().await? {
         match next {
             // Everything after that transaction is skipped.
-            journal::Next::Record(record) if record.index > target.through => return Ok(()),
-            journal::Next::Record(record) => current = Some(record),
-            journal::Next::Piece(_, txn) => {
-                let is_new =
-                    |record: &journal::Record| target.state.is_none_or(|state| record.index > state.index);
+            journal::JournalItem::Record(record) if record.index > target.through => return Ok(()),
+            journal::JournalItem::Record(record) => current = Some(record),
+            journal::JournalItem::Piece(_, txn) => {
+                let is_new = |record: &journal::JournalRecord| {
+                    target.state.is_none_or(|state| record.index > state.index)
+                };
                 let Some(record) = current.filter(is_new) else { continue };
                 for (page, image) in txn.pages() {
                     target.write(page, image)?;
                 }
                 if !matches!(txn.piece(), Piece::Part { .. }) {
                     let (page_size, pages) = (txn.page_size(), txn.db_size());
-                    let journal::Record { index, time, checksum, .. } = record;
+                    let journal::JournalRecord { index, time, checksum, .. } = record;
                     target.is_at(Restored { index, time, page_size, pages, checksum })?;
                 }
             }

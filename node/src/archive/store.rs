@@ -1,12 +1,12 @@
 //! The object store that an archive is in, and the names of its files there.
 
-use super::chain::{File, Files, JOURNAL};
-use super::client::{Client, Dialect};
+use super::chain::{ArchiveFiles, File, JOURNAL};
+use super::client::{Dialect, StoreClient};
 use super::directory::{Directory, Writing};
-use super::download::{ATTEMPTS, Ask, Download, PAUSE};
+use super::download::{ATTEMPTS, Download, PAUSE, RangeRequest};
 use super::listing::{Listing, is_passing};
 use super::outbox::{Outbox, Sending};
-use super::unfinished::{Begun, Unfinished};
+use super::unfinished::{OpenUpload, OpenUploads};
 use super::{ArchiveError, HEAD, damaged, moment};
 use bytes::Bytes;
 use chrono::DateTime;
@@ -50,7 +50,7 @@ enum Place {
 
 /// The archive's own record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct ArchiveHead {
     pub(crate) version: u32,
     pub(crate) cluster: String,
     /// All up to this entry is archived, and the term of that entry.
@@ -83,7 +83,7 @@ pub(crate) struct Archived {
     pub(crate) last: u64,
 }
 
-impl Head {
+impl ArchiveHead {
     /// The last archived entry of the newest database with a name; all 1s if its present state isn't archived
     /// yet.
     pub(crate) fn last_of(&self, database: &str) -> u64 {
@@ -116,24 +116,24 @@ impl Archive {
             let (store, place) = (Arc::new(store), Place::Directory(Arc::new(Directory::new(path))));
             return Ok(Archive { store, place, root: Path::default(), dialect: Dialect::File });
         }
-        let client = Client::open(&scheme, text).map_err(failed)?;
+        let client = StoreClient::open(&scheme, text).map_err(failed)?;
         Ok(Archive::new(text, client.ok_or_else(|| bad(HELP.to_owned()))?, root))
     }
 
-    fn new(url: &str, client: Client, root: Path) -> Archive {
+    fn new(url: &str, client: StoreClient, root: Path) -> Archive {
         let place = Place::Store(Outbox::new(url, &client));
         Archive { store: client.store, place, root, dialect: client.dialect }
     }
 
     #[cfg(test)]
     pub(crate) fn in_memory() -> Archive {
-        Archive::new("", Client::in_memory(), Path::from("a/b"))
+        Archive::new("", StoreClient::in_memory(), Path::from("a/b"))
     }
 
     /// The same for a node that uploads: it waits longer for the store, and keeps notes of its uploads.
     pub(crate) fn of_node(mut self, data_dir: &std::path::Path) -> Archive {
         if let Place::Store(outbox) = &mut self.place {
-            outbox.unfinished = Some(Unfinished::new(data_dir.join(UNFINISHED)));
+            outbox.unfinished = Some(OpenUploads::new(data_dir.join(UNFINISHED)));
         }
         self
     }
@@ -226,14 +226,17 @@ impl Archive {
     }
 
     /// Delivers the files of one database after the other, and returns the size of all files.
-    pub(crate) async fn list_all(&self, mut take: impl FnMut(String, Files)) -> Result<u64, ArchiveError> {
-        let (mut size, mut current) = (0, None::<(String, Files)>);
+    pub(crate) async fn list_all(
+        &self,
+        mut take: impl FnMut(String, ArchiveFiles),
+    ) -> Result<u64, ArchiveError> {
+        let (mut size, mut current) = (0, None::<(String, ArchiveFiles)>);
         let mut found = Listing::new(self.store.clone(), self.prefix().cloned());
         while let Some(object) = found.next().await? {
             size += object.size;
             let Some((database, file)) = self.file_of(&object) else { continue };
             if current.as_ref().is_none_or(|(name, _)| *name != database)
-                && let Some((name, files)) = current.replace((database, Files::default()))
+                && let Some((name, files)) = current.replace((database, ArchiveFiles::default()))
             {
                 take(name, files.sorted());
             }
@@ -264,14 +267,15 @@ impl Archive {
     }
 
     /// Reads the archive's own record; `None` for a new archive.
-    pub(crate) async fn head(&self) -> Result<Option<Head>, ArchiveError> {
+    pub(crate) async fn head(&self) -> Result<Option<ArchiveHead>, ArchiveError> {
         let path = self.head_path();
         let bytes = match self.ask(async || self.store.get(&path).await?.bytes().await).await {
             Ok(bytes) => bytes,
             Err(ArchiveError::Store(Error::NotFound { .. })) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let head: Head = serde_json::from_slice(&bytes).map_err(|error| damaged(&path, error.to_string()))?;
+        let head: ArchiveHead =
+            serde_json::from_slice(&bytes).map_err(|error| damaged(&path, error.to_string()))?;
         if head.version != VERSION {
             let reason = format!("it has version {}, and this build reads {VERSION}", head.version);
             return Err(damaged(&path, reason));
@@ -280,7 +284,7 @@ impl Archive {
     }
 
     /// Writes the archive's own record. Only one cluster can begin a new archive.
-    pub(crate) async fn set_head(&self, head: &Head, is_new: bool) -> Result<(), ArchiveError> {
+    pub(crate) async fn set_head(&self, head: &ArchiveHead, is_new: bool) -> Result<(), ArchiveError> {
         let text = serde_json::to_vec_pretty(head).map_err(|error| ArchiveError::Node(error.to_string()))?;
         let text = Bytes::from(text);
         match &self.place {
@@ -305,7 +309,7 @@ impl Archive {
     }
 
     /// Takes a store for a new archive.
-    async fn begin(&self, head: &Head, text: Bytes) -> Result<(), ArchiveError> {
+    async fn begin(&self, head: &ArchiveHead, text: Bytes) -> Result<(), ArchiveError> {
         let path = self.head_path();
         match prompt(self.store.put_opts(&path, text.clone().into(), PutMode::Create.into())).await {
             Err(ArchiveError::Store(Error::Generic { .. } | Error::NotImplemented { .. })) => {}
@@ -336,8 +340,8 @@ impl Folder {
         self.archive.path(&self.database, file)
     }
 
-    pub(crate) async fn list(&self) -> Result<Files, ArchiveError> {
-        let (archive, mut files) = (&self.archive, Files::default());
+    pub(crate) async fn list(&self) -> Result<ArchiveFiles, ArchiveError> {
+        let (archive, mut files) = (&self.archive, ArchiveFiles::default());
         let mut found =
             Listing::new(archive.store.clone(), Some(archive.root.clone().join(self.database.as_str())));
         while let Some(object) = found.next().await? {
@@ -351,7 +355,7 @@ impl Folder {
         let (store, path) = (self.archive.store.clone(), self.path(file));
         let got = prompt(store.get(&path)).await?;
         let (name, size) = (path.to_string(), got.meta.size);
-        let ask: Ask = Box::new(move |from| {
+        let ask: RangeRequest = Box::new(move |from| {
             let (store, path) = (store.clone(), path.clone());
             Box::pin(async move {
                 let rest = GetOptions { range: Some((from..size).into()), ..GetOptions::default() };
@@ -409,11 +413,11 @@ impl Folder {
 
 /// Makes stores remove parts of uploads that this node has abandoned. True: others are running.
 pub(crate) async fn abort_unfinished(data_dir: &std::path::Path) -> bool {
-    let abort = async |begun: Begun| match Archive::open(&begun.archive, false)?.place {
+    let abort = async |begun: OpenUpload| match Archive::open(&begun.archive, false)?.place {
         Place::Store(outbox) => outbox.abort(&Path::from(begun.path), &begun.upload).await,
         Place::Directory(_) => Ok(()),
     };
-    Unfinished::new(data_dir.join(UNFINISHED)).abort(abort).await
+    OpenUploads::new(data_dir.join(UNFINISHED)).abort(abort).await
 }
 
 /// Sends a request with a short time limit.

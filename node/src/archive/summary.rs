@@ -1,8 +1,8 @@
 //! Describes the states of a database that can be restored.
 
 use super::ArchiveError;
-use super::chain::{File, Files, cover, header, records};
-use super::locate::{History, State, attempt, next_state};
+use super::chain::{ArchiveFiles, File, cover, header, records};
+use super::locate::{ArchivedState, History, attempt, next_state};
 use super::moment::{Moment, now};
 use super::store::{Archive, Folder};
 use std::time::Duration;
@@ -18,11 +18,11 @@ const NEAR: u64 = 10_000;
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// Entry and time of the oldest state, in milliseconds since 1970.
-    pub oldest: State,
+    pub oldest: ArchivedState,
     /// Entry and time of the newest state.
-    pub newest: State,
+    pub newest: ArchivedState,
     /// Gaps: the states between each two of these are missing; without a second one, all after the first.
-    pub gaps: Vec<(State, Option<State>)>,
+    pub gaps: Vec<(ArchivedState, Option<ArchivedState>)>,
     /// Size of all its files.
     pub bytes: u64,
     pub files: usize,
@@ -84,7 +84,7 @@ pub async fn patience(archive: &Archive, moment: Moment) -> Result<Option<Durati
 }
 
 /// A complete state, by the last entry of its files.
-async fn state(folder: &Folder, files: &Files, index: u64) -> Result<State, ArchiveError> {
+async fn state(folder: &Folder, files: &ArchiveFiles, index: u64) -> Result<ArchivedState, ArchiveError> {
     if let Some(file) = files.ltx.iter().find(|file| file.max == index) {
         return Ok((index, header(folder, file).await?.time));
     }
@@ -97,7 +97,7 @@ async fn state(folder: &Folder, files: &Files, index: u64) -> Result<State, Arch
 }
 
 /// Entries between which states are missing; `last` is the last one that the archive has had.
-pub(super) fn holes(files: &Files, last: u64) -> Vec<(u64, Option<u64>)> {
+pub(super) fn holes(files: &ArchiveFiles, last: u64) -> Vec<(u64, Option<u64>)> {
     let reach = |at: u64| cover(files.journals.iter(), at, u64::MAX).last().map_or(at, |file| file.max);
     let begins = |at: u64| files.lives_after(at).next();
     let first = files.next_whole(0).into_iter().chain(begins(0)).map(|file| file.max).min();
@@ -142,7 +142,7 @@ mod tests {
             let file = |level| move |&(min, max): &(u64, u64)| File::new(level, min, max);
             let mut ltx: Vec<File> = ltx.iter().map(file(0)).collect();
             ltx.iter_mut().filter(|file| file.is_first()).for_each(|file| file.level = SNAPSHOT);
-            holes(&Files { ltx, journals: journals.iter().map(file(JOURNAL)).collect() }, last)
+            holes(&ArchiveFiles { ltx, journals: journals.iter().map(file(JOURNAL)).collect() }, last)
         };
         let whole = [(1, 10), (11, 20), (21, 30)];
         assert_eq!(found(&whole, &whole, 30), []);

@@ -2,7 +2,7 @@
 //! ones to merge or remove.
 
 use super::ArchiveError;
-use super::chain::Files;
+use super::chain::ArchiveFiles;
 use super::compact;
 use super::expire::{Limit, needs_whole};
 use super::locate::next_state;
@@ -16,7 +16,7 @@ pub(super) struct Survey {
     /// The oldest moment, in milliseconds since 1970.
     pub(super) oldest: Option<u64>,
     /// One for each requested database.
-    pub(super) databases: BTreeMap<String, Found>,
+    pub(super) databases: BTreeMap<String, Surveyed>,
     /// Databases whose files are to be merged, or removed.
     pub(super) untidy: VecDeque<String>,
     /// Other databases, unless the archive records that they were dropped.
@@ -25,7 +25,7 @@ pub(super) struct Survey {
 
 /// The result for one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct Surveyed {
     /// Whether files lead to the last uploaded transaction.
     pub(super) is_whole: bool,
     /// Whether files with pages lead there without journals.
@@ -36,9 +36,9 @@ pub(super) struct Found {
     pub(super) needs_whole: bool,
 }
 
-impl Found {
-    fn of(files: &Files, last: u64, limit: Option<&Limit>) -> Found {
-        Found {
+impl Surveyed {
+    fn of(files: &ArchiveFiles, last: u64, limit: Option<&Limit>) -> Surveyed {
+        Surveyed {
             is_whole: files.newest() >= Some(last),
             has_pages: files.newest_pages() >= Some(last),
             holes: holes(files, last).len(),
@@ -54,12 +54,12 @@ pub(super) async fn survey(
     limit: Option<&Limit>,
 ) -> Result<Survey, ArchiveError> {
     let mut found = Survey::default();
-    found.databases.extend(expected.keys().map(|name| (name.clone(), Found::default())));
-    let mut first = None::<(u64, String, Files)>;
+    found.databases.extend(expected.keys().map(|name| (name.clone(), Surveyed::default())));
+    let mut first = None::<(u64, String, ArchiveFiles)>;
     let (mut untidy, mut unknown) = (VecDeque::new(), Vec::new());
-    let take = |name: String, files: Files| {
+    let take = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
-            *found = Found::of(&files, last, limit);
+            *found = Surveyed::of(&files, last, limit);
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_end()) {
             unknown.push(name.clone());
         }
@@ -79,7 +79,7 @@ pub(super) async fn survey(
     for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_whole) {
         archive.head().await?.ok_or(ArchiveError::Gone)?;
         let files = archive.of(name).list().await?;
-        *found = Found::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
+        *found = Surveyed::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
     }
     if let Some((_, name, files)) = first {
         found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);

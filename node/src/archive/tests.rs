@@ -2,8 +2,8 @@
 
 use super::chain::{File, JOURNAL, SNAPSHOT};
 use super::moment::Moment;
-use super::restore::{Progress, restore};
-use super::store::{Archive, Archived, Head, VERSION};
+use super::restore::{RestoreProgress, restore};
+use super::store::{Archive, ArchiveHead, Archived, VERSION};
 use super::upload::upload_end;
 use super::{journal, ltx};
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
@@ -26,7 +26,7 @@ pub(super) struct Sample {
 
 struct Silent;
 
-impl Progress for Silent {
+impl RestoreProgress for Silent {
     fn begin(&self, _: u64) {}
     fn advance(&self, _: u64) {}
 }
@@ -48,7 +48,7 @@ impl Sample {
     /// In a directory, where files have the times of their last transactions.
     pub(super) async fn in_directory(directory: &Path) -> Sample {
         let archive = Archive::open(&format!("file://{}", directory.display()), true).unwrap();
-        archive.set_head(&Head { version: VERSION, ..Head::default() }, true).await.unwrap();
+        archive.set_head(&ArchiveHead { version: VERSION, ..ArchiveHead::default() }, true).await.unwrap();
         Sample::of(archive)
     }
 
@@ -73,8 +73,8 @@ impl Sample {
         body.resize(body.len() + changed.len() * SIZE as usize, index as u8);
         let txn = Transaction::decode(&body).unwrap();
         let checksum = self.hashes.apply(&PageHashes::delta(pages, txn.pages()));
-        let record = journal::Record { index, time: time(index), checksum, pieces: 1 };
-        let mut journal = journal::Encoder::new().unwrap();
+        let record = journal::JournalRecord { index, time: time(index), checksum, pieces: 1 };
+        let mut journal = journal::JournalEncoder::new().unwrap();
         journal.record(&record).unwrap();
         journal.piece(&body).unwrap();
         let min = self.last + 1;
@@ -95,7 +95,7 @@ impl Sample {
             time: time(file.max),
             checksum: self.states[&file.max],
         };
-        let mut encoder = ltx::Encoder::new(header);
+        let mut encoder = ltx::LtxEncoder::new(header);
         for page in pages {
             encoder.page(*page, &[self.pages[page.0 as usize - 1]; SIZE as usize]);
         }
@@ -126,7 +126,8 @@ impl Sample {
     /// Records that everything is archived up to the entry and the time of the last state.
     pub(super) async fn record(&self, index: u64, time: u64) {
         let databases = BTreeMap::from([(1, Archived { name: "app".into(), last: self.last })]);
-        let head = Head { version: VERSION, index, time: Some(time), databases, ..Head::default() };
+        let head =
+            ArchiveHead { version: VERSION, index, time: Some(time), databases, ..ArchiveHead::default() };
         self.archive.set_head(&head, false).await.unwrap();
     }
 

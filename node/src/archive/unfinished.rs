@@ -17,13 +17,13 @@ const NOTE: &str = "json";
 
 /// The notes of a node.
 #[derive(Clone, Debug)]
-pub(super) struct Unfinished {
+pub(super) struct OpenUploads {
     directory: PathBuf,
 }
 
 /// An upload that the store keeps parts of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Begun {
+pub(super) struct OpenUpload {
     pub(super) archive: String,
     /// The file, as the store calls it.
     pub(super) path: String,
@@ -46,18 +46,18 @@ impl Note {
     }
 }
 
-impl Unfinished {
-    pub(super) fn new(directory: PathBuf) -> Unfinished {
-        Unfinished { directory }
+impl OpenUploads {
+    pub(super) fn new(directory: PathBuf) -> OpenUploads {
+        OpenUploads { directory }
     }
 
     /// Writes the note of an upload, which continues even if that fails.
-    pub(super) fn note(&self, begun: &Begun) -> Option<Note> {
+    pub(super) fn note(&self, begun: &OpenUpload) -> Option<Note> {
         let note = self.write(begun);
         note.inspect_err(|error| warn!("{}: {error}", self.directory.display())).ok()
     }
 
-    fn write(&self, begun: &Begun) -> io::Result<Note> {
+    fn write(&self, begun: &OpenUpload) -> io::Result<Note> {
         std::fs::create_dir_all(&self.directory)?;
         let mut name = DefaultHasher::new();
         begun.upload.hash(&mut name);
@@ -72,7 +72,7 @@ impl Unfinished {
     }
 
     /// Aborts abandoned uploads. True: others are running.
-    pub(super) async fn abort<F>(&self, abort: impl Fn(Begun) -> F) -> bool
+    pub(super) async fn abort<F>(&self, abort: impl Fn(OpenUpload) -> F) -> bool
     where
         F: Future<Output = Result<(), ArchiveError>>,
     {
@@ -94,7 +94,7 @@ impl Unfinished {
     }
 
     /// The uploads that were given up, and whether there are others.
-    fn all(&self) -> (Vec<(Begun, Note)>, bool) {
+    fn all(&self) -> (Vec<(OpenUpload, Note)>, bool) {
         let (mut abandoned, mut others) = (Vec::new(), false);
         let notes = std::fs::read_dir(&self.directory).into_iter().flatten();
         let paths = notes.filter_map(|note| Some(note.ok()?.path()));
@@ -110,7 +110,7 @@ impl Unfinished {
 }
 
 /// Reads a note; `None` if its upload is running.
-fn read(path: &Path) -> io::Result<Option<(Begun, Note)>> {
+fn read(path: &Path) -> io::Result<Option<(OpenUpload, Note)>> {
     let mut file = File::open(path)?;
     match file.try_lock() {
         Ok(()) => {}
@@ -134,16 +134,16 @@ mod tests {
     #[tokio::test]
     async fn uploads_that_were_given_up_are_aborted_until_that_succeeds() {
         let dir = tempfile::tempdir().unwrap();
-        let unfinished = Unfinished::new(dir.path().join("uploads"));
+        let unfinished = OpenUploads::new(dir.path().join("uploads"));
         let begun =
-            |upload: &str| Begun { archive: "s3://b".into(), path: "a".into(), upload: upload.into() };
+            |upload: &str| OpenUpload { archive: "s3://b".into(), path: "a".into(), upload: upload.into() };
         let [done, lost, going_on] = ["1", "2", "3"].map(|upload| unfinished.note(&begun(upload)).unwrap());
         done.remove();
         drop(lost);
         std::fs::write(dir.path().join("uploads/0.json"), "").unwrap();
         let aborted = RefCell::new(Vec::new());
         let abort = async |is_done: bool| {
-            let abort = async |begun: Begun| {
+            let abort = async |begun: OpenUpload| {
                 aborted.borrow_mut().push(begun.upload);
                 if is_done { Ok(()) } else { Err(ArchiveError::Node("away".into())) }
             };

@@ -23,10 +23,10 @@ pub(super) struct Batch {
     pub(super) name: String,
     /// The first entry that the files may have.
     pub(super) min: u64,
-    pub(super) transactions: Vec<(journal::Record, Bytes)>,
+    pub(super) transactions: Vec<(journal::JournalRecord, Bytes)>,
 }
 
-fn header(record: &journal::Record, min: u64, txn: &Transaction<'_>) -> ltx::Header {
+fn header(record: &journal::JournalRecord, min: u64, txn: &Transaction<'_>) -> ltx::Header {
     ltx::Header {
         page_size: txn.page_size(),
         pages: txn.db_size(),
@@ -62,7 +62,7 @@ impl Batch {
     }
 
     fn encode(self) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), String> {
-        let mut journal = journal::Encoder::new().map_err(|error| error.to_string())?;
+        let mut journal = journal::JournalEncoder::new().map_err(|error| error.to_string())?;
         let (mut pages, mut last) = (BTreeMap::<PageNo, &[u8]>::new(), None);
         for (record, body) in &self.transactions {
             let txn = Transaction::decode(body).map_err(|error| error.to_string())?;
@@ -74,18 +74,18 @@ impl Batch {
             last = Some(header(record, self.min, &txn));
         }
         let header = last.ok_or("nothing was gathered")?;
-        let mut encoder = ltx::Encoder::new(header);
+        let mut encoder = ltx::LtxEncoder::new(header);
         pages.iter().for_each(|(page, image)| encoder.page(*page, image));
         Ok((header, encoder.finish(), journal.finish().map_err(|error| error.to_string())?))
     }
 }
 
 /// A large transaction, which has files of its own; its parts are read from the log again.
-pub(super) struct Large {
+pub(super) struct LargeUpload {
     pub(super) name: String,
     /// The first entry that the files may have.
     pub(super) min: u64,
-    pub(super) record: journal::Record,
+    pub(super) record: journal::JournalRecord,
     /// The entries of its parts, except for the last one.
     pub(super) parts: Vec<u64>,
     pub(super) last: Bytes,
@@ -93,8 +93,8 @@ pub(super) struct Large {
 
 /// Encodes a large transaction, part by part.
 struct Encoders {
-    journal: journal::Encoder,
-    pages: ltx::Encoder,
+    journal: journal::JournalEncoder,
+    pages: ltx::LtxEncoder,
 }
 
 impl Encoders {
@@ -108,17 +108,17 @@ impl Encoders {
     }
 }
 
-impl Large {
+impl LargeUpload {
     /// Uploads both files, and returns their size.
     pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
-        let Large { name, min, record, parts, last } = self;
+        let LargeUpload { name, min, record, parts, last } = self;
         let failed = |why: &dyn std::fmt::Display| {
             ArchiveError::Node(format!("{name}, entry {}: {why}", record.index))
         };
         let header = header(&record, min, &Transaction::decode(&last).map_err(|error| failed(&error))?);
-        let mut journal = journal::Encoder::new().map_err(|error| failed(&error))?;
+        let mut journal = journal::JournalEncoder::new().map_err(|error| failed(&error))?;
         journal.record(&record).map_err(|error| failed(&error))?;
-        let mut encoders = Encoders { journal, pages: ltx::Encoder::new(header) };
+        let mut encoders = Encoders { journal, pages: ltx::LtxEncoder::new(header) };
         let size = (parts.len() as u64 + 1) * u64::from(PART_BYTES);
         let file = File { size, ..File::new(JOURNAL, min, header.max) };
         let folder = archive.of(&name);
@@ -158,7 +158,7 @@ pub(super) async fn upload_end(
     (min, max): (u64, u64),
     time: u64,
 ) -> Result<(), ArchiveError> {
-    let journal = journal::Encoder::new().and_then(journal::Encoder::finish);
+    let journal = journal::JournalEncoder::new().and_then(journal::JournalEncoder::finish);
     let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
     folder.create(File::new(JOURNAL, min, max), time).finish(journal).await
 }
@@ -181,7 +181,7 @@ pub(super) async fn upload_all(
     let (hand, mut pieces) = mpsc::channel(2);
     let ours = database.clone();
     let reading = spawn_blocking(move || {
-        let mut encoder = ltx::Encoder::new(header);
+        let mut encoder = ltx::LtxEncoder::new(header);
         let (mut image, mut piece) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
             let failed = |why: String| ArchiveError::Node(format!("{}: {why}", ours.name));

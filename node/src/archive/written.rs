@@ -3,7 +3,7 @@
 
 use super::images::Images;
 use crate::core::lock::lock;
-use crate::core::rows::Error;
+use crate::core::rows::RowsError;
 use bytes::Bytes;
 use quire_vfs::format::transaction::Transaction;
 use std::collections::HashMap;
@@ -46,7 +46,7 @@ pub(crate) struct Written {
 
 /// The pages of the next transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Next {
+pub(crate) struct NextPages {
     count: u32,
     pages: HashMap<u32, Image>,
 }
@@ -90,7 +90,7 @@ impl Written {
     }
 
     /// Takes a transaction, or a part of it.
-    pub(crate) fn take(&self, next: &mut Next, txn: &Transaction<'_>) -> io::Result<()> {
+    pub(crate) fn take(&self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         let mut pool = lock(&self.pool);
         next.count = txn.db_size();
         for (page, image) in txn.pages() {
@@ -101,7 +101,7 @@ impl Written {
     }
 
     /// The database is now as the transaction in this entry has left it.
-    pub(crate) fn apply(&mut self, index: u64, next: Next) {
+    pub(crate) fn apply(&mut self, index: u64, next: NextPages) {
         let mut pool = lock(&self.pool);
         for (page, image) in next.pages {
             pool.forget(self.pages.insert(page, (index, image)).map(|(_, old)| old));
@@ -127,12 +127,12 @@ impl Written {
     }
 
     /// How many pages the database has; with `next`, after that transaction.
-    pub(crate) fn count(&self, next: Option<&Next>) -> u32 {
+    pub(crate) fn count(&self, next: Option<&NextPages>) -> u32 {
         next.map_or(self.count, |next| next.count)
     }
 
     /// A page, if it was written; with `next`, as it is after that transaction.
-    pub(crate) fn read(&self, next: Option<&Next>, page: u32) -> Result<Option<Bytes>, Error> {
+    pub(crate) fn read(&self, next: Option<&NextPages>, page: u32) -> Result<Option<Bytes>, RowsError> {
         let written = || self.pages.get(&page).map(|(_, image)| image);
         let Some(image) = next.and_then(|next| next.pages.get(&page)).or_else(written) else {
             return Ok(None);
@@ -142,7 +142,7 @@ impl Written {
             Image::Stored(at, size) => {
                 let mut image = vec![0; *size];
                 let read = lock(&self.pool).images.read(*at, &mut image);
-                read.map_err(|error| Error::Read(format!("the pages that have changed: {error}")))?;
+                read.map_err(|error| RowsError::Read(format!("the pages that have changed: {error}")))?;
                 Ok(Some(image.into()))
             }
         }
@@ -155,7 +155,7 @@ impl Drop for Written {
     }
 }
 
-impl Next {
+impl NextPages {
     pub(crate) fn pages(&self) -> Vec<u32> {
         self.pages.keys().copied().collect()
     }

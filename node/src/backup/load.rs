@@ -16,7 +16,7 @@ use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};
 use crate::backup::stop::Stop;
 use crate::core::text;
-use crate::db::export::{Journal, VERSIONS, set_journal};
+use crate::db::export::{JournalMode, VERSIONS, set_journal};
 use crate::db::own_writer::Answers;
 use crate::db::{DbError, sql};
 pub use crate::node::limits::free;
@@ -150,7 +150,7 @@ pub struct Staged {
 
 /// The kinds of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum UploadKind {
     /// A SQLite file.
     File,
     /// An SQL script.
@@ -159,7 +159,7 @@ pub enum Kind {
 
 impl Staged {
     /// The kind of the file, if it is valid.
-    pub fn kind(&self) -> Result<Kind, LoadError> {
+    pub fn kind(&self) -> Result<UploadKind, LoadError> {
         let mut head = [0; 512];
         let n = File::open(&self.path)?.read_at(&mut head, 0)?;
         sniff(&head[..n])
@@ -204,15 +204,15 @@ fn unwrap_room(error: io::Error) -> LoadError {
     }
 }
 
-fn sniff(head: &[u8]) -> Result<Kind, LoadError> {
+fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
     if head.starts_with(MAGIC) {
-        return Ok(Kind::File);
+        return Ok(UploadKind::File);
     }
     if head.len() >= 6 && MAGIC.starts_with(head) {
         return Err(LoadError::Damaged("truncated: it ends in its header".into()));
     }
     if text::is_utf_16(head) {
-        return Ok(Kind::Script);
+        return Ok(UploadKind::Script);
     }
     if head.len() >= 4 && head.chunks_exact(2).all(|pair| (pair[0] == 0) != (pair[1] == 0)) {
         return Err(LoadError::Foreign("; it looks like UTF-16 without a byte-order mark: save it as UTF-8"));
@@ -222,7 +222,7 @@ fn sniff(head: &[u8]) -> Result<Kind, LoadError> {
     let is_utf_8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);
     // A script may have another encoding, or a few control characters.
     if !head.contains(&0) && (is_utf_8 || 16 * head.iter().filter(control).count() <= head.len()) {
-        return Ok(Kind::Script);
+        return Ok(UploadKind::Script);
     }
     if is_utf_8 && 16 * head.iter().filter(control).count() <= head.len() {
         return Err(LoadError::Foreign("; it is a text with NUL characters, which SQL can't have"));
@@ -251,14 +251,14 @@ fn of_script(error: ScriptError) -> LoadError {
 
 /// The result of a script's last statement that inserts, changes or deletes rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct ScriptResult {
     pub last_insert_id: i64,
     pub rows: u64,
 }
 
-impl Written {
-    fn by(connection: &Connection) -> Written {
-        Written { last_insert_id: connection.last_insert_rowid(), rows: connection.changes() }
+impl ScriptResult {
+    fn by(connection: &Connection) -> ScriptResult {
+        ScriptResult { last_insert_id: connection.last_insert_rowid(), rows: connection.changes() }
     }
 }
 
@@ -269,7 +269,7 @@ pub struct Ready {
     path: PathBuf,
     pub page_size: PageSize,
     /// The script's result, if it was one.
-    pub written: Option<Written>,
+    pub written: Option<ScriptResult>,
 }
 
 /// Prepares a file that can replace a database, with this page size, if one is given.
@@ -277,12 +277,12 @@ pub fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Resu
     let kind = staged.kind()?;
     let Staged { dir, path, bytes } = staged;
     let (path, found, written) = match kind {
-        Kind::File => {
+        UploadKind::File => {
             let found = check_header(&path, bytes)?;
             check_pages(&mut aside(&path)?, stop)?;
             (path, found, None)
         }
-        Kind::Script => {
+        UploadKind::Script => {
             let size = page_size.unwrap_or(PageSize::DEFAULT);
             let built = dir.path().join("built");
             let written = run_aside(&path, &built, size, stop)?;
@@ -345,7 +345,7 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     if !bytes.is_multiple_of(size) {
         return damaged(format!("truncated: {bytes} bytes are no multiple of its page size, {page_size}"));
     }
-    set_journal(&mut head, Journal::Delete);
+    set_journal(&mut head, JournalMode::Delete);
     file.write_all_at(&head[VERSIONS], VERSIONS.start as u64)?;
     Ok(page_size)
 }
@@ -379,7 +379,12 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
 }
 
 /// Runs a script into a new file.
-fn run_aside(script: &Path, into: &Path, page_size: PageSize, stop: &Stop) -> Result<Written, LoadError> {
+fn run_aside(
+    script: &Path,
+    into: &Path,
+    page_size: PageSize,
+    stop: &Stop,
+) -> Result<ScriptResult, LoadError> {
     let room = free(into.parent().unwrap_or(into))? / (ROOM + 1);
     let mut connection = aside(into)?;
     let most = room / u64::from(page_size.get()) + 1;
@@ -389,7 +394,7 @@ fn run_aside(script: &Path, into: &Path, page_size: PageSize, stop: &Stop) -> Re
     connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
     let script = BufReader::new(File::open(script)?);
     script::run(&mut connection, script, stop).map_err(of_script)?;
-    let written = Written::by(&connection);
+    let written = ScriptResult::by(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
     // SQLite hasn't written a file without tables yet.
     connection.execute_batch("PRAGMA journal_mode=OFF; VACUUM").map_err(watched("writing a file", stop))?;
@@ -424,7 +429,11 @@ pub fn copy(from: &Connection, (database, socket): (&Path, &Path), stop: &Stop) 
 }
 
 /// Runs the script on the present database, in one transaction.
-pub fn add(staged: &Staged, (database, socket): (&Path, &Path), stop: &Stop) -> Result<Written, LoadError> {
+pub fn add(
+    staged: &Staged,
+    (database, socket): (&Path, &Path),
+    stop: &Stop,
+) -> Result<ScriptResult, LoadError> {
     let (mut to, gate_log) = sql::writer(database, socket)?;
     to.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
     let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
@@ -437,7 +446,7 @@ pub fn add(staged: &Staged, (database, socket): (&Path, &Path), stop: &Stop) -> 
         },
         other => of_script(other),
     })?;
-    Ok(Written::by(&to))
+    Ok(ScriptResult::by(&to))
 }
 
 /// The outcome of a transaction that has failed with this error.
@@ -491,17 +500,17 @@ mod tests {
         gzip.write_all(&bytes).unwrap();
         let gzip = gzip.finish().unwrap();
         for (pieces, kind) in [
-            (vec![&bytes[..1], &bytes[1..]], Kind::File),
-            (vec![&gzip[..1], &gzip[1..9], &gzip[9..]], Kind::File),
-            (vec![b"S".as_slice()], Kind::Script),
-            ("-- größer\nCREATE TABLE t(a);".as_bytes().chunks(1).collect(), Kind::Script),
-            (vec![b"-- gr\xf6\xdfer\nCREATE TABLE t(a);".as_slice()], Kind::Script),
-            (vec![b"INSERT INTO t VALUES('\x01')".as_slice()], Kind::Script),
-            (vec![b"\xff\xfeS\0E\0".as_slice()], Kind::Script),
+            (vec![&bytes[..1], &bytes[1..]], UploadKind::File),
+            (vec![&gzip[..1], &gzip[1..9], &gzip[9..]], UploadKind::File),
+            (vec![b"S".as_slice()], UploadKind::Script),
+            ("-- größer\nCREATE TABLE t(a);".as_bytes().chunks(1).collect(), UploadKind::Script),
+            (vec![b"-- gr\xf6\xdfer\nCREATE TABLE t(a);".as_slice()], UploadKind::Script),
+            (vec![b"INSERT INTO t VALUES('\x01')".as_slice()], UploadKind::Script),
+            (vec![b"\xff\xfeS\0E\0".as_slice()], UploadKind::Script),
         ] {
             let staged = upload(&pieces).unwrap();
             assert_eq!(staged.kind().unwrap(), kind);
-            if kind == Kind::File {
+            if kind == UploadKind::File {
                 assert_eq!(std::fs::read(&staged.path).unwrap(), bytes);
             }
         }

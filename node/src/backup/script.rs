@@ -12,7 +12,7 @@ use crate::core::lock::lock;
 use crate::core::text::Utf8;
 use crate::sql::ffi::{Failed, execute};
 use crate::sql::guard;
-use crate::sql::nesting::{self, Nesting, Step};
+use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -85,7 +85,7 @@ pub enum ScriptError {
 #[derive(Debug, Default)]
 struct Heard {
     refused: Option<String>,
-    steps: Vec<Step>,
+    steps: Vec<TxnEffect>,
 }
 
 /// Runs the script. The connection must not be in a transaction, and must not be used for anything else
@@ -263,14 +263,14 @@ fn judge(action: &AuthAction<'_>, heard: &mut Heard) -> Authorization {
     let refusal = match action {
         // These statements are replaced, as the script's transactions are savepoints of one.
         AuthAction::Transaction { operation } => {
-            heard.steps.extend(Step::of(*operation, None));
+            heard.steps.extend(TxnEffect::of(*operation, None));
             return Authorization::Ignore;
         }
         AuthAction::Savepoint { savepoint_name, .. } if nesting::is_ours(savepoint_name) => {
             return Authorization::Allow;
         }
         AuthAction::Savepoint { operation, savepoint_name } => {
-            heard.steps.extend(Step::of(*operation, Some(savepoint_name)));
+            heard.steps.extend(TxnEffect::of(*operation, Some(savepoint_name)));
             return Authorization::Ignore;
         }
         // SQLite doesn't report a name that isn't a literal, and rusqlite doesn't know the action then.

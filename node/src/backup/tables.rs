@@ -31,11 +31,11 @@ pub struct Reverted {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum TableError {
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
     #[error(transparent)]
-    Rows(#[from] rows::Error),
+    Rows(#[from] rows::RowsError),
     #[error("{0}")]
     Refused(String),
 }
@@ -57,7 +57,7 @@ pub(super) fn write<T>(
     (database, socket): (&Path, &Path),
     stop: &Stop,
     is_kept: bool,
-    work: impl FnOnce(&Connection) -> Result<T, Failure>,
+    work: impl FnOnce(&Connection) -> Result<T, TableError>,
 ) -> Result<T, LoadError> {
     let (mut to, gate_log) = sql::writer(database, socket)?;
     past.attach_to(&to).map_err(sqlite("opening the past state"))?;
@@ -73,14 +73,14 @@ pub(super) fn write<T>(
     Ok(done)
 }
 
-fn told(failure: Failure, gate_log: &GateLog, stop: &Stop) -> LoadError {
+fn told(failure: TableError, gate_log: &GateLog, stop: &Stop) -> LoadError {
     let error = match failure {
-        Failure::Refused(why) => return LoadError::Table(why),
-        Failure::Rows(error) => {
+        TableError::Refused(why) => return LoadError::Table(why),
+        TableError::Rows(error) => {
             let why = stop.why().map(|why| LoadError::Stopped(why.into()));
             return why.unwrap_or_else(|| LoadError::Table(error.to_string()));
         }
-        Failure::Sqlite(error) => error,
+        TableError::Sqlite(error) => error,
     };
     if let Some(why) = stop.interrupted(&error) {
         return LoadError::Stopped(why.into());
@@ -91,8 +91,8 @@ fn told(failure: Failure, gate_log: &GateLog, stop: &Stop) -> LoadError {
     }
 }
 
-fn all(to: &Connection, tables: &[String], force: bool) -> Result<Vec<Reverted>, Failure> {
-    let tables = tables.iter().map(|name| Table::find(to, name)).collect::<Result<Vec<_>, _>>()?;
+fn all(to: &Connection, tables: &[String], force: bool) -> Result<Vec<Reverted>, TableError> {
+    let tables = tables.iter().map(|name| PastTable::find(to, name)).collect::<Result<Vec<_>, _>>()?;
     let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
     checked(to, &names, force, || tables.iter().map(|table| table.revert(to)).collect())
 }
@@ -103,8 +103,8 @@ pub(super) fn checked<T>(
     to: &Connection,
     tables: &[String],
     force: bool,
-    work: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
+    work: impl FnOnce() -> Result<T, TableError>,
+) -> Result<T, TableError> {
     let mut related = tables.to_vec();
     for table in tables {
         related.extend(referrers(to, table)?);
@@ -123,7 +123,7 @@ pub(super) fn checked<T>(
         }
         if !more.is_empty() {
             let more = more.len();
-            return Err(Failure::Refused(format!(
+            return Err(TableError::Refused(format!(
                 "rows of {table} would refer to rows that aren't there ({more}): revert the tables that belong together at \
                  once, or accept that with --force"
             )));
@@ -154,13 +154,13 @@ fn has_sequences(to: &Connection, schema: &str) -> rusqlite::Result<bool> {
 }
 
 /// A table of the past state.
-pub(super) struct Table {
+pub(super) struct PastTable {
     name: String,
     has_rowid: bool,
 }
 
-impl Table {
-    pub(super) fn find(to: &Connection, name: &str) -> Result<Table, Failure> {
+impl PastTable {
+    pub(super) fn find(to: &Connection, name: &str) -> Result<PastTable, TableError> {
         let find = |schema: &str| {
             let find = "SELECT name, type, wr FROM pragma_table_list WHERE schema = ?1 AND lower(name) = lower(?2) \
                         AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
@@ -169,7 +169,7 @@ impl Table {
             })
             .optional()
         };
-        let refused = |why: String| Err(Failure::Refused(why));
+        let refused = |why: String| Err(TableError::Refused(why));
         let Some((name, kind, is_without_rowid)) = find("was")? else {
             return refused(format!("there was no table {name}"));
         };
@@ -185,7 +185,7 @@ impl Table {
                 }
             }
         }
-        Ok(Table { name, has_rowid: !is_without_rowid })
+        Ok(PastTable { name, has_rowid: !is_without_rowid })
     }
 
     /// The columns to copy: all that aren't generated, and the rowid if it has a name.
@@ -200,7 +200,7 @@ impl Table {
         Ok(rowid.map(str::to_owned).into_iter().chain(stored).collect::<Vec<_>>().join(", "))
     }
 
-    pub(super) fn revert(&self, to: &Connection) -> Result<Reverted, Failure> {
+    pub(super) fn revert(&self, to: &Connection) -> Result<Reverted, TableError> {
         let (table, columns) = (identifier(&self.name), self.columns(to)?);
         let count = || to.query_row(&format!("SELECT count(*) FROM main.{table}"), [], |row| row.get(0));
         let is_there = "SELECT EXISTS (SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND lower(name) = lower(?1))";
@@ -225,7 +225,7 @@ impl Table {
     }
 
     /// Runs the statements that create the table, or its indexes and triggers.
-    fn create(&self, to: &Connection, which: &str) -> Result<(), Failure> {
+    fn create(&self, to: &Connection, which: &str) -> Result<(), TableError> {
         let find = format!(
             "SELECT sql FROM was.sqlite_schema WHERE {which} AND lower(tbl_name) = lower(?1) AND sql IS NOT NULL ORDER BY rowid"
         );

@@ -15,7 +15,7 @@
 
 use super::load::LoadError;
 use super::stop::Stop;
-use super::tables::{self, Failure, checked};
+use super::tables::{self, TableError, checked};
 use crate::archive::changes::Wanted;
 use crate::archive::diff::{Diff, MayGoOn};
 use crate::archive::paired::{key_of, name};
@@ -85,7 +85,7 @@ pub fn undo(
 }
 
 /// The tables that have changed.
-fn find(diff: &Diff, wanted: &Wanted, may_go_on: MayGoOn<'_>) -> Result<Vec<Pair>, Failure> {
+fn find(diff: &Diff, wanted: &Wanted, may_go_on: MayGoOn<'_>) -> Result<Vec<Pair>, TableError> {
     let (mut found, mut altered) = (Vec::new(), None);
     diff.changes(may_go_on, &mut |pair, change| {
         if !wanted.has_table(pair) || pair.old.is_none() {
@@ -100,7 +100,7 @@ fn find(diff: &Diff, wanted: &Wanted, may_go_on: MayGoOn<'_>) -> Result<Vec<Pair
         Ok(Go::Enough)
     })?;
     match altered {
-        Some(name) => Err(Failure::Refused(format!(
+        Some(name) => Err(TableError::Refused(format!(
             "{name} was altered in that time: put the whole table back, or undo what was done to other tables"
         ))),
         None => Ok(found),
@@ -126,7 +126,7 @@ impl Work<'_> {
         !self.wanted.tables.is_empty() || !self.wanted.key.is_empty()
     }
 
-    fn run(&self, to: &Connection) -> Result<BTreeMap<String, Undone>, Failure> {
+    fn run(&self, to: &Connection) -> Result<BTreeMap<String, Undone>, TableError> {
         let mut anew = BTreeSet::new();
         loop {
             to.execute_batch("SAVEPOINT attempt")?;
@@ -144,7 +144,7 @@ impl Work<'_> {
     }
 
     /// Undoes all changes, and rebuilds these full-text indexes.
-    fn attempt(&self, to: &Connection, anew: &BTreeSet<String>) -> Result<Attempt, Failure> {
+    fn attempt(&self, to: &Connection, anew: &BTreeSet<String>) -> Result<Attempt, TableError> {
         let (dropped, changed): (Vec<&Pair>, Vec<&Pair>) =
             self.found.iter().partition(|pair| pair.new.is_none());
         let mut targets = BTreeMap::new();
@@ -165,7 +165,7 @@ impl Work<'_> {
             match target.owner.filter(|owner| target.undone.kept > 0 && !anew.contains(&owner.name)) {
                 Some(owner) if owner.is_text => return Ok(Attempt::Outdated(owner.name)),
                 Some(owner) => {
-                    return Err(Failure::Refused(format!(
+                    return Err(TableError::Refused(format!(
                         "{name} belongs to the virtual table {}, which has changed since: put back the whole database, or a \
                          copy of it",
                         owner.name
@@ -181,11 +181,11 @@ impl Work<'_> {
         for pair in dropped {
             let name = name(pair);
             if current(to, name)?.is_some() {
-                return Err(Failure::Refused(format!(
+                return Err(TableError::Refused(format!(
                     "there is another table {name} by now: rename it first"
                 )));
             }
-            let rows = tables::Table::find(to, name)?.revert(to)?.rows as u64;
+            let rows = tables::PastTable::find(to, name)?.revert(to)?.rows as u64;
             undone.insert(name.to_owned(), Undone { rows, ..Undone::default() });
         }
         Ok(Attempt::Done(undone))
@@ -196,7 +196,7 @@ impl Work<'_> {
         to: &Connection,
         pass: Pass,
         targets: &mut BTreeMap<String, Target>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TableError> {
         let mut failure = None;
         targets.values_mut().for_each(|target| target.number = 0);
         let read = self.diff.changes(self.may_go_on, &mut |pair, change| {
@@ -207,7 +207,7 @@ impl Work<'_> {
             }
             target.take(to, pass, pair, change).map(|()| Go::On).map_err(|why| {
                 failure = Some(why);
-                rows::Error::Taker(io::Error::other("given up"))
+                rows::RowsError::Taker(io::Error::other("given up"))
             })
         });
         match failure {
@@ -277,9 +277,9 @@ struct Target {
 }
 
 impl Target {
-    fn new(to: &Connection, table: &Table, fires: bool) -> Result<Target, Failure> {
+    fn new(to: &Connection, table: &Table, fires: bool) -> Result<Target, TableError> {
         if current(to, &table.name)?.as_ref() != Some(&table.sql) {
-            return Err(Failure::Refused(format!(
+            return Err(TableError::Refused(format!(
                 "{} has been altered or dropped since: put the whole table back",
                 table.name
             )));
@@ -292,7 +292,7 @@ impl Target {
         let rowid = match table.order {
             Some(_) => None,
             None => Some(["rowid", "_rowid_", "oid"].into_iter().find(is_free).ok_or_else(|| {
-                Failure::Refused(format!("the rows of {} can't be told from each other", table.name))
+                TableError::Refused(format!("the rows of {} can't be told from each other", table.name))
             })?),
         };
         let into = format!("main.{}", identifier(&table.name));
@@ -328,7 +328,7 @@ impl Target {
     }
 
     /// Does its part of a pass for one change.
-    fn take(&mut self, to: &Connection, pass: Pass, pair: &Pair, change: &Change) -> Result<(), Failure> {
+    fn take(&mut self, to: &Connection, pass: Pass, pair: &Pair, change: &Change) -> Result<(), TableError> {
         self.number += 1;
         if let Pass::Out = pass {
             if !self.take_out(to, change)? {
@@ -356,7 +356,7 @@ impl Target {
     }
 
     /// Removes the changed row, or changes it back. False: it was changed since.
-    fn take_out(&self, to: &Connection, change: &Change) -> Result<bool, Failure> {
+    fn take_out(&self, to: &Connection, change: &Change) -> Result<bool, TableError> {
         let Some(after) = &change.after else { return Ok(true) };
         if let (Some(update), Some(before)) = (&self.update, &change.before) {
             let values = self.values(before, false).chain(self.values(after, self.has_rowid));
@@ -366,7 +366,7 @@ impl Target {
     }
 
     /// Inserts the old row. False: there is another one with its key.
-    fn put_in(&self, to: &Connection, change: &Change) -> Result<bool, Failure> {
+    fn put_in(&self, to: &Connection, change: &Change) -> Result<bool, TableError> {
         let Some(before) = &change.before else { return Ok(true) };
         if self.update.is_some() && change.after.is_some() {
             return Ok(true);
@@ -383,7 +383,7 @@ impl Target {
             {
                 Ok(false)
             }
-            Some(ffi::SQLITE_CONSTRAINT_UNIQUE) => Err(Failure::Refused(format!(
+            Some(ffi::SQLITE_CONSTRAINT_UNIQUE) => Err(TableError::Refused(format!(
                 "{}: a later row has what one of the old rows had; put back single tables or rows",
                 put.err().map(|error| error.to_string()).unwrap_or_default()
             ))),

@@ -29,7 +29,7 @@ for line in sys.stdin:
 "#;
 
 #[derive(Debug)]
-pub struct App {
+pub struct StockApp {
     /// What it is, for messages.
     pub kind: &'static str,
     pub connection: String,
@@ -38,9 +38,9 @@ pub struct App {
     output: Receiver<String>,
 }
 
-impl App {
+impl StockApp {
     /// Starts the first app on this machine that can load the extension.
-    pub fn start(extension: &Path, database: &Path) -> anyhow::Result<App> {
+    pub fn start(extension: &Path, database: &Path) -> anyhow::Result<StockApp> {
         let connection = format!("file:{}?vfs=quire", database.display());
         let load = format!(".load {}", extension.display());
         let python = |database: &str| {
@@ -73,7 +73,7 @@ impl App {
                 }
             }
         });
-        let mut app = App { kind, connection, child, input, output };
+        let mut app = StockApp { kind, connection, child, input, output };
         setup.iter().try_for_each(|line| app.send(line))?;
         Ok(app)
     }
@@ -100,7 +100,7 @@ impl App {
     }
 }
 
-impl Drop for App {
+impl Drop for StockApp {
     fn drop(&mut self) {
         drop(self.input.take());
         let _ = self.child.kill();

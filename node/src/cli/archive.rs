@@ -1,14 +1,14 @@
 //! `quire restore --from`: states of databases from an archive, to files. No node needs to run for that.
 
-use super::backup::Target;
+use super::backup::BackupTarget;
 use super::client::{Client, list, text};
 use super::litter::Litter;
 use super::progress;
 use super::run::paths::replicated;
 use crate::archive::ArchiveError;
-use crate::archive::locate::State;
+use crate::archive::locate::ArchivedState;
 use crate::archive::moment::{Moment, now, rfc3339};
-use crate::archive::restore::{Progress, Restored, restore as restore_to};
+use crate::archive::restore::{RestoreProgress, Restored, restore as restore_to};
 use crate::archive::store::Archive;
 use crate::archive::summary::{existed, patience, summary};
 use crate::config::args::{ClientArgs, RestoreArgs};
@@ -25,7 +25,7 @@ const RECENT: u64 = 3_700_000;
 /// How often the archive is checked for a recent moment.
 const RETRY: Duration = Duration::from_secs(1);
 
-impl Progress for ProgressBar {
+impl RestoreProgress for ProgressBar {
     fn begin(&self, bytes: u64) {
         self.set_length(bytes);
     }
@@ -103,15 +103,17 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
 }
 
 fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
-    let target = Target::new(file, may_replace).map_err(|why| match replicated(file) {
+    let target = BackupTarget::new(file, may_replace).map_err(|why| match replicated(file) {
         Some(found) => {
             anyhow!("{why}. To restore the database itself, put --into --db {found} in the place of the file")
         }
         None => why,
     })?;
     match target {
-        Target::File(path) => Ok(path),
-        Target::Stream(_) => bail!("{}: pages are restored in any order, which takes a file", file.display()),
+        BackupTarget::File(path) => Ok(path),
+        BackupTarget::Stream(_) => {
+            bail!("{}: pages are restored in any order, which takes a file", file.display())
+        }
     }
 }
 
@@ -198,8 +200,8 @@ impl Site {
         let mut all: Vec<Value> = Vec::new();
         for name in databases {
             let Some(found) = self.runtime.block_on(summary(&self.archive.of(name)))? else { continue };
-            let state = |(index, time): State| json!({ "index": index, "time": rfc3339(time) });
-            let gap = |&(after, before): &(State, Option<State>)| json!({ "after": state(after), "before": before.map(state) });
+            let state = |(index, time): ArchivedState| json!({ "index": index, "time": rfc3339(time) });
+            let gap = |&(after, before): &(ArchivedState, Option<ArchivedState>)| json!({ "after": state(after), "before": before.map(state) });
             all.push(json!({
                 "database": name,
                 "oldest": state(found.oldest),

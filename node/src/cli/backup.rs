@@ -4,7 +4,7 @@
 use super::client::{Client, text};
 use super::litter::Litter;
 use super::progress;
-use super::run::paths::{Found, follow};
+use super::run::paths::{AppPath, follow};
 use crate::config::args::BackupArgs;
 use crate::core::files::{remove_if_there, sync_dir};
 use crate::db::replace::{open_partial, partial, replace};
@@ -30,7 +30,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let mut is_stdout_free = true;
     match (&args.file, &args.all) {
         (Some(file), None) => {
-            let target = Target::new(file, args.force)?;
+            let target = BackupTarget::new(file, args.force)?;
             is_stdout_free = target.is_file();
             target.is_partial(&litter);
             done.push(one(&client, args, &args.db, file, &target)?);
@@ -42,7 +42,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
                 // The name becomes a local path, so it is checked whatever the node sent.
                 crate::core::name::check(name)?;
                 let file = dir.join(file_name(args, name));
-                let target = Target::new(&file, args.force)?;
+                let target = BackupTarget::new(&file, args.force)?;
                 target.is_partial(&litter);
                 done.push(one(&client, args, name, &file, &target)?);
             }
@@ -67,31 +67,31 @@ fn file_name(args: &BackupArgs, name: &str) -> String {
 }
 
 #[derive(Debug)]
-pub(super) enum Target {
+pub(super) enum BackupTarget {
     /// A file that is renamed once it is complete.
     File(PathBuf),
     /// Standard output, a pipe or a device.
     Stream(File),
 }
 
-impl Target {
+impl BackupTarget {
     /// Opens the output; `-` is standard output. Overwrites a file only with `--force`, and never a
     /// replicated database.
-    pub(super) fn new(file: &Path, may_replace: bool) -> anyhow::Result<Target> {
+    pub(super) fn new(file: &Path, may_replace: bool) -> anyhow::Result<BackupTarget> {
         let shown = file.display();
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         if file == Path::new("-") {
-            return Ok(Target::Stream(stdout));
+            return Ok(BackupTarget::Stream(stdout));
         }
         if let Ok(found) = file.metadata() {
             let kind = found.file_type();
             ensure!(!kind.is_dir(), "{shown} is a directory; name a file in it");
             let out = stdout.metadata()?;
             if (out.dev(), out.ino()) == (found.dev(), found.ino()) {
-                return Ok(Target::Stream(stdout));
+                return Ok(BackupTarget::Stream(stdout));
             }
             if kind.is_fifo() || kind.is_char_device() {
-                return Ok(Target::Stream(
+                return Ok(BackupTarget::Stream(
                     File::options().write(true).open(file).context(shown.to_string())?,
                 ));
             }
@@ -104,9 +104,9 @@ impl Target {
         }
         match follow(file).with_context(|| shown.to_string())? {
             // For a link, the target is written, and the link stays.
-            Found::Ordinary(file) => Ok(Target::File(file)),
-            Found::Interrupted { .. } => bail!("{shown} is being imported by quire run; name another file"),
-            Found::Replicated { database, .. } => bail!(
+            AppPath::Ordinary(file) => Ok(BackupTarget::File(file)),
+            AppPath::Interrupted { .. } => bail!("{shown} is being imported by quire run; name another file"),
+            AppPath::Replicated { database, .. } => bail!(
                 "{shown} leads to the replicated database {}, and is what its app opens; name another file",
                 database.file_stem().unwrap_or_default().display()
             ),
@@ -114,12 +114,12 @@ impl Target {
     }
 
     pub(super) fn is_file(&self) -> bool {
-        matches!(self, Target::File(_))
+        matches!(self, BackupTarget::File(_))
     }
 
     /// An interrupted command removes the incomplete file.
     fn is_partial(&self, litter: &Litter) {
-        if let Target::File(file) = self {
+        if let BackupTarget::File(file) = self {
             litter.is(&partial(file));
         }
     }
@@ -130,7 +130,7 @@ fn one(
     args: &BackupArgs,
     name: &str,
     file: &Path,
-    target: &Target,
+    target: &BackupTarget,
 ) -> anyhow::Result<Value> {
     let mut path = format!("/db/backup?db={name}&fmt={}", args.fmt);
     for (flag, given) in [("vacuum", args.vacuum), ("compress", args.compress), ("noleader", args.noleader)] {
@@ -169,7 +169,7 @@ pub(super) fn download(
     path: &str,
     name: &str,
     is_plain: bool,
-    target: &Target,
+    target: &BackupTarget,
 ) -> anyhow::Result<Done> {
     let response = fetch(client, path)?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
@@ -178,8 +178,10 @@ pub(super) fn download(
     let bar = progress::bytes(name, expected);
     let mut body = bar.wrap_read(response.into_body().into_reader());
     let written = match target {
-        Target::File(file) => write(&mut body, expected, file).with_context(|| file.display().to_string()),
-        Target::Stream(to) => copy(&mut body, expected, to),
+        BackupTarget::File(file) => {
+            write(&mut body, expected, file).with_context(|| file.display().to_string())
+        }
+        BackupTarget::Stream(to) => copy(&mut body, expected, to),
     };
     bar.finish_and_clear();
     Ok(Done { bytes: written?, index })

@@ -13,10 +13,10 @@ use super::backup::{escape, tables};
 use super::client::Client;
 use crate::config::args::ChangesArgs;
 use anyhow::{Context as _, bail};
-use lines::{Head, Lines, Take};
+use lines::{LineHead, Lines, TakeLine};
 use live::Live;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nodes::Nodes;
+use nodes::FeedNodes;
 use position::Position;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
@@ -73,7 +73,7 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
 fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
     end_with_reader()?;
     let mut out = io::stdout().lock();
-    let take: Take<'_> = &mut |_, line| Ok(out.write_all(line)?);
+    let take: TakeLine<'_> = &mut |_, line| Ok(out.write_all(line)?);
     let mut live = live(args)?;
     begin(args, &mut live, take)?;
     live.follow(take)
@@ -99,7 +99,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let (sender, lines) = sync_channel(WAITING);
     let args = args.clone();
     let reader = std::thread::spawn(move || {
-        let take: Take<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
+        let take: TakeLine<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
         if is_new {
             begin(&args, &mut live, take)?;
         }
@@ -110,7 +110,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
 }
 
 /// Delivers everything before the live changes: all rows, or changes from the archive.
-fn begin(args: &ChangesArgs, live: &mut Live, take: Take<'_>) -> anyhow::Result<()> {
+fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Result<()> {
     if args.snapshot {
         // Begun first, so that the feed reaches back to the backup.
         let now = live.now()?;
@@ -123,7 +123,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: Take<'_>) -> anyhow::Result<
             // Stored now, so that later changes aren't missed if the node fails before the next line.
             let now = live.now()?;
             live.last = Some(now);
-            take(&Head::mark(now), format!("{{\"index\":{now}}}\n").as_bytes())
+            take(&LineHead::mark(now), format!("{{\"index\":{now}}}\n").as_bytes())
         }
         Some((_, Ok(index))) => {
             live.last = Some(index);
@@ -135,7 +135,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: Take<'_>) -> anyhow::Result<
 
 fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
     let way_out = "begin anew with all rows (--snapshot)".into();
-    Ok(Live { nodes: Nodes::named(&args.client)?, what: what(args), last: None, way_out })
+    Ok(Live { nodes: FeedNodes::named(&args.client)?, what: what(args), last: None, way_out })
 }
 
 fn what(args: &ChangesArgs) -> String {

@@ -4,7 +4,7 @@ use super::client::{Client, print, text};
 use super::{backup, import, past};
 use crate::config::args::Db;
 use anyhow::bail;
-use past::Target;
+use past::RestoreTarget;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -46,9 +46,15 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
         Db::Import(args) => return import::run(args),
         Db::Export(args) => return backup::run(args),
         Db::Diff(args) => return past::diff(args),
-        Db::Fork { name, new, at, client } => return past::revert(name, at, &Target::New(new), client),
+        Db::Fork { name, new, at, client } => {
+            return past::revert(name, at, &RestoreTarget::New(new), client);
+        }
         Db::Revert { name, at, tables, force, client } => {
-            let target = if tables.is_empty() { Target::Database } else { Target::Tables(tables, *force) };
+            let target = if tables.is_empty() {
+                RestoreTarget::Database
+            } else {
+                RestoreTarget::Tables(tables, *force)
+            };
             return past::revert(name, at, &target, client);
         }
     }

@@ -1,7 +1,7 @@
 //! `quire demo`: three nodes on loopback, a stock SQLite app that takes orders, a killed leader, and a
 //! verified end. Needs no root and leaves nothing behind.
 
-use super::app::App;
+use super::app::StockApp;
 use super::client::{list, text};
 use super::local::{LocalCluster, LocalNode, PATIENCE, find_extension};
 use super::progress::style;
@@ -126,12 +126,12 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    fn app(&self, node: u64) -> anyhow::Result<App> {
-        App::start(self.extension, &self.cluster.node(node)?.database("shop"))
+    fn app(&self, node: u64) -> anyhow::Result<StockApp> {
+        StockApp::start(self.extension, &self.cluster.node(node)?.database("shop"))
     }
 
     /// Each order is one transaction, which must not be lost once the app has printed it as committed.
-    fn order(&mut self, app: &mut App, n: u32) -> anyhow::Result<()> {
+    fn order(&mut self, app: &mut StockApp, n: u32) -> anyhow::Result<()> {
         app.execute(&format!("INSERT INTO orders(id, customer) VALUES ({n}, 'customer {}')", n % 17))
             .with_context(|| format!("order {n}"))?;
         self.board.draw(&self.cluster, n);

@@ -4,7 +4,9 @@
 use super::client::Client;
 use super::shell::import;
 use super::{backup, progress, restore, shell};
-use crate::backup::import::{Column, Commas, Options, Plan, encoding, looks_like_rows, separator};
+use crate::backup::import::{
+    Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
+};
 use crate::backup::input::Input;
 use crate::config::args::ImportArgs;
 use anyhow::{Context as _, anyhow, bail};
@@ -27,13 +29,13 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     }
     let client = Client::with(&args.client)?;
     let source = match encoding {
-        Some(encoding) => restore::Source::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?,
-        None if input.is_copy => restore::Source::copied(input)?,
+        Some(encoding) => restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?,
+        None if input.is_copy => restore::StableFile::copied(input)?,
         None => {
             // Read before SQLite opens the file, as closing a file drops all locks that the process has on
             // it.
             drop(input);
-            restore::Source::open(&args.file)?
+            restore::StableFile::open(&args.file)?
         }
     };
     let done = restore::load(&client, source, &args.db, args.replace, "--replace")?;
@@ -67,7 +69,7 @@ fn is_table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding
 fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) -> anyhow::Result<ExitCode> {
     let named = || stem(&args.file).filter(|_| !input.is_copy).map(|(name, _)| name.to_owned());
     let table = args.table.clone().or_else(named);
-    let options = Options {
+    let options = ImportOptions {
         table: table.with_context(|| format!("{}: name the table with --table", input.name))?,
         separator: args.separator.as_deref().map(separator).transpose().map_err(|why| anyhow!(why))?,
         has_header: (args.header || args.no_header).then_some(args.header),
@@ -79,7 +81,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
             _ => None,
         },
         does_replace: args.replace,
-        ..Options::default()
+        ..ImportOptions::default()
     };
     let failed = |error| anyhow!("{error}");
     let mut session = shell::session(&args.client, &args.db)?;
@@ -117,12 +119,12 @@ fn report(args: &ImportArgs, plan: &Plan<'_>, table: &str, rows: u64) {
         println!("{}", json!({ "loaded": [done] }));
         return;
     }
-    let with_commas = |column: &Column| match column.commas {
+    let with_commas = |column: &ImportColumn| match column.commas {
         Some(Commas::Decimal) => " from decimal commas",
         Some(Commas::Thousands) => " with commas between thousands",
         None => "",
     };
-    let column = |column: &Column| format!("{} {}{}", column.name, column.kind, with_commas(column));
+    let column = |column: &ImportColumn| format!("{} {}{}", column.name, column.kind, with_commas(column));
     let columns: Vec<String> = columns.map(column).collect();
     let what = if plan.is_new { "the new table" } else { "table" };
     let count = if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") };

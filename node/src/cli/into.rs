@@ -7,11 +7,11 @@ use super::archive::{Site, all_of, each};
 use super::backup::databases;
 use super::client::Client;
 use super::litter::Litter;
-use super::restore::{Source, load, report};
+use super::restore::{StableFile, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::past::Past;
 use crate::config::args::RestoreArgs;
-use crate::db::export::{Journal, set_journal};
+use crate::db::export::{JournalMode, set_journal};
 use anyhow::{Context as _, ensure};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::page_hash;
@@ -64,7 +64,7 @@ impl Site {
             }
             _ => why,
         })?;
-        let loaded = load(client, Source::open(&file)?, name, args.force, "--force");
+        let loaded = load(client, StableFile::open(&file)?, name, args.force, "--force");
         std::fs::remove_file(&file)?;
         loaded.map(Some)
     }
@@ -81,7 +81,7 @@ impl Site {
         let Ok((past, first)) = self.runtime.block_on(find) else { return Ok(false) };
         let Some(checksum) = past.checksum else { return Ok(false) };
         let mut first = first.to_vec();
-        set_journal(&mut first, Journal::Wal);
+        set_journal(&mut first, JournalMode::Wal);
 
         let response = client.download(&format!("/db/backup?db={name}&fmt=binary"))?;
         let header = |key: &str| response.headers().get(key)?.to_str().ok().map(str::to_owned);

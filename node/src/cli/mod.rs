@@ -32,7 +32,7 @@ pub(crate) mod status;
 pub(crate) mod tx;
 pub mod verify;
 
-use crate::config::args::{Cli, Command};
+use crate::config::args::{Cli, CliCommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -77,8 +77,8 @@ fn unless_cut_off(ended: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let logging = || log::begin(&cli.log, cli.log_json);
     // The other commands have child processes to end first, or write to sockets that may be closed.
-    let only_tells = |command: &Command| {
-        use Command::{Changes, Db, Inspect, Invite, Leader, Remove, Status, Tx, Verify};
+    let only_tells = |command: &CliCommand| {
+        use CliCommand::{Changes, Db, Inspect, Invite, Leader, Remove, Status, Tx, Verify};
         matches!(
             command,
             Status(_)
@@ -96,29 +96,29 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         end_on_broken_pipe();
     }
     match cli.command {
-        Command::Node(args) => {
+        CliCommand::Node(args) => {
             logging()?;
             node::node(*args)
         }
-        Command::Run(args) => run::run(&args),
-        Command::App { app } => run::become_app(&app),
-        Command::Invite(args) => invite::run(&args),
-        Command::Extension(args) => extension::run(&args),
-        Command::Demo(args) => unless_cut_off(demo::run(&args)),
-        Command::Status(args) => status::run(&args),
-        Command::Verify(args) => verify::run(&args),
-        Command::Db(what) => db::run(&what),
-        Command::Changes(args) => changes::run(&args),
-        Command::Shell(args) => shell::run(&args),
-        Command::Backup(args) => backup::run(&args),
-        Command::Restore(args) => restore::run(&args),
-        Command::Inspect(what) => inspect::run(&what),
-        Command::Bench(args) => unless_cut_off(bench::run(&args)),
-        Command::Remove(args) => members::remove(&args),
-        Command::Leader(args) => members::leader(&args),
-        Command::Tx(args) => tx::run(&args),
-        Command::Recover(args) => recover::run(&args),
-        Command::Passwd => passwd::run(),
-        Command::Host(args) => host::run(&args),
+        CliCommand::Run(args) => run::run(&args),
+        CliCommand::App { app } => run::become_app(&app),
+        CliCommand::Invite(args) => invite::run(&args),
+        CliCommand::Extension(args) => extension::run(&args),
+        CliCommand::Demo(args) => unless_cut_off(demo::run(&args)),
+        CliCommand::Status(args) => status::run(&args),
+        CliCommand::Verify(args) => verify::run(&args),
+        CliCommand::Db(what) => db::run(&what),
+        CliCommand::Changes(args) => changes::run(&args),
+        CliCommand::Shell(args) => shell::run(&args),
+        CliCommand::Backup(args) => backup::run(&args),
+        CliCommand::Restore(args) => restore::run(&args),
+        CliCommand::Inspect(what) => inspect::run(&what),
+        CliCommand::Bench(args) => unless_cut_off(bench::run(&args)),
+        CliCommand::Remove(args) => members::remove(&args),
+        CliCommand::Leader(args) => members::leader(&args),
+        CliCommand::Tx(args) => tx::run(&args),
+        CliCommand::Recover(args) => recover::run(&args),
+        CliCommand::Passwd => passwd::run(),
+        CliCommand::Host(args) => host::run(&args),
     }
 }

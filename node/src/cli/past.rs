@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::process::ExitCode;
 
 /// What to restore.
-pub(super) enum Target<'a> {
+pub(super) enum RestoreTarget<'a> {
     Database,
     /// These tables. With `force`, even if foreign keys are violated then.
     Tables(&'a [String], bool),
@@ -20,14 +20,16 @@ pub(super) enum Target<'a> {
 pub(super) fn revert(
     name: &str,
     at: &str,
-    target: &Target<'_>,
+    target: &RestoreTarget<'_>,
     args: &ClientArgs,
 ) -> anyhow::Result<ExitCode> {
     crate::core::name::check(name)?;
     let (route, parameters) = match target {
-        Target::Database => ("revert", String::new()),
-        Target::Tables(names, force) => ("revert/tables", tables(names) + if *force { "&force" } else { "" }),
-        Target::New(new) => {
+        RestoreTarget::Database => ("revert", String::new()),
+        RestoreTarget::Tables(names, force) => {
+            ("revert/tables", tables(names) + if *force { "&force" } else { "" })
+        }
+        RestoreTarget::New(new) => {
             crate::core::name::check(new)?;
             ("revert", format!("&to={new}"))
         }
@@ -45,11 +47,11 @@ pub(super) fn revert(
     }
     let (entry, time) = (&done["at"]["index"], text(&done["at"]["time"]));
     match target {
-        Target::New(new) => println!("{new} is made of {name} as of entry {entry} ({time})"),
-        Target::Database => {
+        RestoreTarget::New(new) => println!("{new} is made of {name} as of entry {entry} ({time})"),
+        RestoreTarget::Database => {
             println!("{name} is as of entry {entry} ({time}) again, by entry {}", done["index"])
         }
-        Target::Tables(..) => {
+        RestoreTarget::Tables(..) => {
             for table in list(&done["tables"]) {
                 let before = match table["before"].as_u64() {
                     Some(before) => format!("it had {before}"),

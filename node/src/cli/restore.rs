@@ -34,7 +34,7 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     };
     let mut done = Vec::new();
     for (file, name) in &files {
-        done.push(load(&client, Source::open(file)?, name, args.force, "--force")?);
+        done.push(load(&client, StableFile::open(file)?, name, args.force, "--force")?);
     }
     report(&done, args.client.json);
     Ok(ExitCode::SUCCESS)
@@ -72,7 +72,7 @@ fn files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
 
 pub(super) fn load(
     client: &Client,
-    mut source: Source,
+    mut source: StableFile,
     name: &str,
     replace: bool,
     flag: &str,
@@ -112,7 +112,7 @@ impl Read for Watched<'_> {
 
 /// A file that no other process can change meanwhile.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct StableFile {
     /// The name for error messages.
     name: String,
     file: File,
@@ -126,18 +126,18 @@ pub(super) fn is_sqlite(from: &mut dyn Read) -> std::io::Result<bool> {
     Ok(head == MAGIC)
 }
 
-impl Source {
+impl StableFile {
     /// A private file, which needs no lock.
-    pub(super) fn copied(input: Input) -> anyhow::Result<Source> {
-        Ok(Source { file: input.file()?, name: input.name, _lock: None })
+    pub(super) fn copied(input: Input) -> anyhow::Result<StableFile> {
+        Ok(StableFile { file: input.file()?, name: input.name, _lock: None })
     }
 
     /// By name.
-    pub(super) fn open(path: &Path) -> anyhow::Result<Source> {
-        Source::hold(path).with_context(|| path.display().to_string())
+    pub(super) fn open(path: &Path) -> anyhow::Result<StableFile> {
+        StableFile::hold(path).with_context(|| path.display().to_string())
     }
 
-    fn hold(path: &Path) -> anyhow::Result<Source> {
+    fn hold(path: &Path) -> anyhow::Result<StableFile> {
         let name = path.display().to_string();
         let mut file = File::open(path)?;
         ensure!(!file.metadata()?.is_dir(), "this is a directory; --all takes one");
@@ -145,7 +145,7 @@ impl Source {
         let n = file.read(&mut head)?;
         file.rewind()?;
         if n < head.len() || !head.starts_with(MAGIC) {
-            return Ok(Source { name, file, _lock: None });
+            return Ok(StableFile { name, file, _lock: None });
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
@@ -160,11 +160,11 @@ impl Source {
                 bail!("another process keeps it locked: {error}")
             }
             Err(error) if wal_of(path).is_some() => bail!("it can't be read together with its WAL: {error}"),
-            Err(_) => return Ok(Source { name, file, _lock: None }),
+            Err(_) => return Ok(StableFile { name, file, _lock: None }),
         }
         // With a rollback journal, readers keep writers away.
         if head[18] == 1 {
-            return Ok(Source { name, file, _lock: Some(connection) });
+            return Ok(StableFile { name, file, _lock: Some(connection) });
         }
         let copy = tempfile::Builder::new().prefix("quire-").suffix(".db").tempfile()?;
         let mut to = Connection::open(copy.path())?;
@@ -173,7 +173,7 @@ impl Source {
         copied.with_context(|| format!("copying it to {}", copy.path().display()))?;
         drop(to);
         // The copy needs no name any more, and is gone once it is closed.
-        Ok(Source { name, file: File::open(copy.path())?, _lock: None })
+        Ok(StableFile { name, file: File::open(copy.path())?, _lock: None })
     }
 }
 

@@ -3,7 +3,7 @@
 use super::client::{Client, list, text};
 use crate::config::args::ClientArgs;
 use crate::core::clock;
-use crate::db::alive::Writer;
+use crate::db::alive::LongWriter;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -177,7 +177,7 @@ fn writer(db: &Value) -> Option<String> {
     let (writer, waiting) = (db["writer"].as_object()?, db["waiting"].as_u64()?);
     let number = |key: &str| writer.get(key)?.as_u64();
     let writer =
-        Writer { node: number("node")?, pid: number("pid")?.try_into().ok()?, since: number("since")? };
+        LongWriter { node: number("node")?, pid: number("pid")?.try_into().ok()?, since: number("since")? };
     Some(format!("{:<20} is written by {writer}; {waiting} wait", text(&db["name"])))
 }
 

@@ -4,7 +4,7 @@
 use super::client::{ATTEMPT, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use crate::core::claim::{Answer, EXPIRY, Renewal};
+use crate::core::claim::{ClaimAnswer, EXPIRY, Renewal};
 use crate::core::command::Command;
 use crate::core::lease::{SessionId, Who};
 use crate::node::Node;
@@ -71,12 +71,12 @@ pub(super) async fn serve(
     }
     let answer = node.claims.table(term).ask(app, who, address, now);
     let before = match answer {
-        Answer::Held(number) => return Ok(claim(Some(number))),
-        Answer::Taken { node, address } => {
+        ClaimAnswer::Held(number) => return Ok(claim(Some(number))),
+        ClaimAnswer::Taken { node, address } => {
             return Ok(PeerResponse::Claim { number: None, node_id: Some(node), address });
         }
-        Answer::Early => return Ok(claim(None)),
-        Answer::Reserved { before } => before,
+        ClaimAnswer::Early => return Ok(claim(None)),
+        ClaimAnswer::Reserved { before } => before,
     };
     if let Some(before) = before {
         end_leases(node, before).await;

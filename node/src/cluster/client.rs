@@ -4,7 +4,7 @@ use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
 use crate::core::consensus::replaced;
 use crate::node::Node;
-use crate::node::confirmed::Answer;
+use crate::node::confirmed::Confirmation;
 use futures_util::future::BoxFuture;
 use quire_raft::{NodeId, RequestError};
 use std::sync::Arc;
@@ -90,15 +90,15 @@ pub(crate) async fn ask_leader(
 }
 
 /// Asks the leader once for an index that a quorum confirms as committed.
-pub(crate) fn read_index(node: Arc<Node>) -> BoxFuture<'static, Answer> {
+pub(crate) fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
     Box::pin(async move {
         let request = PeerRequest::ReadIndex { confirm: true };
         match attempt(&node, &request, READ_INDEX, READ_INDEX).await {
-            PeerResponse::Index(index) => Answer::Confirmed(index),
-            PeerResponse::Refused(why) => Answer::Refused(why),
-            PeerResponse::Unavailable(why) => Answer::Failed(why),
-            PeerResponse::NotLeader(_) => Answer::Failed("there is no leader at present".into()),
-            other => Answer::Failed(format!("malformed answer from the leader: {other:?}")),
+            PeerResponse::Index(index) => Confirmation::Confirmed(index),
+            PeerResponse::Refused(why) => Confirmation::Refused(why),
+            PeerResponse::Unavailable(why) => Confirmation::Failed(why),
+            PeerResponse::NotLeader(_) => Confirmation::Failed("there is no leader at present".into()),
+            other => Confirmation::Failed(format!("malformed answer from the leader: {other:?}")),
         }
     })
 }

@@ -32,7 +32,7 @@ use crate::db::lessor::Bid;
 use crate::node::Node;
 use bytes::Bytes;
 pub(crate) use message::is_one;
-use message::{Answer, Request};
+use message::{LeaseAnswer, LeaseRequest};
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -63,40 +63,40 @@ const NO_TOKEN: u64 = 0;
 
 /// The answer of a node that hasn't opened its databases yet.
 pub fn starting() -> Bytes {
-    Answer::refused("the node is starting").encode()
+    LeaseAnswer::refused("the node is starting").encode()
 }
 
 /// Serves a request of another node.
 pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
-    let Some(request) = Request::decode(&bytes) else {
-        return Answer::refused(message::why_not(&bytes)).encode();
+    let Some(request) = LeaseRequest::decode(&bytes) else {
+        return LeaseAnswer::refused(message::why_not(&bytes)).encode();
     };
     // A proposal is dated in place if this is the only reference to its bytes.
     drop(bytes);
     answer(node, from, request).await.encode()
 }
 
-async fn answer(node: &Arc<Node>, from: NodeId, request: Request) -> Answer {
+async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseAnswer {
     let status = node.raft_status();
-    let is_look = matches!(request, Request::Look { .. });
+    let is_look = matches!(request, LeaseRequest::Look { .. });
     if status.leader != Some(node.id()) && !is_look {
-        return Answer::NotLeader;
+        return LeaseAnswer::NotLeader;
     }
     if !status.peers.contains_key(&from) {
-        return Answer::refused(format!("node {from} is not a member of this cluster"));
+        return LeaseAnswer::refused(format!("node {from} is not a member of this cluster"));
     }
     let database = match timeout(OPEN, node.registry().open(request.database())).await {
         Ok(Ok(Some(database))) => database,
-        Ok(Ok(None)) => return Answer::refused("the leader does not know the database yet"),
-        Ok(Err(why)) => return Answer::refused(format!("on the leader, {why}")),
-        Err(_) => return Answer::refused("the leader has not opened the database in time"),
+        Ok(Ok(None)) => return LeaseAnswer::refused("the leader does not know the database yet"),
+        Ok(Err(why)) => return LeaseAnswer::refused(format!("on the leader, {why}")),
+        Err(_) => return LeaseAnswer::refused("the leader has not opened the database in time"),
     };
     match request {
-        Request::Acquire { session, ticket, life, wait_ms, attempts, claim, .. } => {
+        LeaseRequest::Acquire { session, ticket, life, wait_ms, attempts, claim, .. } => {
             if let Some(why) = node.disk_full() {
                 // This leader hands over if another node can lead, which the app's next attempt finds.
                 let why = format!("the disk of the leader, node {}, is full: {why}", node.id());
-                return Answer::Refused(Refusal::new(RefusalCode::Unavailable, why));
+                return LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
             node.consensus().hurry(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
@@ -106,58 +106,58 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: Request) -> Answer {
                     // Checked only now, as the request may have waited for long.
                     Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
                         database.take_back(from, lease.token, false);
-                        break Answer::refused(claims::NOT_HERE);
+                        break LeaseAnswer::refused(claims::NOT_HERE);
                     }
-                    Ok(Ok(Ok(lease))) => break Answer::Leased(lease),
+                    Ok(Ok(Ok(lease))) => break LeaseAnswer::Leased(lease),
                     // Its node looks for the leader itself.
                     Ok(Ok(Err(refusal))) if refusal.code == RefusalCode::NotLeader => {
-                        break Answer::NotLeader;
+                        break LeaseAnswer::NotLeader;
                     }
-                    Ok(Ok(Err(refusal))) => break Answer::Refused(refusal),
-                    Ok(Err(_)) => break Answer::refused("the session has asked anew"),
+                    Ok(Ok(Err(refusal))) => break LeaseAnswer::Refused(refusal),
+                    Ok(Err(_)) => break LeaseAnswer::refused("the session has asked anew"),
                     Err(_) => database.expire(),
                 }
             };
             node.consensus().hurry(from);
             answer
         }
-        Request::Propose { token, ahead, command, .. } => {
+        LeaseRequest::Propose { token, ahead, command, .. } => {
             node.consensus().hurry(from);
             let bid = Bid::of(&command).and_then(|bid| {
                 let is_it = bid.database == database.id;
                 if is_it { Ok(bid) } else { Err("it is of another database".into()) }
             });
             match bid.and_then(|bid| database.let_through(from, token, &bid).map(|()| bid.id)) {
-                Err(why) => Answer::refused(why),
+                Err(why) => LeaseAnswer::refused(why),
                 Ok(id) => {
                     // In a task of its own, as it must not be cancelled halfway.
                     let (ours, known) = (node.clone(), database.clone());
                     let proposing =
                         node.clone().spawn(async move { propose_here(&ours, &known, id, command).await });
                     match proposing.await {
-                        Ok(Fate::Decided) => {
+                        Ok(ProposalFate::Decided) => {
                             let ahead = ahead.filter(|_| node.disk_full().is_none());
                             let lease = ahead.and_then(|(session, ticket)| {
                                 database.lease_ahead(Who { node: from, session }, ticket)
                             });
-                            lease.map_or(Answer::Done(0), Answer::Leased)
+                            lease.map_or(LeaseAnswer::Done(0), LeaseAnswer::Leased)
                         }
-                        Ok(Fate::NotProposed(why)) => Answer::refused(why),
-                        Ok(Fate::Unknown(why)) => Answer::Unknown(why),
-                        Err(error) => Answer::Unknown(error.to_string()),
+                        Ok(ProposalFate::NotProposed(why)) => LeaseAnswer::refused(why),
+                        Ok(ProposalFate::Unknown(why)) => LeaseAnswer::Unknown(why),
+                        Err(error) => LeaseAnswer::Unknown(error.to_string()),
                     }
                 }
             }
         }
-        Request::Release { token, linger, .. } => {
+        LeaseRequest::Release { token, linger, .. } => {
             database.take_back(from, token, linger);
-            Answer::Done(0)
+            LeaseAnswer::Done(0)
         }
-        Request::Look { token, session, .. } => match database.sign_of(session, token) {
-            Some(sign) => Answer::Sign(sign),
-            None => Answer::refused("it has no such lease"),
+        LeaseRequest::Look { token, session, .. } => match database.sign_of(session, token) {
+            Some(sign) => LeaseAnswer::Sign(sign),
+            None => LeaseAnswer::refused("it has no such lease"),
         },
-        Request::Settle { token, life, id, .. } => {
+        LeaseRequest::Settle { token, life, id, .. } => {
             settle_here(node, &database, (from, life, token), id).await
         }
     }
@@ -165,7 +165,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: Request) -> Answer {
 
 /// What is known of a proposal when its request ends.
 #[derive(Debug)]
-pub enum Fate {
+pub enum ProposalFate {
     /// It is in the log, which also shows its outcome.
     Decided,
     /// It is not in the log and never will be.
@@ -175,22 +175,22 @@ pub enum Fate {
 }
 
 /// Proposes an entry that the lessor, this node, has let through.
-async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> Fate {
+async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> ProposalFate {
     let proposal = database.proposal(id);
     // The leader's clock dates it for all nodes, and for the archive.
     match node.consensus().propose(date(command, node.machine().calendar().now())).await {
-        Ok(_) => Fate::Decided,
+        Ok(_) => ProposalFate::Decided,
         Err(ProposeError::Unknown { reason, .. }) => {
             if let Some(proposal) = proposal {
                 database.proposal_sent(proposal);
                 // No lease is granted until its fate is certain.
                 node.spawn(await_end(node.clone(), database.clone(), proposal));
             }
-            Fate::Unknown(reason)
+            ProposalFate::Unknown(reason)
         }
         Err(error) => {
             proposal.into_iter().for_each(|proposal| database.proposal_ended(proposal));
-            Fate::NotProposed(error.to_string())
+            ProposalFate::NotProposed(error.to_string())
         }
     }
 }
@@ -201,7 +201,7 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     // A later term ends the wait as well.
     while database.is_in_flight(proposal) {
         match barrier(&node).await {
-            Answer::Done(index) => {
+            LeaseAnswer::Done(index) => {
                 node.wait_taken(index).await;
                 return database.proposal_ended(proposal);
             }
@@ -212,12 +212,12 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
 }
 
 /// Appends an entry after everything that Raft has.
-async fn barrier(node: &Node) -> Answer {
+async fn barrier(node: &Node) -> LeaseAnswer {
     match timeout(SETTLE, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode())).await {
-        Ok(Ok(position)) => Answer::Done(position.index),
-        Ok(Err(ProposeError::NotLeader { .. })) => Answer::NotLeader,
-        Ok(Err(error)) => Answer::refused(error.to_string()),
-        Err(_) => Answer::refused("no quorum answered in time"),
+        Ok(Ok(position)) => LeaseAnswer::Done(position.index),
+        Ok(Err(ProposeError::NotLeader { .. })) => LeaseAnswer::NotLeader,
+        Ok(Err(error)) => LeaseAnswer::refused(error.to_string()),
+        Err(_) => LeaseAnswer::refused("no quorum answered in time"),
     }
 }
 
@@ -231,7 +231,7 @@ pub async fn propose(
     id: TxnId,
     command: Bytes,
     writer: Option<(SessionId, Duration)>,
-) -> Fate {
+) -> ProposalFate {
     if route.lessor == node.id() {
         return propose_here(node, database, id, command).await;
     }
@@ -252,9 +252,9 @@ async fn propose_there(
     route: Route,
     ahead: Option<(SessionId, u64)>,
     command: Bytes,
-) -> (Fate, Option<Lease>) {
+) -> (ProposalFate, Option<Lease>) {
     let send = async |ahead| {
-        let request = Request::Propose {
+        let request = LeaseRequest::Propose {
             database: database.id,
             token: route.lease.token,
             ahead,
@@ -280,21 +280,25 @@ async fn propose_there(
         biased;
         answer = sent => answer,
         // The lessor may be dead; the log shows the fate.
-        () = replaced => return (Fate::Unknown(format!("node {} no longer leads", route.lessor)), None),
+        () = replaced => return (ProposalFate::Unknown(format!("node {} no longer leads", route.lessor)), None),
     };
     let fate = match answer {
-        Ok(bytes) => match Answer::decode(&bytes) {
-            Some(Answer::Done(_)) => Fate::Decided,
-            Some(Answer::Leased(lease)) if ahead.is_some() => return (Fate::Decided, Some(lease)),
-            Some(Answer::Refused(refusal)) => Fate::NotProposed(refusal.message),
-            Some(Answer::NotLeader) => Fate::NotProposed("the leader has changed since it began".into()),
-            Some(Answer::Unknown(why)) => Fate::Unknown(why),
-            answer => Fate::Unknown(format!("malformed answer from the leader: {answer:?}")),
+        Ok(bytes) => match LeaseAnswer::decode(&bytes) {
+            Some(LeaseAnswer::Done(_)) => ProposalFate::Decided,
+            Some(LeaseAnswer::Leased(lease)) if ahead.is_some() => {
+                return (ProposalFate::Decided, Some(lease));
+            }
+            Some(LeaseAnswer::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
+            Some(LeaseAnswer::NotLeader) => {
+                ProposalFate::NotProposed("the leader has changed since it began".into())
+            }
+            Some(LeaseAnswer::Unknown(why)) => ProposalFate::Unknown(why),
+            answer => ProposalFate::Unknown(format!("malformed answer from the leader: {answer:?}")),
         },
         Err(error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older)) => {
-            Fate::NotProposed(format!("the leader (node {}): {error}", route.lessor))
+            ProposalFate::NotProposed(format!("the leader (node {}): {error}", route.lessor))
         }
-        Err(error) => Fate::Unknown(format!("the leader (node {}): {error}", route.lessor)),
+        Err(error) => ProposalFate::Unknown(format!("the leader (node {}): {error}", route.lessor)),
     };
     (fate, None)
 }
@@ -312,7 +316,7 @@ impl Leases for Node {
 
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool) {
         const ATTEMPTS: u32 = 3;
-        let request = Request::Release { database, token, linger }.message();
+        let request = LeaseRequest::Release { database, token, linger }.message();
         self.clone().spawn(async move {
             for _ in 0..ATTEMPTS {
                 match self.consensus().request(lessor, request.clone(), PROMPT).await {
@@ -326,10 +330,10 @@ impl Leases for Node {
 
     fn look(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
         self.clone().spawn(async move {
-            let request = Request::Look { database: database.id, token, session: who.session };
+            let request = LeaseRequest::Look { database: database.id, token, session: who.session };
             let answered = self.consensus().request(who.node, request.message(), PROMPT).await;
-            let sign = match answered.map(|bytes| Answer::decode(&bytes)) {
-                Ok(Some(Answer::Sign(sign))) => Some(sign),
+            let sign = match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
+                Ok(Some(LeaseAnswer::Sign(sign))) => Some(sign),
                 answer => {
                     debug!(database = database.name, node = who.node, "no sign of its writer: {answer:?}");
                     None
@@ -379,16 +383,16 @@ async fn acquire(
         let wait_ms = wait.as_millis().min(u32::MAX.into()) as u32;
         let claim = node.claims.of(session);
         let request =
-            Request::Acquire { database: database.id, session, ticket, life, wait_ms, attempts, claim };
+            LeaseRequest::Acquire { database: database.id, session, ticket, life, wait_ms, attempts, claim };
         database.is_asking(session, ticket);
         let asked = node.consensus().request(leader, request.message(), wait + SLACK);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;
-            answered = asked => match answered.map(|bytes| Answer::decode(&bytes)) {
-                Ok(Some(Answer::Leased(lease))) => return database.arrived(session, ticket, lease, leader),
-                Ok(Some(Answer::Refused(refusal))) => refusal,
-                Ok(Some(Answer::NotLeader)) => no_leader("the leader is changing; try again"),
+            answered = asked => match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
+                Ok(Some(LeaseAnswer::Leased(lease))) => return database.arrived(session, ticket, lease, leader),
+                Ok(Some(LeaseAnswer::Refused(refusal))) => refusal,
+                Ok(Some(LeaseAnswer::NotLeader)) => no_leader("the leader is changing; try again"),
                 Ok(answer) => no_leader(&format!("malformed answer from the leader: {answer:?}")),
                 Err(error) => no_leader(&format!("leader (node {leader}): {error}")),
             },
@@ -411,11 +415,11 @@ async fn settle_here(
     database: &Arc<Database>,
     (from, life, token): (NodeId, u64, u64),
     id: TxnId,
-) -> Answer {
+) -> LeaseAnswer {
     if let Some(sent) = database.close_off(from, life, token, id)
         && timeout(SETTLE, sent).await.is_err()
     {
-        return Answer::refused("the proposal is not with Raft yet");
+        return LeaseAnswer::refused("the proposal is not with Raft yet");
     }
     barrier(node).await
 }
@@ -434,16 +438,16 @@ pub async fn settle(
         None => return Err("there is no leader".into()),
         Some(leader) if leader == node.id() => settle_here(node, database, (leader, life, token), id).await,
         Some(leader) => {
-            let request = Request::Settle { database: database.id, token, life, id }.message();
+            let request = LeaseRequest::Settle { database: database.id, token, life, id }.message();
             let answered = node.consensus().request(leader, request, 2 * SETTLE + SLACK).await;
             let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
-            Answer::decode(&bytes).ok_or("malformed answer from the leader")?
+            LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?
         }
     };
     match answer {
-        Answer::Done(index) => Ok(index),
-        Answer::Refused(refusal) => Err(refusal.message),
-        Answer::NotLeader => Err("the leader is changing".into()),
+        LeaseAnswer::Done(index) => Ok(index),
+        LeaseAnswer::Refused(refusal) => Err(refusal.message),
+        LeaseAnswer::NotLeader => Err("the leader is changing".into()),
         other => Err(format!("malformed answer from the leader: {other:?}")),
     }
 }

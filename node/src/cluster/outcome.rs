@@ -23,7 +23,7 @@ const TOO_OLD: &str = "this node doesn't remember all transactions that came aft
 
 /// The outcome of a transaction.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum TxnOutcome {
     /// It is in the log, which is final.
     Logged {
         /// The database's name.
@@ -48,12 +48,12 @@ pub(crate) struct Absent {
 
 /// Looks for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
 /// known.
-pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> Outcome {
+pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
     let look = || {
         let seen = node.registry().fates(id, base, only).into_iter();
-        look_up(seen.map(|(db, fate, reaches)| Seen { db, fate, reaches }))
+        look_up(seen.map(|(db, fate, reaches)| Evidence { db, fate, reaches }))
     };
-    if let found @ Outcome::Logged { .. } = look() {
+    if let found @ TxnOutcome::Logged { .. } = look() {
         return found;
     }
     let doubt = match only {
@@ -66,11 +66,11 @@ pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: 
         None => Some("it is not in this node's log so far; name its database (db) for certainty".into()),
     };
     match look() {
-        Outcome::Absent(absent) => {
+        TxnOutcome::Absent(absent) => {
             // Looked at after it was looked for in there.
             let is_gone = only.is_some_and(|database| !node.registry().contains(database));
             let doubt = doubt.or(is_gone.then(|| DROPPED.to_owned())).or(absent.doubt);
-            Outcome::Absent(Absent { doubt, ..absent })
+            TxnOutcome::Absent(Absent { doubt, ..absent })
         }
         found => found,
     }
@@ -78,7 +78,7 @@ pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: 
 
 /// What the entries of one database show about a transaction.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct Evidence {
     pub(crate) db: String,
     /// `None` if it is there, and can't be judged.
     pub(crate) fate: Option<Fate>,
@@ -87,13 +87,13 @@ pub(crate) struct Seen {
 }
 
 /// Combines what the log shows in each database.
-pub(crate) fn look_up(seen: impl Iterator<Item = Seen>) -> Outcome {
+pub(crate) fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
     let mut absent = Absent::default();
     let mut doubt = None;
-    for Seen { db, fate, reaches } in seen {
+    for Evidence { db, fate, reaches } in seen {
         match fate {
-            Some(Fate::Committed(index)) => return Outcome::Logged { db, index, is_committed: true },
-            Some(Fate::Refused(index)) => return Outcome::Logged { db, index, is_committed: false },
+            Some(Fate::Committed(index)) => return TxnOutcome::Logged { db, index, is_committed: true },
+            Some(Fate::Refused(index)) => return TxnOutcome::Logged { db, index, is_committed: false },
             Some(Fate::Absent(since)) => {
                 absent.seen.push((db, since));
                 doubt = doubt.or(match (reaches, since) {
@@ -109,7 +109,7 @@ pub(crate) fn look_up(seen: impl Iterator<Item = Seen>) -> Outcome {
         }
     }
     absent.doubt = doubt.map(str::to_owned);
-    Outcome::Absent(absent)
+    TxnOutcome::Absent(absent)
 }
 
 /// Waits until this node's log has everything that was proposed before now.

@@ -24,7 +24,7 @@ pub use run::{ExtensionArgs, InviteArgs, Libc, RunArgs};
 #[command(name = "quire", version, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
-    pub command: Command,
+    pub command: CliCommand,
     /// Log filter, such as `info` or `quire_node=debug`.
     #[arg(
         long,
@@ -40,7 +40,7 @@ pub struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum CliCommand {
     /// Run a node.
     Node(Box<NodeArgs>),
     /// Run an app on replicated databases.

@@ -5,7 +5,7 @@ pub mod args;
 pub mod invitation;
 
 use crate::config::args::NodeArgs;
-use crate::core::lease::Patience;
+use crate::core::lease::LeaseTimeouts;
 use crate::db::context::Settings;
 use crate::db::registry::Keep;
 use quire_raft::ClusterKey;
@@ -146,10 +146,10 @@ impl Config {
         let patience = |flag, ms: Option<u64>| {
             ms.map(|ms| within(100..=3_600_000, flag, ms).map(Duration::from_millis)).transpose()
         };
-        let lease_timeout = Patience {
+        let lease_timeout = LeaseTimeouts {
             progress: patience("--lease-timeout-ms", args.lease_timeout_ms)?,
             silence: patience("--stopped-timeout-ms", args.stopped_timeout_ms)?
-                .unwrap_or(Patience::default().silence),
+                .unwrap_or(LeaseTimeouts::default().silence),
         };
         let most = within(1..=65_536, "--max-open-databases", args.max_open_databases.unwrap_or(256))?;
         let idle = within(100..=86_400_000, "--idle-timeout-ms", args.idle_timeout_ms.unwrap_or(300_000))?;

@@ -9,7 +9,7 @@ use super::command::DbId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quire_vfs::format::PageNo;
 
-pub trait Pages {
+pub trait PageSource {
     fn page_size(&self) -> usize;
     /// Reads pages that follow each other. False if that fails.
     fn read(&self, first: PageNo, out: &mut [u8]) -> bool;
@@ -47,7 +47,7 @@ pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_si
 
 /// Restores the command, of at most `max` bytes, with the pages that `open` finds. `None`: a page is missing,
 /// or the bytes are malformed.
-pub fn complete<P: Pages>(
+pub fn complete<P: PageSource>(
     mut abridged: Bytes,
     max: usize,
     open: impl FnOnce(DbId) -> Option<P>,
@@ -85,7 +85,7 @@ mod tests {
     /// Each page is filled with its number.
     struct Numbers;
 
-    impl Pages for Numbers {
+    impl PageSource for Numbers {
         fn page_size(&self) -> usize {
             SIZE
         }

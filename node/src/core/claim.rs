@@ -37,7 +37,7 @@ struct Claim {
 
 /// The table's answer to a node that wants a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ClaimAnswer {
     /// The claim is reserved for it. The leases of the previous holder must end first.
     Reserved {
         before: Option<u64>,
@@ -64,17 +64,17 @@ pub enum Renewal {
 }
 
 #[derive(Debug, Default)]
-pub struct Claims {
+pub struct ClaimTable {
     /// The term, and how long holders of the last term may still renew their claims.
     term: Option<(u64, Instant)>,
     claims: BTreeMap<String, Claim>,
 }
 
-impl Claims {
+impl ClaimTable {
     /// Begins a term that this node leads. Until `early`, claims are only for their holders in the last term.
     pub fn begin(&mut self, term: u64, early: Instant) {
         if self.term.is_none_or(|(last, _)| last < term) {
-            *self = Claims { term: Some((term, early)), claims: BTreeMap::new() };
+            *self = ClaimTable { term: Some((term, early)), claims: BTreeMap::new() };
         }
     }
 
@@ -84,27 +84,29 @@ impl Claims {
     }
 
     /// Answers a node that wants to run an app.
-    pub fn ask(&mut self, app: &str, who: Who, address: &str, now: Instant) -> Answer {
+    pub fn ask(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimAnswer {
         let is_early = self.is_early(now);
         let before = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.renewed.is_some() => {
                 claim.renewed = Some(now);
-                return claim.number.map_or(Answer::Reserved { before: claim.before }, Answer::Held);
+                return claim
+                    .number
+                    .map_or(ClaimAnswer::Reserved { before: claim.before }, ClaimAnswer::Held);
             }
             Some(claim)
                 if claim.renewed.is_some_and(|renewed| now.saturating_duration_since(renewed) < EXPIRY) =>
             {
-                return Answer::Taken { node: claim.who.node, address: claim.address.clone() };
+                return ClaimAnswer::Taken { node: claim.who.node, address: claim.address.clone() };
             }
             // A node whose reservation came to nothing has had no leases.
             Some(claim) if claim.number.is_none() && claim.renewed.is_some() => claim.before,
             Some(claim) => Some(claim.who.node),
-            None if is_early => return Answer::Early,
+            None if is_early => return ClaimAnswer::Early,
             None => None,
         };
         let claim = Claim { who, number: None, renewed: Some(now), address: address.to_owned(), before };
         self.claims.insert(app.to_owned(), claim);
-        Answer::Reserved { before }
+        ClaimAnswer::Reserved { before }
     }
 
     /// Gives out a reserved claim. Everything that the last holder wrote is before this entry, whose index
@@ -170,17 +172,17 @@ mod tests {
     }
 
     /// A table whose leader has led for long.
-    fn table(now: Instant) -> Claims {
-        let mut table = Claims::default();
+    fn table(now: Instant) -> ClaimTable {
+        let mut table = ClaimTable::default();
         table.begin(1, now);
         table
     }
 
-    fn taken(node: u64) -> Answer {
-        Answer::Taken { node, address: node.to_string() }
+    fn taken(node: u64) -> ClaimAnswer {
+        ClaimAnswer::Taken { node, address: node.to_string() }
     }
 
-    fn ask(table: &mut Claims, node: u64, now: Instant) -> Answer {
+    fn ask(table: &mut ClaimTable, node: u64, now: Instant) -> ClaimAnswer {
         table.ask(APP, who(node), &node.to_string(), now)
     }
 
@@ -188,7 +190,7 @@ mod tests {
     fn a_silent_holder_is_given_up_and_can_not_write_any_more() {
         let now = Instant::now();
         let mut table = table(now);
-        assert_eq!(ask(&mut table, 1, now), Answer::Reserved { before: None });
+        assert_eq!(ask(&mut table, 1, now), ClaimAnswer::Reserved { before: None });
         assert_eq!(ask(&mut table, 2, now), taken(1));
         assert!(table.take(APP, who(1), 7, now) && !table.take(APP, who(1), 8, now));
         assert!(table.allows(1, 7) && !table.allows(1, 8) && !table.allows(2, 7));
@@ -196,13 +198,13 @@ mod tests {
         assert_eq!(table.renew(APP, who(1), 7, "1", later), Renewal::Held { evicted: None });
         assert_eq!(ask(&mut table, 2, now + EXPIRY), taken(1));
         let late = later + EXPIRY;
-        assert_eq!(ask(&mut table, 2, late), Answer::Reserved { before: Some(1) });
+        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Reserved { before: Some(1) });
         assert!(!table.allows(1, 7), "before its leases end");
         assert_eq!(table.renew(APP, who(1), 7, "1", late), Renewal::Lost);
         // The first answer was lost.
-        assert_eq!(ask(&mut table, 2, late), Answer::Reserved { before: Some(1) });
+        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Reserved { before: Some(1) });
         assert!(table.take(APP, who(2), 9, late));
-        assert_eq!(ask(&mut table, 2, late), Answer::Held(9));
+        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Held(9));
     }
 
     #[test]
@@ -215,10 +217,10 @@ mod tests {
         assert!(table.allows(1, 7));
         table.give_up(APP, who(1));
         assert!(!table.allows(1, 7));
-        assert_eq!(ask(&mut table, 2, now), Answer::Reserved { before: Some(1) });
+        assert_eq!(ask(&mut table, 2, now), ClaimAnswer::Reserved { before: Some(1) });
         // It was not taken: the leases to end are still those of the first.
         table.give_up(APP, who(2));
-        assert_eq!(ask(&mut table, 3, now), Answer::Reserved { before: Some(1) });
+        assert_eq!(ask(&mut table, 3, now), ClaimAnswer::Reserved { before: Some(1) });
     }
 
     #[test]
@@ -226,7 +228,7 @@ mod tests {
         let now = Instant::now();
         let mut table = table(now);
         table.begin(2, now + EXPIRY);
-        assert_eq!(ask(&mut table, 2, now), Answer::Early);
+        assert_eq!(ask(&mut table, 2, now), ClaimAnswer::Early);
         assert_eq!(table.renew(APP, who(1), 7, "1", now), Renewal::Held { evicted: None });
         assert_eq!(ask(&mut table, 2, now), taken(1));
         // The first one had been stalled.
@@ -235,7 +237,7 @@ mod tests {
         assert!(table.allows(2, 9) && !table.allows(2, 7));
 
         table.begin(3, now + EXPIRY);
-        assert_eq!(ask(&mut table, 2, now + EXPIRY), Answer::Reserved { before: None });
+        assert_eq!(ask(&mut table, 2, now + EXPIRY), ClaimAnswer::Reserved { before: None });
         assert_eq!(table.renew(APP, who(1), 9, "1", now + EXPIRY), Renewal::Lost);
     }
 
@@ -249,7 +251,7 @@ mod tests {
             for (step, node, seconds) in steps {
                 now += Duration::from_secs(seconds);
                 match step {
-                    0 => if let Answer::Reserved { .. } = ask(&mut table, node, now) {
+                    0 => if let ClaimAnswer::Reserved { .. } = ask(&mut table, node, now) {
                         last += 1;
                         prop_assert!(table.take(APP, who(node), last, now));
                         numbers[node as usize] = last;

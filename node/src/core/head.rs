@@ -10,7 +10,7 @@
 
 use super::judge::{Judge, Judged};
 use super::rule::Candidate;
-use super::run::{Last, Runs};
+use super::run::{LastPart, Runs};
 use quire_vfs::format::transaction::TxnId;
 use std::collections::VecDeque;
 
@@ -64,7 +64,7 @@ impl Head {
     }
 
     /// Takes the next entry: a transaction, or the last part of one.
-    pub fn transaction(&mut self, entry: &Candidate, id: TxnId, last: Option<&Last>) -> Judged {
+    pub fn transaction(&mut self, entry: &Candidate, id: TxnId, last: Option<&LastPart>) -> Judged {
         self.remember(Past { index: entry.index, base: entry.base, id });
         let judged = self.judge.transaction(entry, last);
         self.is_sound &= judged != Judged::Missing;

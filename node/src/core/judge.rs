@@ -2,7 +2,7 @@
 //! of runs ([`super::run`]).
 
 use super::rule::{self, Candidate, Verdict};
-use super::run::{Last, Part, Runs, Taken};
+use super::run::{LastPart, Part, Runs, Taken};
 
 /// The state of a database that the rules need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Judged {
 
 impl Judge {
     /// Judges the next entry, a transaction; `last` if it is the last part of a large one.
-    pub fn transaction(&mut self, entry: &Candidate, last: Option<&Last>) -> Judged {
+    pub fn transaction(&mut self, entry: &Candidate, last: Option<&LastPart>) -> Judged {
         match rule::judge(self.last, entry) {
             Verdict::Known => Judged::Known,
             Verdict::Missing => Judged::Missing,

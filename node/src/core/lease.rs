@@ -11,7 +11,7 @@
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader
 //!   asks the holder's node whether it does ([`LeaseTable::suspect`]). It loses the lease after a while
 //!   without a sign of life, as when its app is stopped; sooner if its node is dead. Where a limit is set
-//!   ([`Patience::progress`]), only progress counts. If it still sends its transaction, the token is refused.
+//!   ([`LeaseTimeouts::progress`]), only progress counts. If it still sends its transaction, the token is refused.
 //! - SQLite asks in short attempts with pauses. A writer whose attempt has ended keeps its *seat*: if it
 //!   returns soon, it gets its old place in the queue.
 //! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused,
@@ -52,16 +52,16 @@ pub const LONG: Duration = Duration::from_secs(1);
 
 /// How long a writer may keep others waiting.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct LeaseTimeouts {
     /// Limit without a sign of life.
     pub silence: Duration,
     /// Limit without progress in its transaction, alive or not; none by default.
     pub progress: Option<Duration>,
 }
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience { silence: Duration::from_secs(10), progress: None }
+impl Default for LeaseTimeouts {
+    fn default() -> LeaseTimeouts {
+        LeaseTimeouts { silence: Duration::from_secs(10), progress: None }
     }
 }
 
@@ -92,7 +92,7 @@ pub struct Lease {
 
 /// The condition under which the table may grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Open {
+pub struct GrantCondition {
     /// The term in which this node leads.
     pub term: u64,
     /// The database's last entry.
@@ -152,7 +152,7 @@ struct Seat {
 pub struct LeaseTable {
     next_token: u64,
     next_place: u64,
-    patience: Patience,
+    patience: LeaseTimeouts,
     holder: Option<Holder>,
     /// Transactions that the holder may not send any more.
     barred: Vec<TxnId>,
@@ -165,7 +165,7 @@ pub struct LeaseTable {
 
 impl LeaseTable {
     /// An empty table whose tokens begin after `first_token`.
-    pub fn new(first_token: u64, patience: Patience) -> LeaseTable {
+    pub fn new(first_token: u64, patience: LeaseTimeouts) -> LeaseTable {
         LeaseTable { next_token: first_token, patience, ..LeaseTable::default() }
     }
 
@@ -318,7 +318,7 @@ impl LeaseTable {
     pub fn poll(
         &mut self,
         now: Instant,
-        open: Option<Open>,
+        open: Option<GrantCondition>,
         alive: impl Fn(u64, Instant) -> bool,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -369,7 +369,7 @@ impl LeaseTable {
         now.saturating_duration_since(since) >= most
     }
 
-    fn grant(&mut self, waiter: Waiter, open: Open, now: Instant) -> Lease {
+    fn grant(&mut self, waiter: Waiter, open: GrantCondition, now: Instant) -> Lease {
         let Waiter { who, ticket, place, attempts, .. } = waiter;
         self.next_token += 1;
         self.linger = None;
@@ -381,7 +381,13 @@ impl LeaseTable {
     }
 
     /// Grants the lease to a writer that will ask for it soon, unless another writer has it or waits.
-    pub fn grant_ahead(&mut self, who: Who, ticket: u64, open: Open, now: Instant) -> Option<Lease> {
+    pub fn grant_ahead(
+        &mut self,
+        who: Who,
+        ticket: u64,
+        open: GrantCondition,
+        now: Instant,
+    ) -> Option<Lease> {
         let is_free = self.holder.is_none() && self.waiters.is_empty() && self.linger.is_none();
         is_free.then(|| {
             self.next_place += 1;
@@ -404,8 +410,8 @@ mod tests {
         Who { node, session }
     }
 
-    fn open(term: u64, head: u64) -> Option<Open> {
-        Some(Open { term, head })
+    fn open(term: u64, head: u64) -> Option<GrantCondition> {
+        Some(GrantCondition { term, head })
     }
 
     fn granted(actions: &[Action]) -> Option<(Who, Lease)> {
@@ -417,7 +423,10 @@ mod tests {
 
     /// With a limit on progress.
     fn table() -> (LeaseTable, Instant) {
-        (LeaseTable::new(100, Patience { progress: Some(TIMEOUT), ..Patience::default() }), Instant::now())
+        (
+            LeaseTable::new(100, LeaseTimeouts { progress: Some(TIMEOUT), ..LeaseTimeouts::default() }),
+            Instant::now(),
+        )
     }
 
     fn up(_: u64, _: Instant) -> bool {
@@ -565,7 +574,7 @@ mod tests {
 
     #[test]
     fn a_holder_that_lives_keeps_its_lease() {
-        let patience = Patience::default();
+        let patience = LeaseTimeouts::default();
         let silence = patience.silence;
         let (mut t, mut now) = (LeaseTable::new(100, patience), Instant::now());
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
@@ -659,7 +668,7 @@ mod tests {
         ) {
             let mut now = Instant::now();
             let patience = if limited { Some(30 * MS) } else { None };
-            let mut t = LeaseTable::new(0, Patience { silence: 30 * MS, progress: patience });
+            let mut t = LeaseTable::new(0, LeaseTimeouts { silence: 30 * MS, progress: patience });
             let mut tokens = BTreeSet::new();
             let mut waiting = BTreeMap::new();
             let (mut ticket, mut head, mut moved) = (0, 0, now);
@@ -690,7 +699,7 @@ mod tests {
                     _ => {
                         let mut before = t.holder();
                         let others = waiting.len();
-                        for action in t.poll(now, flag.then_some(Open { term: 1, head }), |n, _| n != 3 || session != 3) {
+                        for action in t.poll(now, flag.then_some(GrantCondition { term: 1, head }), |n, _| n != 3 || session != 3) {
                             match action {
                                 Action::Grant { who, ticket, lease } => {
                                     prop_assert!(before.is_none() && tokens.insert(lease.token));

@@ -40,7 +40,7 @@ impl Publication {
 
 /// The decision about the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plan {
+pub enum WalPlan {
     /// Drop WAL and index: the database file has the state of the durable index.
     Rebuild,
     /// Keep them: they contain everything up to this entry.
@@ -57,11 +57,11 @@ pub fn plan(
     header: Option<&IndexHeader>,
     durable: u64,
     publications: &[Publication],
-) -> Plan {
-    let (true, Some(header)) = (attached, header) else { return Plan::Rebuild };
+) -> WalPlan {
+    let (true, Some(header)) = (attached, header) else { return WalPlan::Rebuild };
     let shows = |p: &Publication| header.salts == p.salts && header.max_frame == p.frame;
     let newest = publications.iter().rev().find(|p| p.seen || shows(p));
-    Plan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
+    WalPlan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
 }
 
 /// Whether the kept files, which contain everything up to `published`, include the state of entry `index`,
@@ -93,15 +93,15 @@ mod tests {
     #[test]
     fn nobody_attached_or_no_index_means_rebuild() {
         let seen = [publication(5, 1, 3, true)];
-        assert_eq!(plan(false, Some(&header(1, 3)), 2, &seen), Plan::Rebuild);
-        assert_eq!(plan(true, None, 2, &seen), Plan::Rebuild);
+        assert_eq!(plan(false, Some(&header(1, 3)), 2, &seen), WalPlan::Rebuild);
+        assert_eq!(plan(true, None, 2, &seen), WalPlan::Rebuild);
     }
 
     #[test]
     fn void_records_say_nothing_of_the_wal() {
         let void = [publication(5, 1, 3, true).void(), publication(6, 1, 7, true).void()];
         assert!(void[0].is_void() && !publication(5, 1, 3, true).is_void());
-        let resume = |published| Plan::Resume { published };
+        let resume = |published| WalPlan::Resume { published };
         // The WAL was dropped; a reader came, and the node ended again.
         assert_eq!(
             plan(true, Some(&IndexHeader::empty()), 2, &void),
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn the_header_settles_the_newest_record() {
         let records = [publication(5, 1, 3, true), publication(6, 1, 7, false)];
-        let resume = |published| Plan::Resume { published };
+        let resume = |published| WalPlan::Resume { published };
         assert_eq!(plan(true, Some(&header(1, 3)), 2, &records), resume(5), "not published");
         assert_eq!(plan(true, Some(&header(1, 7)), 2, &records), resume(6), "published, not marked");
         // The next writer started the log anew and got no further.

@@ -60,7 +60,7 @@ impl Part {
 
 /// The fields of a last part that the rule needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Last {
+pub struct LastPart {
     pub id: TxnId,
     /// The parts that must have come before it.
     pub before: Before,
@@ -70,11 +70,11 @@ pub struct Last {
     pub first: PageNo,
 }
 
-impl Last {
+impl LastPart {
     /// The same for a transaction; `None` if it has only one piece.
-    pub fn of(txn: &Transaction<'_>) -> Option<Last> {
+    pub fn of(txn: &Transaction<'_>) -> Option<LastPart> {
         let Piece::Last(before) = txn.piece() else { return None };
-        Some(Last { id: txn.id(), before, db_size: txn.db_size(), first: txn.bounds().0 })
+        Some(LastPart { id: txn.id(), before, db_size: txn.db_size(), first: txn.bounds().0 })
     }
 }
 
@@ -139,7 +139,7 @@ impl Runs {
     }
 
     /// Whether all parts before a last part are there. The commit rule has already accepted it.
-    pub fn is_complete(&self, entry: &Candidate, last: &Last) -> bool {
+    pub fn is_complete(&self, entry: &Candidate, last: &LastPart) -> bool {
         self.open.is_some_and(|Run { newest, before }| {
             (newest.id, before, newest.db_size) == (last.id, last.before, last.db_size)
                 && (newest.base, newest.lease_term) == (entry.base, entry.lease_term)
@@ -173,7 +173,7 @@ mod tests {
     #[derive(Clone, Copy, Debug)]
     enum Entry {
         Part(Part),
-        Last { last: Last, base: u64, lease_term: u64 },
+        Last { last: LastPart, base: u64, lease_term: u64 },
         Whole { base: u64, lease_term: u64 },
         Void(TxnId),
         Other,
@@ -261,7 +261,7 @@ mod tests {
                     first,
                     last: PageNo(first.0 + 3),
                 }),
-                5 | 6 => Entry::Last { last: Last { id, before, db_size, first }, base, lease_term },
+                5 | 6 => Entry::Last { last: LastPart { id, before, db_size, first }, base, lease_term },
                 7 => Entry::Whole { base, lease_term },
                 8 => Entry::Void(id),
                 _ => {
@@ -374,7 +374,7 @@ mod tests {
         runs.void(id(2));
         runs.new_term(3);
         runs.moved_to(7);
-        let last = Last {
+        let last = LastPart {
             id: id(1),
             before: Before { parts: 2, pages: 4, fills: 2 },
             db_size: 100,
@@ -382,12 +382,12 @@ mod tests {
         };
         assert!(runs.is_complete(&entry, &last));
         for wrong in [
-            Last { id: id(2), ..last },
-            Last { before: Before { parts: 1, ..last.before }, ..last },
-            Last { before: Before { pages: 5, ..last.before }, ..last },
-            Last { before: Before { fills: 0, ..last.before }, ..last },
-            Last { db_size: 99, ..last },
-            Last { first: PageNo(14), ..last },
+            LastPart { id: id(2), ..last },
+            LastPart { before: Before { parts: 1, ..last.before }, ..last },
+            LastPart { before: Before { pages: 5, ..last.before }, ..last },
+            LastPart { before: Before { fills: 0, ..last.before }, ..last },
+            LastPart { db_size: 99, ..last },
+            LastPart { first: PageNo(14), ..last },
         ] {
             assert!(!runs.is_complete(&entry, &wrong), "{wrong:?}");
         }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A stopped app gives no sign of life, and neither does one whose lease was lost with a message. It loses
-//! the lease after a while ([`crate::core::lease::Patience`]). So does an app on a node of an earlier
+//! the lease after a while ([`crate::core::lease::LeaseTimeouts`]). So does an app on a node of an earlier
 //! version, which doesn't know the question. When an app ends, its connection ends, too.
 //!
 //! Waiting apps and `/status` show the writer.
@@ -26,26 +26,26 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// The app at the other end of a session.
 #[derive(Clone, Copy, Debug)]
-pub struct App {
+pub struct AppProcess {
     /// Its process, as this node sees it. `None`: it is in a container that this node can't see into.
     pub visible: Option<u32>,
     /// The process id that the app has sent.
     pub told: u32,
 }
 
-impl App {
+impl AppProcess {
     /// The app behind a connection that process `pid` holds. A `quire run` holds the connections of programs
     /// that it supervises, so these are checked.
-    pub fn new(peer: Option<u32>, told: u32) -> App {
+    pub fn new(peer: Option<u32>, told: u32) -> AppProcess {
         let visible = peer.map(|peer| if process::descends(told, peer) { told } else { peer });
-        App { visible, told }
+        AppProcess { visible, told }
     }
 }
 
 /// The apps that have a database open.
 #[derive(Debug, Default)]
 pub(super) struct Apps {
-    of: BTreeMap<SessionId, App>,
+    of: BTreeMap<SessionId, AppProcess>,
     /// The processor time of the app that was checked last, in ticks.
     ticks: u64,
 }
@@ -62,7 +62,7 @@ impl Apps {
 
 /// A writer that has had the lease for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Writer {
+pub struct LongWriter {
     pub node: u64,
     /// Its process there; 0: unknown.
     pub pid: u32,
@@ -72,16 +72,16 @@ pub struct Writer {
 
 /// The leader's record of the writer that has the lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen {
+pub(super) struct LeaseHolder {
     token: u64,
-    writer: Writer,
+    writer: LongWriter,
 }
 
 fn wall_clock(at: Instant) -> u64 {
     clock::unix_micros().saturating_sub(clock::since(at).as_micros() as u64) / 1_000_000
 }
 
-impl fmt::Display for Writer {
+impl fmt::Display for LongWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.pid {
             0 => f.write_str("an app")?,
@@ -92,7 +92,7 @@ impl fmt::Display for Writer {
 }
 
 impl Database {
-    pub fn opened(&self, session: SessionId, app: App) {
+    pub fn opened(&self, session: SessionId, app: AppProcess) {
         self.state().writers.apps.of.insert(session, app);
     }
 
@@ -175,15 +175,15 @@ impl Database {
         let before = state.lessor.seen.filter(|seen| seen.token == token);
         let since = state.lessor.lease.held_since().map_or(0, wall_clock);
         // The same answer as before, which waiting apps have got already.
-        let mut writer = before.map_or(Writer { node: who.node, pid: 0, since }, |seen| seen.writer);
+        let mut writer = before.map_or(LongWriter { node: who.node, pid: 0, since }, |seen| seen.writer);
         writer.pid = sign.map(|sign| sign.pid).filter(|pid| *pid != 0).unwrap_or(writer.pid);
-        state.lessor.seen = Some(Seen { token, writer });
+        state.lessor.seen = Some(LeaseHolder { token, writer });
         self.advance(&mut state);
     }
 
     /// The writer that has held its lease for a while: on the leader that of any node, otherwise only an app
     /// of this node.
-    pub(super) fn writer(&self, state: &State) -> Option<Writer> {
+    pub(super) fn writer(&self, state: &State) -> Option<LongWriter> {
         let here = self.context.node_id;
         let is_long = |since: &Instant| clock::since(*since) >= LONG;
         let (Who { node, session }, since, seen) = match state.lessor.lease.holder() {
@@ -200,13 +200,13 @@ impl Database {
             return Some(seen.writer);
         }
         let pid = if node == here { state.writers.apps.pid(session) } else { 0 };
-        Some(since).filter(is_long).map(|since| Writer { node, pid, since: wall_clock(since) })
+        Some(since).filter(is_long).map(|since| LongWriter { node, pid, since: wall_clock(since) })
     }
 
     /// The app here that was let in.
-    pub(super) fn writer_here(&self, state: &State, session: SessionId, since: Instant) -> Writer {
+    pub(super) fn writer_here(&self, state: &State, session: SessionId, since: Instant) -> LongWriter {
         let pid = state.writers.apps.pid(session);
-        Writer { node: self.context.node_id, pid, since: wall_clock(since) }
+        LongWriter { node: self.context.node_id, pid, since: wall_clock(since) }
     }
 
     /// Refuses a writer that has waited for too long, and names the current one.

@@ -1,15 +1,15 @@
 //! Computes the rows that each transaction changes, from the pages before and after it.
 
 use crate::core::rows::{
-    Change, Comparison, Error, Go, Object, Pages, Pair, Parents, Side, State, Table, pairs,
+    Change, Comparison, Go, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt, pairs,
 };
 use std::io;
 use std::sync::Arc;
 
 /// Selects the tables whose rows are compared.
-pub type Choose<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, Error>;
+pub type Choose<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, RowsError>;
 /// Receives changed rows, or the SQL of changed tables.
-pub type Take<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
+pub type TakeChange<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
 
 /// The state between two transactions.
 #[derive(Debug, Default)]
@@ -38,8 +38,8 @@ impl Changed {
         (before, after): (&dyn Pages, &dyn Pages),
         written: &[u32],
         choose: Choose<'_>,
-        take: Take<'_>,
-    ) -> Result<(), Error> {
+        take: TakeChange<'_>,
+    ) -> Result<(), RowsError> {
         let (old, new) = (Side::new(before)?, Side::new(after)?);
         if self.parents.is_none() {
             self.schema = old.schema()?;
@@ -55,7 +55,7 @@ impl Changed {
                 self.schema = schema;
             }
         }
-        let state = State { side: &old, tables: &self.tables };
+        let state = TablesAt { side: &old, tables: &self.tables };
         let comparison = Comparison::new(state, &new, written, parents)?;
         let same = |table: &Arc<Table>| Pair { old: Some(table.clone()), new: Some(table.clone()) };
         let pairs = match &tables {

@@ -7,7 +7,7 @@ use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
 use crate::core::leadership::Leadership;
-use crate::core::lease::{Patience, SessionId, Who};
+use crate::core::lease::{LeaseTimeouts, SessionId, Who};
 use quire_raft::{Commands, NodeId};
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock, Weak};
@@ -70,12 +70,12 @@ pub struct Settings {
     /// Bounds on the bytes of waiting entries: in all databases together, and in one with a stalled app.
     pub queue_bytes: usize,
     /// How long a writer may block others.
-    pub lease_timeout: Patience,
+    pub lease_timeout: LeaseTimeouts,
 }
 
 /// The receivers of requests from databases.
 #[derive(Debug)]
-pub struct Asked {
+pub struct Chores {
     pub checkpoints: mpsc::UnboundedReceiver<DbId>,
     pub repairs: mpsc::UnboundedReceiver<DbId>,
     /// Databases with changes that a start has found.
@@ -86,14 +86,14 @@ pub struct Asked {
 impl Context {
     /// The context of databases without a node.
     pub(crate) fn alone() -> Context {
-        let lease_timeout = Patience::default();
+        let lease_timeout = LeaseTimeouts::default();
         Context::new(1, Settings { checkpoint_bytes: 1 << 20, queue_bytes: 1 << 20, lease_timeout }).0
     }
 }
 
 impl Context {
     /// The context of a node that starts on the current runtime.
-    pub fn new(node_id: u64, settings: Settings) -> (Context, Asked) {
+    pub fn new(node_id: u64, settings: Settings) -> (Context, Chores) {
         let (checkpoints, to_checkpoint) = mpsc::unbounded_channel();
         let (repairs, to_repair) = mpsc::unbounded_channel();
         let (changed, to_take_over) = mpsc::unbounded_channel();
@@ -114,7 +114,7 @@ impl Context {
             #[cfg(test)]
             sim: Default::default(),
         };
-        (context, Asked { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
+        (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
     }
 
     /// Starts a task of the node.

@@ -14,7 +14,7 @@
 //! nodes on the leader, and [`super::publish`] makes committed transactions visible.
 
 use super::DbError;
-use super::alive::Writer;
+use super::alive::LongWriter;
 use super::applied::Applied;
 use super::applier::Wal;
 use super::context::Context;
@@ -308,7 +308,7 @@ pub struct DatabaseStatus {
     pub waiting: usize,
     /// A writer that has had the lease for a second or more: on the leader that of any node, otherwise only
     /// an app of this node.
-    pub writer: Option<Writer>,
+    pub writer: Option<LongWriter>,
     /// Why the database is not served, if it isn't.
     pub fenced: Option<String>,
     /// Why it can't be read, if so: it is fenced, or incomplete after a start.

@@ -14,7 +14,7 @@ pub const VERSIONS: std::ops::Range<usize> = 18..20;
 
 /// The journal mode of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Journal {
+pub enum JournalMode {
     /// WAL, like the database: the copy is identical.
     Wal,
     /// A rollback journal: the copy can be opened anywhere, also where SQLite can't create files beside it.
@@ -42,7 +42,7 @@ impl View {
     pub fn write_file(
         &self,
         database: &Arc<Database>,
-        journal: Journal,
+        journal: JournalMode,
         out: &mut impl Write,
     ) -> Result<(), ExportError> {
         let mut image = vec![0; self.page_size().bytes()];
@@ -61,8 +61,8 @@ impl View {
 }
 
 /// Sets the journal mode in a file's first bytes.
-pub fn set_journal(head: &mut [u8], journal: Journal) {
+pub fn set_journal(head: &mut [u8], journal: JournalMode) {
     if let Some(versions) = head.get_mut(VERSIONS) {
-        versions.fill(if journal == Journal::Wal { 2 } else { 1 });
+        versions.fill(if journal == JournalMode::Wal { 2 } else { 1 });
     }
 }

@@ -18,12 +18,12 @@ mod frames;
 use super::DbError;
 use super::applier::wal_path;
 use super::database::Database;
-use super::export::{Journal, VERSIONS, set_journal};
+use super::export::{JournalMode, VERSIONS, set_journal};
 use super::side_file::{Durable, Record, SideFile, Stamp, side_path};
 use super::{checkpoint, scrub};
 use crate::core::boot::Boot;
 use crate::core::files::{beside, remove_if_there, sync_dir};
-use frames::{Frames, ends_on_record};
+use frames::{WalCommits, ends_on_record};
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes, page_hash};
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
 use quire_vfs::format::{PageNo, PageSize};
@@ -93,7 +93,7 @@ impl Found {
 
 /// The condition of a database file at a start.
 #[derive(Debug)]
-pub(super) enum Look {
+pub(super) enum FileCondition {
     /// Unchanged, or without a relevant change.
     AsLeft,
     /// Another program has changed it.
@@ -110,21 +110,21 @@ pub(super) fn look(
     durable: &mut Durable,
     records: &[Record],
     hashes: &PageHashes,
-) -> Result<Look, DbError> {
+) -> Result<FileCondition, DbError> {
     let (path, size) = (holder.path(), hashes.page_size());
     let is_settled = durable.target == durable.position.index;
     let same_boot = boot.is_some_and(Boot::is_same);
     let may_have_changed = |path: &Path| boot.is_none_or(|boot| boot.may_have_changed(path));
     if !is_settled && !same_boot {
         // After an interrupted checkpoint, pages that the log will write again may have any content.
-        return Ok(Look::AsLeft);
+        return Ok(FileCondition::AsLeft);
     }
     let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
     let is_as_left = is_settled && scrub::bears(holder, size, &durable.stamp)?;
     if is_as_left && ends_on_record(path, size, publications.clone())? {
-        return Ok(Look::AsLeft);
+        return Ok(FileCondition::AsLeft);
     }
-    let wal = Frames::of(path, size)?;
+    let wal = WalCommits::of(path, size)?;
     let newest = publications.clone().map(|p| p.index).max().unwrap_or(0);
     let mut is_changed = match is_settled {
         true => !is_as_left,
@@ -137,17 +137,17 @@ pub(super) fn look(
     if is_changed && !may_have_changed(path) {
         // The file itself keeps everything that was synced.
         if let Some(why) = scrub::first_difference(holder, hashes)? {
-            return Ok(Look::Damaged(why));
+            return Ok(FileCondition::Damaged(why));
         }
         durable.stamp = checkpoint::stamp(holder, size)?;
         side.set_durable(durable)?;
         is_changed = false;
     }
     if !is_changed && !is_strange {
-        return Ok(Look::AsLeft);
+        return Ok(FileCondition::AsLeft);
     }
     if let Some(why) = why_another(holder, size)? {
-        return Ok(Look::Damaged(why));
+        return Ok(FileCondition::Damaged(why));
     }
     warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
     if !holder.exclude_readers()? {
@@ -170,10 +170,10 @@ fn compare(
     holder: &Holder,
     side: &mut SideFile,
     durable: &mut Durable,
-    wal: Option<Frames>,
+    wal: Option<WalCommits>,
     (is_changed, is_strange): (bool, bool),
     (hashes, had): (&PageHashes, (u64, Vec<DbChecksum>)),
-) -> Result<Look, DbError> {
+) -> Result<FileCondition, DbError> {
     let (size, target) = (hashes.page_size(), durable.target);
     // From here on, the next start has to compare all of it, too.
     durable.stamp = Stamp::of_change(had.0);
@@ -184,7 +184,7 @@ fn compare(
         wal.copy(holder, size)?;
     }
     if let Some(why) = why_short(holder, size)? {
-        return Ok(Look::Damaged(why));
+        return Ok(FileCondition::Damaged(why));
     }
     let found = match &wal {
         Some(wal) if !is_changed => wal.on_top_of(hashes),
@@ -197,14 +197,14 @@ fn compare(
         holder.cut_and_sync(hashes.len(), size)?;
         durable.stamp = checkpoint::stamp(holder, size)?;
         side.set_durable(durable)?;
-        return Ok(Look::AsLeft);
+        return Ok(FileCondition::AsLeft);
     }
     if let Some(wal) = wal.filter(|_| !is_strange) {
         if wal.has(found.differing(hashes).map(|page| (page, found.hashes.get(page)))) {
             // A program had begun to copy the WAL. The log writes those pages again.
             durable.target = target.max(had.0);
             side.set_durable(durable)?;
-            return Ok(Look::AsLeft);
+            return Ok(FileCondition::AsLeft);
         }
         // The file was changed past SQLite. The WAL belongs to it, unless another file was put in its place.
         if goes_with(holder, size, found.hashes.len())? {
@@ -212,7 +212,7 @@ fn compare(
             found = Found::new(hash_file(holder, size)?, had);
         }
     }
-    Ok(Look::Changed(found))
+    Ok(FileCondition::Changed(found))
 }
 
 /// The changed states of a database that were kept as files.
@@ -231,7 +231,7 @@ fn kept_states(path: &Path) -> Vec<DbChecksum> {
 fn goes_with(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
     let copy = beside(holder.path(), ".found-part");
     let wal = wal_path(&copy);
-    let is_whole = copy_file(holder, size, pages, Journal::Wal, &copy).and_then(|()| {
+    let is_whole = copy_file(holder, size, pages, JournalMode::Wal, &copy).and_then(|()| {
         std::fs::copy(wal_path(holder.path()), &wal).map_err(DbError::io(&wal, "copying the WAL"))?;
         Ok(is_whole(&copy))
     });
@@ -246,7 +246,7 @@ fn copy_file(
     holder: &Holder,
     size: PageSize,
     pages: u32,
-    journal: Journal,
+    journal: JournalMode,
     copy: &Path,
 ) -> Result<(), DbError> {
     let io = |what| DbError::io(copy, what);
@@ -294,7 +294,7 @@ fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbErro
 /// Keeps the database file, without the WAL, under another name. False: SQLite finds damage in it.
 fn keep(holder: &Holder, size: PageSize, pages: u32, path: &Path) -> Result<bool, DbError> {
     let part = beside(path, "-part");
-    let kept = copy_file(holder, size, pages, Journal::Delete, &part).and_then(|()| {
+    let kept = copy_file(holder, size, pages, JournalMode::Delete, &part).and_then(|()| {
         if !is_whole(&part) {
             return Ok(false);
         }
@@ -323,7 +323,7 @@ fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
     let mut image = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut image)?;
     if image[VERSIONS] != [2, 2] {
-        set_journal(&mut image, Journal::Wal);
+        set_journal(&mut image, JournalMode::Wal);
         holder.write_page(PageNo(1), size, &image)?;
         holder.sync()?;
     }
@@ -343,7 +343,7 @@ fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
 
 /// The decision about a change.
 #[derive(Debug)]
-pub(crate) enum Change {
+pub(crate) enum FileChange {
     /// Nothing has to be done, as the log had this state.
     Known,
     /// Other transactions were committed since, which conflict with it.
@@ -362,19 +362,19 @@ impl Database {
     }
 
     /// Decides what to do about a change, after the last entry.
-    pub(crate) fn change(&self, is_alone: bool) -> Change {
+    pub(crate) fn change(&self, is_alone: bool) -> FileChange {
         let mut state = self.state();
         // Notes that the whole log has been applied, so that later entries are new.
         state.applied.found.iter_mut().for_each(|found| found.before.clear());
         let Some(found) = state.applied.found.as_ref().filter(|found| !found.is_known) else {
-            return Change::Known;
+            return FileChange::Known;
         };
         if !found.has_last {
-            return Change::Overtaken;
+            return FileChange::Overtaken;
         }
         // Other nodes, if there are any, have the state before it.
         if !is_alone && is_replaced(self.path()) {
-            return Change::Replaced;
+            return FileChange::Replaced;
         }
         let (pages, lock) = (found.hashes.len(), self.page_size.lock_page());
         let differing = found.differing(state.applied.hashes());
@@ -383,7 +383,7 @@ impl Database {
             // The file is only shorter, but a transaction needs at least one page.
             differing.push(PageNo(1));
         }
-        Change::Pages(differing, pages)
+        FileChange::Pages(differing, pages)
     }
 
     pub(crate) fn found_page(&self, page: PageNo, image: &mut [u8]) -> Result<(), DbError> {

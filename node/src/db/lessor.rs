@@ -8,7 +8,7 @@
 //!
 //! A lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
-use super::alive::Seen;
+use super::alive::LeaseHolder;
 use super::context::first_token;
 use super::database::{Database, State};
 use super::entry::Logged;
@@ -18,9 +18,9 @@ use crate::core::command::{Command, DbId, TransactionHead};
 use crate::core::head::{Fate, Head};
 use crate::core::holds;
 use crate::core::judge::Judged;
-use crate::core::lease::{Action, Lease, LeaseTable, Open, Patience, Who};
+use crate::core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
 use crate::core::rule::Candidate;
-use crate::core::run::{Last, Part};
+use crate::core::run::{LastPart, Part};
 use bytes::Bytes;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -50,7 +50,7 @@ pub(super) struct Lessor {
     /// The queue of writers on all nodes.
     pub(super) lease: LeaseTable,
     /// The holder, as its node describes it.
-    pub(super) seen: Option<Seen>,
+    pub(super) seen: Option<LeaseHolder>,
     /// Whether a task is asking about the holder.
     pub(super) is_watching: bool,
     /// Sessions of other nodes that wait for the lease.
@@ -63,7 +63,7 @@ pub(super) struct Lessor {
 }
 
 impl Lessor {
-    pub(super) fn new(patience: Patience) -> Lessor {
+    pub(super) fn new(patience: LeaseTimeouts) -> Lessor {
         Lessor { lease: LeaseTable::new(first_token(), patience), ..Lessor::default() }
     }
 
@@ -111,7 +111,7 @@ impl Bid {
 
 impl Database {
     /// The term and the last entry with which this node may grant leases.
-    pub(super) fn leasing(&self, state: &State) -> Result<Open, Refusal> {
+    pub(super) fn leasing(&self, state: &State) -> Result<GrantCondition, Refusal> {
         if self.is_dropped() {
             return Err(Refusal::new(RefusalCode::NotFound, format!("{} was dropped", self.name)));
         }
@@ -124,7 +124,7 @@ impl Database {
             let why = format!("the leader lacks entries of {} and is getting them; try again", self.name);
             Refusal::new(RefusalCode::Unavailable, why)
         };
-        Ok(Open { term, head: state.head.last().ok_or_else(lacking)? })
+        Ok(GrantCondition { term, head: state.head.last().ok_or_else(lacking)? })
     }
 
     /// Takes the request of a writer of this node, if this node leads.
@@ -304,7 +304,7 @@ impl Database {
     }
 
     pub(super) fn lease_ended(&self) -> String {
-        let Patience { silence, progress } = self.context.settings.lease_timeout;
+        let LeaseTimeouts { silence, progress } = self.context.settings.lease_timeout;
         let why = match progress {
             Some(most) => format!("the transaction stood open for longer than {most:?} (--lease-timeout-ms)"),
             None => format!("the app was stopped for {silence:?}"),
@@ -431,5 +431,5 @@ impl Database {
 pub(super) fn judge(head: &mut Head, logged: &Logged) -> Option<(TxnId, Judged)> {
     let txn = Transaction::decode(&logged.body).ok()?;
     let entry = Candidate::new(logged.position, &logged.head);
-    Some((txn.id(), head.transaction(&entry, txn.id(), Last::of(&txn).as_ref())))
+    Some((txn.id(), head.transaction(&entry, txn.id(), LastPart::of(&txn).as_ref())))
 }

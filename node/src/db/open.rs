@@ -6,7 +6,7 @@ use super::applier::Wal;
 use super::context::Context;
 use super::database::{Database, Files, State};
 use super::fence::Fence;
-use super::found::{self, Look};
+use super::found::{self, FileCondition};
 use super::gate::{MAX_ASKING, Writers};
 use super::growth::Growth;
 use super::incoming::Incoming;
@@ -22,7 +22,7 @@ use super::{checkpoint, scrub};
 use crate::core::command::Described;
 use crate::core::head::Head;
 use crate::core::holds;
-use crate::core::recovery::{self, Plan};
+use crate::core::recovery::{self, WalPlan};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::gate::lock::GateLock;
@@ -73,13 +73,13 @@ impl Database {
         // If another node's state is waiting, or apps have the files open, the log alone doesn't define the
         // right state.
         let is_logs =
-            plan == Plan::Rebuild && !attached && incoming.is_none() && !is_behind && fenced.is_none();
+            plan == WalPlan::Rebuild && !attached && incoming.is_none() && !is_behind && fenced.is_none();
         let mut found = None;
         if is_logs {
             match found::look(&holder, context.boot.get(), &mut side, &mut durable, &records, &hashes)? {
-                Look::AsLeft => {}
-                Look::Changed(change) => found = Some(change),
-                Look::Damaged(why) => fenced = Some(why),
+                FileCondition::AsLeft => {}
+                FileCondition::Changed(change) => found = Some(change),
+                FileCondition::Damaged(why) => fenced = Some(why),
             }
         } else if durable.target <= durable.position.index
             && !scrub::bears(&holder, page_size, &durable.stamp)?
@@ -94,7 +94,7 @@ impl Database {
                 why => fenced = fenced.or(why),
             }
         }
-        if plan == Plan::Rebuild {
+        if plan == WalPlan::Rebuild {
             if holds!(Void) {
                 side.void(&records)?;
             }
@@ -115,7 +115,7 @@ impl Database {
             durable.position.index == index || (durable.position.index <= base && !beside)
         });
         let published = match plan {
-            Plan::Rebuild => {
+            WalPlan::Rebuild => {
                 // After an interrupted checkpoint, the file may have pages of later entries, so even a stock
                 // reader must wait until the log has delivered these.
                 let behind = durable.target > durable.position.index || found.is_some();
@@ -138,7 +138,7 @@ impl Database {
                 holder.unlock(IndexLock::Recover);
                 durable.position.index
             }
-            Plan::Resume { published } => published,
+            WalPlan::Resume { published } => published,
         };
         if is_behind {
             let why =
@@ -158,7 +158,7 @@ impl Database {
         // for it.)
         let newest = publications.iter().map(|p| p.index).max().unwrap_or(0);
         let void = publications.iter().filter(|p| p.is_void()).map(|p| p.index).max().unwrap_or(0);
-        let served = if plan == Plan::Rebuild { newest } else { published.max(void) };
+        let served = if plan == WalPlan::Rebuild { newest } else { published.max(void) };
         // Apps were attached, so WAL and index may have the state that came from another node.
         let has_state = incoming.as_ref().is_some_and(|incoming| {
             let index = incoming.target.position.index;
@@ -174,8 +174,8 @@ impl Database {
         transactions.retain(|(index, _)| *index > durable.position.index);
         transactions.dedup();
         let recent = match plan {
-            Plan::Rebuild => VecDeque::new(),
-            Plan::Resume { published } => {
+            WalPlan::Rebuild => VecDeque::new(),
+            WalPlan::Resume { published } => {
                 records.into_iter().filter(|r| r.publication.index <= published).collect()
             }
         };

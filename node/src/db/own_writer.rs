@@ -23,18 +23,18 @@ pub struct Answers {
 }
 
 /// Gets the id of each transaction before it is proposed; an error prevents the proposal.
-pub type Question = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
+pub type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
 
 /// Gives a writer the gate's answers.
 #[derive(Clone, Default)]
 pub struct GateLog {
     answers: Arc<Mutex<Answers>>,
-    question: Arc<Mutex<Option<Question>>>,
+    question: Arc<Mutex<Option<BeforeProposal>>>,
 }
 
 impl GateLog {
     /// Calls this before each later transaction is proposed.
-    pub fn ask_first(&self, question: Option<Question>) {
+    pub fn ask_first(&self, question: Option<BeforeProposal>) {
         *lock(&self.question) = question;
     }
 

@@ -18,7 +18,7 @@ use super::publish::Unpublished;
 use crate::core::command::Command;
 use crate::core::lease::SessionId;
 use crate::core::rule::{self, Candidate, Verdict};
-use crate::core::run::{Last, Part, Runs, Taken};
+use crate::core::run::{LastPart, Part, Runs, Taken};
 use quire_raft::Commands;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -108,7 +108,7 @@ impl Large {
         entry: &Candidate,
         txn: &Transaction<'_>,
     ) -> Result<Vec<Arc<PartPages>>, &'static str> {
-        let Some(last) = Last::of(txn) else { return Ok(Vec::new()) };
+        let Some(last) = LastPart::of(txn) else { return Ok(Vec::new()) };
         if self.runs.is_complete(entry, &last) {
             return Ok(self.pages.clone());
         }

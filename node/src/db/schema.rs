@@ -2,14 +2,14 @@
 //! the schema of a database in memory, as if that had been opened with them. So none of them is run, and functions and
 //! collations that only the app has may be missing.
 
-use crate::core::rows::{Column, Error, Object, Sorted, Table, Value};
+use crate::core::rows::{Column, Object, RowsError, Sorted, Table, Value};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _, Result};
 use std::sync::Arc;
 
-impl From<rusqlite::Error> for Error {
-    fn from(error: rusqlite::Error) -> Error {
-        Error::Schema(error.to_string())
+impl From<rusqlite::Error> for RowsError {
+    fn from(error: rusqlite::Error) -> RowsError {
+        RowsError::Schema(error.to_string())
     }
 }
 
@@ -36,7 +36,7 @@ pub fn value_ref(value: &Value) -> ValueRef<'_> {
 }
 
 /// The tables of a schema, without SQLite's own ones, and virtual ones, which have no rows.
-pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, Error> {
+pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     let is_table = |object: &&Object| {
         object.kind == "table" && object.root != 0 && !object.name.to_ascii_lowercase().starts_with("sqlite_")
     };
@@ -48,7 +48,7 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, Error> {
     let plain = load(plain)?;
     let understand = |object: &&Object| {
         let table = table(&parsed, &plain, object);
-        table.map(Arc::new).map_err(|why| Error::Schema(format!("table {}: {why}", object.name)))
+        table.map(Arc::new).map_err(|why| RowsError::Schema(format!("table {}: {why}", object.name)))
     };
     found.iter().map(understand).collect()
 }

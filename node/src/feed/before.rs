@@ -1,8 +1,8 @@
 //! Reads the pages of a database before and after the next transaction: from the log entries since the
 //! durable one, or else from the database file.
 
-use crate::archive::written::{Next, Shared, Written};
-use crate::core::rows::{Error, Pages};
+use crate::archive::written::{NextPages, Shared, Written};
+use crate::core::rows::{Pages, RowsError};
 use crate::db::database::Database;
 use bytes::Bytes;
 use quire_vfs::format::PageNo;
@@ -24,10 +24,10 @@ pub(crate) struct Before {
 }
 
 /// One of the two states.
-pub(crate) struct State<'a> {
+pub(crate) struct FeedState<'a> {
     pub(crate) before: &'a Before,
     /// `None`: that before the transaction.
-    pub(crate) next: Option<&'a Next>,
+    pub(crate) next: Option<&'a NextPages>,
     pub(crate) database: &'a Database,
 }
 
@@ -38,7 +38,7 @@ impl Before {
     }
 
     /// Takes a transaction, or a part of it.
-    pub(crate) fn take(&self, next: &mut Next, txn: &Transaction<'_>) -> io::Result<()> {
+    pub(crate) fn take(&self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         self.written.take(next, txn).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => io::Error::other("the disk is nearly full"),
             _ => error,
@@ -46,7 +46,7 @@ impl Before {
     }
 
     /// Moves on to the state after the transaction.
-    pub(crate) fn apply(&mut self, index: u64, next: Next) {
+    pub(crate) fn apply(&mut self, index: u64, next: NextPages) {
         let (recent, count) = (self.recent.get_mut(), self.written.count(Some(&next)));
         next.pages().iter().for_each(|page| _ = recent.remove(page));
         recent.retain(|page, _| *page <= count);
@@ -67,26 +67,26 @@ impl Before {
     }
 }
 
-impl State<'_> {
-    fn stored(&self, page: u32) -> Result<Bytes, Error> {
+impl FeedState<'_> {
+    fn stored(&self, page: u32) -> Result<Bytes, RowsError> {
         let mut image = vec![0; self.database.page_size.bytes()];
         match self.database.read_stored(PageNo(page), &mut image) {
             Ok(true) => Ok(image.into()),
-            Ok(false) => Err(Error::Read(format!(
+            Ok(false) => Err(RowsError::Read(format!(
                 "page {page} of the database file is not as it was after entry {}",
                 self.before.durable
             ))),
-            Err(error) => Err(Error::Read(error.to_string())),
+            Err(error) => Err(RowsError::Read(error.to_string())),
         }
     }
 }
 
-impl Pages for State<'_> {
+impl Pages for FeedState<'_> {
     fn count(&self) -> u32 {
         self.before.written.count(self.next)
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, Error> {
+    fn read(&self, page: u32) -> Result<Bytes, RowsError> {
         if let Some(image) = self.before.written.read(self.next, page)? {
             return Ok(image);
         }

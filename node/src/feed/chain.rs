@@ -1,11 +1,11 @@
 //! Computes the changes of one database's transactions, in order.
 
-use super::before::{Before, State};
+use super::before::{Before, FeedState};
 use super::event::Events;
-use super::keep::{Feeds, Kept, Writer};
-use crate::archive::judge::{Effect, Judge};
+use super::keep::{FeedWriter, Feeds, Kept};
+use crate::archive::judge::{ArchiveJudge, Effect};
 use crate::archive::log;
-use crate::archive::written::{Next, Shared};
+use crate::archive::written::{NextPages, Shared};
 use crate::core::command::TransactionHead;
 use crate::db::changed::Changed;
 use crate::db::database::Database;
@@ -26,27 +26,27 @@ fn not_kept(why: io::Error) -> anyhow::Error {
 
 /// A database between two transactions.
 #[derive(Debug)]
-pub(super) struct Chain {
-    pub(super) judge: Judge,
+pub(super) struct FeedBase {
+    pub(super) judge: ArchiveJudge,
     /// Changes up to this entry are written already, or unknown.
     silent: u64,
     before: Before,
     changed: Changed,
-    pub(super) writer: Writer,
+    pub(super) writer: FeedWriter,
     /// The time of the last transaction. Later ones don't get an earlier time.
     time: u64,
 }
 
-impl Chain {
+impl FeedBase {
     /// Begins with the state of the database file.
-    pub(super) fn new(database: &Database, kept: Arc<Kept>, feeds: &Arc<Feeds>, images: Shared) -> Chain {
+    pub(super) fn new(database: &Database, kept: Arc<Kept>, feeds: &Arc<Feeds>, images: Shared) -> FeedBase {
         let (stored, end) = (database.stored(), kept.end());
-        Chain {
-            judge: Judge::new(stored.position.index),
+        FeedBase {
+            judge: ArchiveJudge::new(stored.position.index),
             silent: end.index,
             before: Before::new(images, stored.position.index, stored.pages),
             changed: Changed::default(),
-            writer: Writer::new(kept, feeds),
+            writer: FeedWriter::new(kept, feeds),
             time: end.time,
         }
     }
@@ -65,7 +65,7 @@ impl Chain {
             Effect::Gap => bail!("the log no longer has all that came before"),
             Effect::Change(parts) => parts,
         };
-        let mut next = Next::default();
+        let mut next = NextPages::default();
         for part in parts {
             let body = Handle::current().block_on(log::part(node, part))?;
             self.before.take(&mut next, &Transaction::decode(&body)?).map_err(not_kept)?;
@@ -79,10 +79,10 @@ impl Chain {
         Ok(())
     }
 
-    fn compare(&mut self, database: &Database, index: u64, next: &Next) -> anyhow::Result<()> {
-        let Chain { before, changed, writer, time, .. } = self;
-        let old = State { before, next: None, database };
-        let new = State { before, next: Some(next), database };
+    fn compare(&mut self, database: &Database, index: u64, next: &NextPages) -> anyhow::Result<()> {
+        let FeedBase { before, changed, writer, time, .. } = self;
+        let old = FeedState { before, next: None, database };
+        let new = FeedState { before, next: Some(next), database };
         let mut events = Events::new(index, *time);
         changed.compare((&old, &new), &next.pages(), &mut schema::tables, &mut |pair, change| {
             events.add(pair, change, &mut |record| writer.add(record))

@@ -1,6 +1,6 @@
 //! Formats changes as JSON, in the form of rqlite's change data capture, and collects them in records.
 
-use super::segment::Record;
+use super::segment::FeedRecord;
 use crate::archive::paired::name;
 use crate::core::rows::{Change, Pair, Row, Table};
 use crate::db::schema::value_ref;
@@ -98,7 +98,7 @@ fn side(line: &mut Json, (id, values): (&str, &str), table: &Option<Arc<Table>>,
 #[derive(Debug)]
 pub(crate) struct Events {
     /// The record that is being made, without its events.
-    record: Record,
+    record: FeedRecord,
     events: Json,
 }
 
@@ -108,12 +108,12 @@ fn events() -> Json {
     events
 }
 
-pub(crate) type Take<'a> = &'a mut dyn FnMut(&Record) -> io::Result<()>;
+pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
 
 impl Events {
     /// For the transaction in this entry.
     pub(crate) fn new(index: u64, time: u64) -> Events {
-        Events { record: Record { index, time, ..Record::default() }, events: events() }
+        Events { record: FeedRecord { index, time, ..FeedRecord::default() }, events: events() }
     }
 
     pub(crate) fn index(&self) -> u64 {
@@ -121,7 +121,12 @@ impl Events {
     }
 
     /// A row has changed, or the table's SQL.
-    pub(crate) fn add(&mut self, pair: &Pair, change: Option<&Change>, take: Take<'_>) -> io::Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        pair: &Pair,
+        change: Option<&Change>,
+        take: TakeRecord<'_>,
+    ) -> io::Result<()> {
         let name = name(pair);
         if self.record.table != name || self.events.out.len() >= RECORD {
             if !self.record.table.is_empty() {
@@ -137,11 +142,11 @@ impl Events {
     }
 
     /// Ends the transaction.
-    pub(crate) fn end(mut self, take: Take<'_>) -> io::Result<()> {
+    pub(crate) fn end(mut self, take: TakeRecord<'_>) -> io::Result<()> {
         self.hand_over(false, take)
     }
 
-    fn hand_over(&mut self, more: bool, take: Take<'_>) -> io::Result<()> {
+    fn hand_over(&mut self, more: bool, take: TakeRecord<'_>) -> io::Result<()> {
         self.record.events = std::mem::replace(&mut self.events, events()).out;
         // The bracket.
         self.record.events.remove(0);

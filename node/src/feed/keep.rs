@@ -10,7 +10,7 @@
 
 mod writer;
 
-use super::segment::{HEADER, PREFIX, Record, header};
+use super::segment::{FeedRecord, HEADER, PREFIX, header};
 use crate::archive::images::Images;
 use crate::core::command::DbId;
 use crate::core::files::remove_if_there;
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use tracing::{info, warn};
-pub(super) use writer::Writer;
+pub(super) use writer::FeedWriter;
 
 /// Smallest and largest size at which a new file begins.
 const SEGMENT: (u64, u64) = (64 << 10, 16 << 20);
@@ -122,7 +122,7 @@ pub(crate) struct Kept {
 
 /// The place of the changes after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum FeedLookup {
     /// They begin in this file; `true` for the last file.
     In(Segment, bool),
     /// There are none yet.
@@ -445,12 +445,12 @@ impl Kept {
     }
 
     /// Finds the changes after an entry.
-    pub(super) fn after(&self, index: u64) -> Found {
+    pub(super) fn after(&self, index: u64) -> FeedLookup {
         let files = lock(&self.files);
         match files.all.iter().rposition(|segment| segment.first <= index) {
-            _ if index < files.oldest => Found::Gone(files.oldest),
-            Some(at) => Found::In(files.all[at], at + 1 == files.all.len()),
-            None => Found::Nowhere,
+            _ if index < files.oldest => FeedLookup::Gone(files.oldest),
+            Some(at) => FeedLookup::In(files.all[at], at + 1 == files.all.len()),
+            None => FeedLookup::Nowhere,
         }
     }
 
@@ -499,24 +499,24 @@ fn mend(path: &Path, id: DbId, first: u64) -> io::Result<(End, u64)> {
 }
 
 /// The next record and its length, if it is complete; `left` is the number of remaining bytes.
-pub(crate) fn next(from: &mut impl io::Read, left: u64) -> io::Result<Option<(Record, u64)>> {
+pub(crate) fn next(from: &mut impl io::Read, left: u64) -> io::Result<Option<(FeedRecord, u64)>> {
     let mut prefix = [0; PREFIX];
     if left < PREFIX as u64 {
         return Ok(None);
     }
     from.read_exact(&mut prefix)?;
-    let (length, crc) = Record::prefix(prefix);
+    let (length, crc) = FeedRecord::prefix(prefix);
     if left - (PREFIX as u64) < length as u64 {
         return Ok(None);
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
-    Ok(Record::decode(bytes, crc).map(|record| (record, (PREFIX + length) as u64)))
+    Ok(FeedRecord::decode(bytes, crc).map(|record| (record, (PREFIX + length) as u64)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tail::{Step, Tail};
+    use super::super::tail::{Tail, TailItem};
     use super::*;
     use crate::db::side_file::Stamp;
     use quire_raft::LogPosition;
@@ -529,22 +529,22 @@ mod tests {
         Durable { position, target: index, checksum: DbChecksum(0), pages: 1, stamp: Stamp::default() }
     }
 
-    fn write(writer: &mut Writer, index: u64, size: usize) {
+    fn write(writer: &mut FeedWriter, index: u64, size: usize) {
         for more in [true, false] {
             let (table, events) = ("t".to_owned(), vec![b'x'; size / 2]);
-            writer.add(&Record { index, time: index, more, table, events }).unwrap();
+            writer.add(&FeedRecord { index, time: index, more, table, events }).unwrap();
         }
         writer.commit(index, index).unwrap();
         writer.flush().unwrap();
     }
 
     /// The transactions that a reader gets, and what ends that.
-    fn read(tail: &mut Tail) -> (Vec<u64>, Step) {
+    fn read(tail: &mut Tail) -> (Vec<u64>, TailItem) {
         let mut all = Vec::new();
         loop {
             match tail.step().unwrap() {
-                Step::Record(record) if record.more => {}
-                Step::Record(record) => all.push(record.index),
+                TailItem::Record(record) if record.more => {}
+                TailItem::Record(record) => all.push(record.index),
                 end => return (all, end),
             }
         }
@@ -556,26 +556,27 @@ mod tests {
         let feeds = || Arc::new(Feeds::new(dir.path(), 64 << 20));
         let first = feeds();
         let kept = first.of(ID, &stored(4)).unwrap();
-        let mut writer = Writer::new(kept.clone(), &first);
+        let mut writer = FeedWriter::new(kept.clone(), &first);
         let mut tail = Tail::new(kept.clone(), 4);
-        assert_eq!(read(&mut tail), (vec![], Step::Wait));
+        assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
         write(&mut writer, 7, 10);
         write(&mut writer, 9, 3 << 20);
-        assert_eq!(read(&mut tail), (vec![7, 9], Step::Wait));
+        assert_eq!(read(&mut tail), (vec![7, 9], TailItem::Wait));
         // A part of another one, when the node dies.
-        let record = Record { index: 10, more: true, events: vec![b'x'; 2 << 20], ..Record::default() };
+        let record =
+            FeedRecord { index: 10, more: true, events: vec![b'x'; 2 << 20], ..FeedRecord::default() };
         writer.add(&record).unwrap();
-        assert_eq!(read(&mut tail), (vec![], Step::Wait));
+        assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
         let again = feeds();
         let kept = again.of(ID, &stored(9)).unwrap();
         assert_eq!((kept.end().index, kept.end().time), (9, 9));
-        write(&mut Writer::new(kept.clone(), &again), 10, 10);
-        assert_eq!(read(&mut Tail::new(kept, 7)), (vec![9, 10], Step::Wait));
+        write(&mut FeedWriter::new(kept.clone(), &again), 10, 10);
+        assert_eq!(read(&mut Tail::new(kept, 7)), (vec![9, 10], TailItem::Wait));
         // Its database has one that the feed never got.
         let last = feeds();
         let kept = last.of(ID, &stored(11)).unwrap();
         assert_eq!(Tail::new(kept.clone(), 10).gone(), Some(11));
-        assert_eq!(read(&mut Tail::new(kept, 11)), (vec![], Step::Wait));
+        assert_eq!(read(&mut Tail::new(kept, 11)), (vec![], TailItem::Wait));
     }
 
     #[test]
@@ -583,7 +584,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 8 << 20));
         let [a, b] = [4, 5].map(|id| feeds.of(DbId(id), &stored(id)).unwrap());
-        let mut writers = [&a, &b].map(|kept| Writer::new(kept.clone(), &feeds));
+        let mut writers = [&a, &b].map(|kept| FeedWriter::new(kept.clone(), &feeds));
         let mut stalled = Tail::new(a.clone(), 4);
         write(&mut writers[0], 6, 100);
         assert_eq!(read(&mut stalled).0, [6]);
@@ -593,7 +594,7 @@ mod tests {
         }
         let size = [&a, &b].map(|kept| kept.bytes());
         assert!(size.iter().sum::<u64>() <= 8 << 20 && size.iter().all(|size| *size > 1 << 20), "{size:?}");
-        assert_eq!(read(&mut stalled), (vec![], Step::Gone(a.oldest())));
+        assert_eq!(read(&mut stalled), (vec![], TailItem::Gone(a.oldest())));
         let expected: Vec<u64> = (7..47).filter(|index| index % 2 == 0 && *index > a.oldest()).collect();
         assert_eq!(read(&mut Tail::new(a.clone(), a.oldest())).0, expected);
         // One that is quiet loses all, and goes on.
@@ -605,7 +606,7 @@ mod tests {
         write(&mut writers[0], 60, 10);
         assert_eq!(read(&mut Tail::new(a.clone(), a.oldest())).0, [60]);
         feeds.dropped(ID, 61);
-        assert_eq!(read(&mut Tail::new(a, 60)).1, Step::Over(Over::Dropped(61)));
+        assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Over(Over::Dropped(61)));
     }
 
     /// The feed kept writing to deleted files, which readers couldn't open.
@@ -614,7 +615,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
         let kept = feeds.of(ID, &stored(4)).unwrap();
-        let mut writer = Writer::new(kept.clone(), &feeds);
+        let mut writer = FeedWriter::new(kept.clone(), &feeds);
         write(&mut writer, 7, 10);
         writer.sync().unwrap();
         feeds.moved_to(7);
@@ -622,7 +623,7 @@ mod tests {
         write(&mut writer, 8, 10);
         assert!(writer.sync().unwrap_err().to_string().contains("removed"));
         // While nothing is written, a reader is the first to notice.
-        assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, Step::Over(Over::Gap));
+        assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, TailItem::Over(Over::Gap));
         assert!(writer.sync().is_err() && feeds.of(ID, &stored(4)).is_err());
         assert_eq!(feeds.lost(), [ID]);
         feeds.moved_to(8);
@@ -630,8 +631,8 @@ mod tests {
         feeds.retry();
         let kept = feeds.of(ID, &stored(4)).unwrap();
         assert_eq!((kept.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
-        write(&mut Writer::new(kept.clone(), &feeds), 9, 10);
-        assert_eq!(read(&mut Tail::new(kept, 8)), (vec![9], Step::Wait));
+        write(&mut FeedWriter::new(kept.clone(), &feeds), 9, 10);
+        assert_eq!(read(&mut Tail::new(kept, 8)), (vec![9], TailItem::Wait));
     }
 
     /// A reader waited for ever where the next file was missing, and was told that there is nothing.
@@ -648,7 +649,7 @@ mod tests {
                 let feeds = || Arc::new(Feeds::new(dir.path(), 8 << 20));
                 let first = feeds();
                 let mut kept = first.of(ID, &stored(4)).unwrap();
-                let mut writer = Writer::new(kept.clone(), &first);
+                let mut writer = FeedWriter::new(kept.clone(), &first);
                 (5..9).for_each(|index| write(&mut writer, index, 1 << 20));
                 let files = dir.path().join("changes/4");
                 assert_eq!(read_dir(&files).unwrap().count(), 4);
@@ -656,7 +657,7 @@ mod tests {
                 if restarts {
                     kept = feeds().of(ID, &stored(8)).unwrap();
                 }
-                assert_eq!(read(&mut Tail::new(kept.clone(), 4)), (vec![5], Step::Gone(6)));
+                assert_eq!(read(&mut Tail::new(kept.clone(), 4)), (vec![5], TailItem::Gone(6)));
                 assert_eq!((kept.oldest(), read(&mut Tail::new(kept, 6)).0), (6, vec![7, 8]));
             }
         }
@@ -670,17 +671,17 @@ mod tests {
         feeds.free = |_| Ok(128 << 20);
         let feeds = Arc::new(feeds);
         let kept = feeds.of(ID, &stored(4)).unwrap();
-        let mut writer = Writer::new(kept.clone(), &feeds);
+        let mut writer = FeedWriter::new(kept.clone(), &feeds);
         let mut tail = Tail::new(kept.clone(), 4);
         for index in 5..40 {
             write(&mut writer, index, 1 << 20);
             writer.sync().unwrap();
             feeds.trim();
-            assert_eq!(read(&mut tail), (vec![index], Step::Wait));
+            assert_eq!(read(&mut tail), (vec![index], TailItem::Wait));
         }
         assert!((4 << 20..=8 << 20).contains(&kept.bytes()), "{}", kept.bytes());
         // The disk is the databases', also while a large transaction is written.
-        let part = Record { index: 40, more: true, events: vec![b'x'; 1 << 20], ..Record::default() };
+        let part = FeedRecord { index: 40, more: true, events: vec![b'x'; 1 << 20], ..FeedRecord::default() };
         let written = (0..20).take_while(|_| writer.add(&part).is_ok()).count();
         assert!((4..8).contains(&written), "{written}");
     }

@@ -21,8 +21,8 @@
 //! ([`crate::transfer`]).
 
 use super::keep::{Feeds, next};
-use super::segment::Record;
-use super::tail::{Place, Step, Tail};
+use super::segment::FeedRecord;
+use super::tail::{Bookmark, Tail, TailItem};
 use crate::core::command::DbId;
 use crate::core::consensus::Frames;
 use crate::node::Node;
@@ -62,14 +62,14 @@ struct Ask {
     database: DbId,
     after: u64,
     upto: u64,
-    place: Place,
+    place: Bookmark,
 }
 
 /// Complete records, and the place of the next ones, if there are any.
 #[derive(Debug)]
 struct Piece {
     records: Vec<u8>,
-    more: Option<Place>,
+    more: Option<Bookmark>,
 }
 
 /// A member that has the requested changes.
@@ -95,7 +95,7 @@ impl Ask {
     fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(48);
         out.put_slice(&[ASK, VERSION, 0, 0, 0, 0, 0, 0]);
-        let Place { file, offset } = self.place;
+        let Bookmark { file, offset } = self.place;
         [self.database.0, self.after, self.upto, file, offset]
             .iter()
             .for_each(|number| out.put_u64_le(*number));
@@ -104,7 +104,7 @@ impl Ask {
 
     fn decode(frame: &[u8]) -> Option<Ask> {
         let [ASK, VERSION, ..] = *frame else { return None };
-        let place = Place { file: number(frame, 32)?, offset: number(frame, 40)? };
+        let place = Bookmark { file: number(frame, 32)?, offset: number(frame, 40)? };
         Some(Ask {
             database: DbId(number(frame, 8)?),
             after: number(frame, 16)?,
@@ -127,7 +127,7 @@ impl Ask {
                 Some(&END) => {
                     let place = number(&frame, 8).zip(number(&frame, 16));
                     let (file, offset) = place.ok_or_else(|| malformed("end"))?;
-                    let more = (frame[1] != 0).then_some(Place { file, offset });
+                    let more = (frame[1] != 0).then_some(Bookmark { file, offset });
                     return Ok((to, Piece { records, more }));
                 }
                 _ => return Err(malformed("frame")),
@@ -140,7 +140,7 @@ impl Member {
     /// Asks all members for the changes of a database after an entry, up to another one. `None`: no member
     /// has them.
     pub(crate) async fn find(node: &Arc<Node>, database: DbId, (after, upto): (u64, u64)) -> Option<Member> {
-        let ask = Ask { database, after, upto, place: Place::default() };
+        let ask = Ask { database, after, upto, place: Bookmark::default() };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
         let asked: Vec<_> = others
             .map(|id| {
@@ -158,7 +158,7 @@ impl Member {
     }
 
     /// The next records; `None` after the last ones.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<Record>>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<FeedRecord>>> {
         if self.has_ended {
             return Ok(None);
         }
@@ -218,7 +218,7 @@ async fn send(piece: Piece, stream: &mut dyn Frames) -> Result<(), RequestError>
         fault::point("feed.sent");
     }
     let mut end = BytesMut::from(&[END, piece.more.is_some().into(), 0, 0, 0, 0, 0, 0][..]);
-    let Place { file, offset } = piece.more.unwrap_or_default();
+    let Bookmark { file, offset } = piece.more.unwrap_or_default();
     end.put_u64_le(file);
     end.put_u64_le(offset);
     stream.send(vec![end.freeze()]).await
@@ -257,9 +257,9 @@ fn piece(tail: &mut Tail, upto: u64) -> io::Result<Piece> {
     let mut records = Vec::new();
     while records.len() < PIECE {
         match tail.step()? {
-            Step::Record(record) if record.index <= upto => record.encode(&mut records)?,
-            Step::Record(_) | Step::Wait => return Ok(Piece { records, more: None }),
-            Step::Over(_) | Step::Gone(_) => return Err(io::Error::other("it isn't kept any more")),
+            TailItem::Record(record) if record.index <= upto => record.encode(&mut records)?,
+            TailItem::Record(_) | TailItem::Wait => return Ok(Piece { records, more: None }),
+            TailItem::Over(_) | TailItem::Gone(_) => return Err(io::Error::other("it isn't kept any more")),
         }
     }
     Ok(Piece { records, more: Some(tail.place()) })
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn questions_there_and_back() {
-        let place = Place { file: 4, offset: 5 };
+        let place = Bookmark { file: 4, offset: 5 };
         let ask = Ask { database: DbId(1), after: 2, upto: 3, place };
         let bytes = ask.encode();
         assert!(is_ask(&bytes));

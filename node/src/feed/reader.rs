@@ -4,7 +4,7 @@
 //! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
 //! that feed ends, and after a pause all begin again.
 
-use super::chain::Chain;
+use super::chain::FeedBase;
 use super::keep::{Feeds, MISSING};
 use crate::archive::written::{HELD, Pool, Shared};
 use crate::core::command::{Command, DbId, date_of};
@@ -59,7 +59,7 @@ struct Reader {
     feeds: Arc<Feeds>,
     /// The first entry that was not read yet.
     next: u64,
-    chains: BTreeMap<DbId, Chain>,
+    chains: BTreeMap<DbId, FeedBase>,
     /// Databases that have no feed now.
     without: BTreeSet<DbId>,
     images: BTreeMap<PageSize, Shared>,
@@ -204,7 +204,7 @@ impl Reader {
         &mut self,
         id: DbId,
         open: &mut BTreeMap<DbId, Arc<Database>>,
-        take: impl FnOnce(&mut Chain, &Database) -> anyhow::Result<()>,
+        take: impl FnOnce(&mut FeedBase, &Database) -> anyhow::Result<()>,
     ) {
         if self.without.contains(&id) {
             return;
@@ -229,8 +229,8 @@ impl Reader {
     }
 
     /// Calls a function for each feed.
-    fn each(&mut self, act: fn(&mut Chain) -> io::Result<()>) {
-        let failed = |(id, chain): (&DbId, &mut Chain)| Some((*id, act(chain).err()?));
+    fn each(&mut self, act: fn(&mut FeedBase) -> io::Result<()>) {
+        let failed = |(id, chain): (&DbId, &mut FeedBase)| Some((*id, act(chain).err()?));
         let failed: Vec<_> = self.chains.iter_mut().filter_map(failed).collect();
         failed.iter().for_each(|(id, error)| self.give_up(*id, &format!("its files: {error}")));
     }
@@ -256,7 +256,7 @@ impl Reader {
         Ok(database)
     }
 
-    fn chain(&mut self, id: DbId, database: &Database) -> Result<&mut Chain, String> {
+    fn chain(&mut self, id: DbId, database: &Database) -> Result<&mut FeedBase, String> {
         if !self.chains.contains_key(&id) {
             let images = match self.images.get(&database.page_size) {
                 Some(images) => images.clone(),
@@ -268,7 +268,7 @@ impl Reader {
                 }
             };
             let kept = self.feeds.of(id, &database.stored())?;
-            self.chains.insert(id, Chain::new(database, kept, &self.feeds, images));
+            self.chains.insert(id, FeedBase::new(database, kept, &self.feeds, images));
         }
         self.chains.get_mut(&id).ok_or_else(|| "it is gone".to_owned())
     }

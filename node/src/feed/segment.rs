@@ -30,7 +30,7 @@ const LONGEST: usize = u32::MAX as usize;
 
 /// A part of what a transaction has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct FeedRecord {
     /// The transaction's entry.
     pub(crate) index: u64,
     /// When it was committed, in milliseconds since 1970.
@@ -57,7 +57,7 @@ fn invalid(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-impl Record {
+impl FeedRecord {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> io::Result<()> {
         let length = FIXED + self.table.len() + self.events.len();
         let name = u16::try_from(self.table.len()).map_err(|_| invalid("the name of a table is too long"))?;
@@ -85,7 +85,7 @@ impl Record {
     }
 
     /// The rest of it, if it is whole.
-    pub(crate) fn decode(mut bytes: Vec<u8>, crc: u32) -> Option<Record> {
+    pub(crate) fn decode(mut bytes: Vec<u8>, crc: u32) -> Option<FeedRecord> {
         if crc32fast::hash(&bytes) != crc {
             return None;
         }
@@ -94,7 +94,7 @@ impl Record {
         let name = usize::from(u16::from_le_bytes(*bytes.get(17..)?.first_chunk()?));
         let table = String::from_utf8(bytes.get(FIXED..FIXED + name)?.to_vec()).ok()?;
         bytes.drain(..FIXED + name);
-        Some(Record { index, time, more, table, events: bytes })
+        Some(FeedRecord { index, time, more, table, events: bytes })
     }
 }
 
@@ -105,17 +105,17 @@ mod tests {
     #[test]
     fn a_record_is_whole_or_nothing() {
         let (table, events) = ("t".to_owned(), b"{}".to_vec());
-        let record = Record { index: 7, time: 9, more: true, table, events };
+        let record = FeedRecord { index: 7, time: 9, more: true, table, events };
         let mut bytes = Vec::new();
         record.encode(&mut bytes).unwrap();
-        let (length, crc) = Record::prefix(*bytes.first_chunk().unwrap());
+        let (length, crc) = FeedRecord::prefix(*bytes.first_chunk().unwrap());
         assert_eq!(length, bytes.len() - PREFIX);
         let body = bytes[PREFIX..].to_vec();
-        assert_eq!(Record::decode(body.clone(), crc), Some(record));
+        assert_eq!(FeedRecord::decode(body.clone(), crc), Some(record));
         for end in 0..body.len() {
-            assert_eq!(Record::decode(body[..end].to_vec(), crc), None);
+            assert_eq!(FeedRecord::decode(body[..end].to_vec(), crc), None);
         }
-        assert_eq!(Record::decode(Vec::new(), crc32fast::hash(&[])), None);
+        assert_eq!(FeedRecord::decode(Vec::new(), crc32fast::hash(&[])), None);
         assert_eq!(header(1, 2).len() as u64, HEADER);
     }
 }

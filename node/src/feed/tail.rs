@@ -1,8 +1,8 @@
 //! Reads the stored changes of a database after an entry, also while more are written. It delays nobody:
 //! changes that are removed before it reaches them are missing.
 
-use super::keep::{End, Feeds, Found, Kept, Over, Segment, next};
-use super::segment::{HEADER, Record};
+use super::keep::{End, FeedLookup, Feeds, Kept, Over, Segment, next};
+use super::segment::{FeedRecord, HEADER};
 use crate::core::command::DbId;
 use crate::node::Node;
 use std::fs::File;
@@ -25,7 +25,7 @@ pub(crate) struct Tail {
 
 /// A reader's place in the files, so that it can continue there later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Bookmark {
     /// The file, by the entry after which it begins.
     pub(super) file: u64,
     /// The offset up to which it was read; 0: nothing yet.
@@ -34,9 +34,9 @@ pub(super) struct Place {
 
 /// What comes next.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum TailItem {
     /// A part of a transaction.
-    Record(Record),
+    Record(FeedRecord),
     /// Nothing yet.
     Wait,
     /// The feed has ended.
@@ -79,7 +79,7 @@ impl Tail {
     /// Checks that it can begin; otherwise returns the entry after which all changes are stored.
     pub(crate) fn gone(&self) -> Option<u64> {
         match self.kept.after(self.index) {
-            Found::Gone(oldest) => Some(oldest),
+            FeedLookup::Gone(oldest) => Some(oldest),
             _ => None,
         }
     }
@@ -90,15 +90,15 @@ impl Tail {
     }
 
     /// The next part. Only blocks on the disk.
-    pub(crate) fn step(&mut self) -> io::Result<Step> {
+    pub(crate) fn step(&mut self) -> io::Result<TailItem> {
         loop {
             if let Some(over) = self.end.borrow_and_update().over {
-                return Ok(Step::Over(over));
+                return Ok(TailItem::Over(over));
             }
             let (segment, is_last) = match self.kept.after(self.index) {
-                Found::In(segment, is_last) => (segment, is_last),
-                Found::Nowhere => return Ok(Step::Wait),
-                Found::Gone(oldest) => return Ok(Step::Gone(oldest)),
+                FeedLookup::In(segment, is_last) => (segment, is_last),
+                FeedLookup::Nowhere => return Ok(TailItem::Wait),
+                FeedLookup::Gone(oldest) => return Ok(TailItem::Gone(oldest)),
             };
             let from = match &mut self.file {
                 Some((first, file)) if *first == segment.first => file,
@@ -120,7 +120,7 @@ impl Tail {
             from.get_mut().set_limit(left);
             if self.at >= segment.bytes {
                 if is_last {
-                    return Ok(Step::Wait);
+                    return Ok(TailItem::Wait);
                 }
                 self.kept.lose(segment.first, &"the next file was removed");
                 continue;
@@ -142,18 +142,20 @@ impl Tail {
                 self.index = self.index.max(record.index);
             }
             if !is_known {
-                return Ok(Step::Record(record));
+                return Ok(TailItem::Record(record));
             }
         }
     }
 
-    pub(super) fn place(&self) -> Place {
-        self.file.as_ref().map_or_else(Place::default, |(first, _)| Place { file: *first, offset: self.at })
+    pub(super) fn place(&self) -> Bookmark {
+        self.file
+            .as_ref()
+            .map_or_else(Bookmark::default, |(first, _)| Bookmark { file: *first, offset: self.at })
     }
 
     /// Continues at the place of another reader with the same entry.
-    pub(super) fn go_to(&mut self, place: Place) -> io::Result<()> {
-        let Found::In(segment, _) = self.kept.after(self.index) else { return Ok(()) };
+    pub(super) fn go_to(&mut self, place: Bookmark) -> io::Result<()> {
+        let FeedLookup::In(segment, _) = self.kept.after(self.index) else { return Ok(()) };
         // Else the last transaction was the last one of its file, or nothing was read yet.
         if place.file == segment.first && place.offset >= HEADER {
             let file = open(&self.kept, segment, place.offset)?;

@@ -6,9 +6,9 @@ use super::reads;
 use crate::archive::pasts::Pasts;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::claims::{self, Claim};
-use crate::cluster::leases::{self, Fate};
+use crate::cluster::leases::{self, ProposalFate};
 use crate::core::lease::SessionId;
-use crate::db::alive::App;
+use crate::db::alive::AppProcess;
 use crate::db::database::Database;
 use crate::db::gate::Begun;
 use crate::db::pending::Resolution;
@@ -177,7 +177,7 @@ pub(crate) async fn run(
         }
     };
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
-    database.opened(id, App::new(pid, hello.pid));
+    database.opened(id, AppProcess::new(pid, hello.pid));
     let result = session.serve(&database).await;
     database.gone(id);
     session.node.claims.gone(id);
@@ -408,12 +408,12 @@ impl Session {
         let (ours, node, command) = (database.clone(), self.node.clone(), message.freeze());
         let proposal = async move {
             match leases::propose(&node, &ours, route, id, command, writer).await {
-                Fate::Decided => {}
-                Fate::Unknown(reason) => {
+                ProposalFate::Decided => {}
+                ProposalFate::Unknown(reason) => {
                     warn!(database = ours.name, transaction = %id, "fate of a proposal unknown: {reason}");
                     leases::conclude(&node, &ours, id, Some(route.lease.token)).await;
                 }
-                Fate::NotProposed(why) => {
+                ProposalFate::NotProposed(why) => {
                     debug!(database = ours.name, transaction = %id, "not proposed: {why}");
                     ours.abort(id, &why);
                 }

@@ -8,9 +8,9 @@
 use super::session::{Session, SessionError};
 use crate::core::command::DbId;
 use crate::db::DbError;
-use crate::db::alive::App;
+use crate::db::alive::AppProcess;
 use crate::db::database::Database;
-use crate::db::found::Change;
+use crate::db::found::FileChange;
 use crate::node::Node;
 use bytes::BytesMut;
 use quire_vfs::format::transaction::{self, Before, Piece, TxnId};
@@ -96,7 +96,7 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, 
     // Nothing ever comes from the other end.
     let (mut session, _other_end) = Session::of_node(node.clone());
     let pid = std::process::id();
-    database.opened(session.id, App { visible: Some(pid), told: pid });
+    database.opened(session.id, AppProcess { visible: Some(pid), told: pid });
     let result = write(&mut session, database).await;
     database.gone(session.id);
     session.forget_unfinished(database);
@@ -113,14 +113,14 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
     // With the turn to write, this copy has all that was committed.
     let is_alone = session.node.raft_status().peers.len() <= 1;
     let (pages, db_size) = match database.change(is_alone) {
-        Change::Known => return Ok(Attempt::Done),
-        Change::Overtaken => {
+        FileChange::Known => return Ok(Attempt::Done),
+        FileChange::Overtaken => {
             return Ok(Attempt::Impossible("other transactions were committed since".into()));
         }
-        Change::Replaced => {
+        FileChange::Replaced => {
             return Ok(Attempt::Impossible("another file was put in its place, on this node alone".into()));
         }
-        Change::Pages(pages, db_size) => (pages, db_size),
+        FileChange::Pages(pages, db_size) => (pages, db_size),
     };
     let (bytes, most) =
         (pages.len() as u64 * u64::from(database.page_size.get()), session.node.limits().max_transaction);

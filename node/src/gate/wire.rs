@@ -19,21 +19,21 @@ use tokio::net::UnixStream;
 const READ: usize = 256 << 10;
 
 /// Messages from the app.
-pub(super) struct Reader {
+pub(super) struct ReadHalf {
     fd: Arc<AsyncFd<OwnedFd>>,
 }
 
 /// Messages to the app.
-pub(super) struct Writer {
+pub(super) struct WriteHalf {
     fd: Arc<AsyncFd<OwnedFd>>,
     /// The registration for writing, made when the socket was first full.
     room: Option<AsyncFd<OwnedFd>>,
 }
 
 /// The two directions of a connection.
-pub(super) fn split(stream: UnixStream) -> io::Result<(Reader, Writer)> {
+pub(super) fn split(stream: UnixStream) -> io::Result<(ReadHalf, WriteHalf)> {
     let fd = Arc::new(register(stream.into_std()?.into(), Interest::READABLE)?);
-    Ok((Reader { fd: fd.clone() }, Writer { fd, room: None }))
+    Ok((ReadHalf { fd: fd.clone() }, WriteHalf { fd, room: None }))
 }
 
 fn register(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
@@ -41,7 +41,7 @@ fn register(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(fd, interest) }?)
 }
 
-impl AsyncRead for Reader {
+impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.fd.poll_read_ready(cx))?;
@@ -63,7 +63,7 @@ impl AsyncRead for Reader {
     }
 }
 
-impl AsyncWrite for Writer {
+impl AsyncWrite for WriteHalf {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             match send(self.fd.as_raw_fd(), bytes, MsgFlags::MSG_NOSIGNAL) {

@@ -162,7 +162,7 @@ pub(crate) enum Ending {
 
 /// The state of a node's archive, if it has one.
 #[derive(Debug, Default)]
-pub(crate) struct Archive {
+pub(crate) struct ArchiveState {
     node: u64,
     /// The file that names the archive that this node has seen, so that the node notices after a restart if
     /// it is gone.
@@ -198,11 +198,11 @@ fn note(directory: &Path) -> PathBuf {
     directory.join("archive")
 }
 
-impl Archive {
-    pub(crate) fn new(node: u64, directory: &Path, url: Option<&str>) -> Archive {
+impl ArchiveState {
+    pub(crate) fn new(node: u64, directory: &Path, url: Option<&str>) -> ArchiveState {
         let is_known = url.is_some_and(|url| is_known(directory, url));
         let status = url.map(|url| ArchiveStatus { url: url.to_owned(), ..ArchiveStatus::default() });
-        Archive {
+        ArchiveState {
             node,
             note: note(directory),
             status: watch::Sender::new(status),
@@ -381,8 +381,8 @@ impl Archive {
 mod tests {
     use super::*;
 
-    fn archive() -> Archive {
-        Archive::new(1, Path::new("/nowhere"), Some("file:///archive"))
+    fn archive() -> ArchiveState {
+        ArchiveState::new(1, Path::new("/nowhere"), Some("file:///archive"))
     }
 
     /// It was well again between two attempts.

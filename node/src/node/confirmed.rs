@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The result of one question to the leader.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Confirmation {
     /// A quorum has confirmed that it leads, and it has committed up to this index.
     Confirmed(u64),
     /// The refusal is definite.
@@ -32,7 +32,7 @@ pub(crate) enum Answer {
 }
 
 /// Asks the leader once.
-pub(crate) type Question = fn(Arc<Node>) -> BoxFuture<'static, Answer>;
+pub(crate) type AskLeader = fn(Arc<Node>) -> BoxFuture<'static, Confirmation>;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Confirmed {
@@ -54,7 +54,7 @@ pub(crate) struct Confirmations {
 #[derive(Clone, Debug)]
 struct Round {
     began: Instant,
-    answer: watch::Receiver<Option<Answer>>,
+    answer: watch::Receiver<Option<Confirmation>>,
 }
 
 impl Confirmations {
@@ -66,16 +66,16 @@ impl Confirmations {
     }
 
     /// Takes the answer to a question that was sent `at` this time.
-    fn take(&self, at: Instant, answer: &Answer) {
+    fn take(&self, at: Instant, answer: &Confirmation) {
         let failed = match answer {
-            Answer::Confirmed(index) => {
+            Confirmation::Confirmed(index) => {
                 let mut last = lock(&self.last);
                 // A later round may have ended earlier.
                 *last = last.filter(|last| last.at > at).or(Some(Confirmed { at, index: *index }));
                 None
             }
-            Answer::Refused(_) => return,
-            Answer::Failed(why) => Some(why.clone()),
+            Confirmation::Refused(_) => return,
+            Confirmation::Failed(why) => Some(why.clone()),
         };
         *lock(&self.failed) = failed;
     }
@@ -83,7 +83,7 @@ impl Confirmations {
 
 /// The index that a copy needs to have everything that is committed now; or why no leader has confirmed one
 /// in time.
-pub(crate) async fn newest(node: &Arc<Node>, question: Question, deadline: Instant) -> Result<u64, String> {
+pub(crate) async fn newest(node: &Arc<Node>, question: AskLeader, deadline: Instant) -> Result<u64, String> {
     match timeout_at(deadline, get(node, question, Instant::now())).await {
         Ok(confirmed) => confirmed.map(|confirmed| confirmed.index),
         Err(_) => Err(format!("{} in time", node.confirmations.late())),
@@ -92,7 +92,7 @@ pub(crate) async fn newest(node: &Arc<Node>, question: Question, deadline: Insta
 
 /// Waits for a position that was confirmed at `since` or later. The caller sets a deadline. Fails if the
 /// leader refuses.
-pub(crate) async fn get(node: &Arc<Node>, question: Question, since: Instant) -> Result<Confirmed, String> {
+pub(crate) async fn get(node: &Arc<Node>, question: AskLeader, since: Instant) -> Result<Confirmed, String> {
     loop {
         let last = *lock(&node.confirmations.last);
         if let Some(confirmed) = last.filter(|confirmed| confirmed.at >= since) {
@@ -106,15 +106,15 @@ pub(crate) async fn get(node: &Arc<Node>, question: Question, since: Instant) ->
             continue;
         }
         match answer.await {
-            Some(Answer::Confirmed(index)) => return Ok(Confirmed { at, index }),
-            Some(Answer::Refused(why)) => return Err(why),
-            Some(Answer::Failed(_)) | None => sleep(RETRY_PAUSE).await,
+            Some(Confirmation::Confirmed(index)) => return Ok(Confirmed { at, index }),
+            Some(Confirmation::Refused(why)) => return Err(why),
+            Some(Confirmation::Failed(_)) | None => sleep(RETRY_PAUSE).await,
         }
     }
 }
 
 /// The running round, or a new one if that is due.
-fn join(node: &Arc<Node>, question: Question) -> Round {
+fn join(node: &Arc<Node>, question: AskLeader) -> Round {
     let mut round = lock(&node.confirmations.round);
     let is_recent = |round: &&Round| {
         round.answer.borrow().is_none() && round.answer.has_changed().is_ok() && round.began.elapsed() < GAP

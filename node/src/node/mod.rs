@@ -20,7 +20,7 @@ use crate::core::text::hex;
 use crate::db::context::{Context, first_token};
 use crate::db::registry::Registry;
 use crate::node::access::Access;
-use crate::node::archived::Archive;
+use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::machine::Machine;
@@ -66,7 +66,7 @@ pub struct Node {
     pub(crate) confirmations: Confirmations,
     /// The claims of apps that run on one node at a time.
     pub(crate) claims: Claims,
-    archive: Archive,
+    archive: ArchiveState,
     /// Whether everything that the log had at the start was applied.
     pub(crate) ready: watch::Sender<bool>,
     stopping: AtomicBool,
@@ -87,7 +87,7 @@ impl Node {
     pub(crate) fn new(parts: Parts) -> Arc<Node> {
         let Config { raft_adv_addr, http_adv_addr, .. } = &parts.config;
         let archive =
-            Archive::new(parts.config.node_id, &parts.config.data_dir, parts.config.archive.as_deref());
+            ArchiveState::new(parts.config.node_id, &parts.config.data_dir, parts.config.archive.as_deref());
         let life = first_token();
         parts.machine.attach(Arc::downgrade(&parts.consensus));
         Arc::new(Node {
@@ -161,7 +161,7 @@ impl Node {
         &self.parts.context.leadership
     }
 
-    pub(crate) fn archive(&self) -> &Archive {
+    pub(crate) fn archive(&self) -> &ArchiveState {
         &self.archive
     }
 

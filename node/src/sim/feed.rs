@@ -8,11 +8,11 @@
 
 use super::world::World;
 use crate::archive::images::Images;
-use crate::archive::written::{HELD, Next, Pool, Shared};
+use crate::archive::written::{HELD, NextPages, Pool, Shared};
 use crate::core::command::{Command, DbId};
 use crate::core::rows::Pages as _;
 use crate::db::database::Database;
-use crate::feed::before::{Before, State};
+use crate::feed::before::{Before, FeedState};
 use crate::node::Node;
 use quire_raft::{LogPosition, Payload};
 use quire_vfs::format::transaction::Transaction;
@@ -146,11 +146,11 @@ impl Feed {
         if index <= *from {
             return Ok(());
         }
-        let mut next = Next::default();
+        let mut next = NextPages::default();
         before.take(&mut next, txn).map_err(|error| text(&error))?;
         // What was read in an earlier life may be in the file.
         if index > read {
-            let state = State { before, next: None, database };
+            let state = FeedState { before, next: None, database };
             let pages = &self.truths[&database.id].pages;
             for page in next.pages() {
                 let Some(expected) = pages.get(&page) else { continue };

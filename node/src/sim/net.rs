@@ -4,7 +4,7 @@
 use super::raft::{Entry, Message, Output};
 use super::world::{World, note};
 use crate::cluster::leases;
-use crate::cluster::leases::message::{Answer, why_not};
+use crate::cluster::leases::message::{LeaseAnswer, why_not};
 use crate::core::clock;
 use crate::core::command::Command;
 use crate::core::consensus::{Consensus, Frames};
@@ -430,7 +430,7 @@ impl World {
         let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
         live.context.spawn(async move {
             let answer = match is_unknown {
-                true => Answer::refused(why_not(&request)).encode(),
+                true => LeaseAnswer::refused(why_not(&request)).encode(),
                 false => leases::serve(&node, from, request).await,
             };
             let _ = served.send(answer);

@@ -8,7 +8,7 @@ use crate::core::clock;
 use crate::core::command::DbId;
 use crate::core::consensus::Frames;
 use crate::node::Node;
-use crate::transfer::frames::Ask;
+use crate::transfer::frames::TransferRequest;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::{NodeId, RequestError, StateMachine};
@@ -97,7 +97,9 @@ impl Seat {
         let node = live.node.clone();
         live.context.spawn(async move {
             if let Ok(Some(ask)) = theirs.recv().await {
-                theirs.world.has_gap(from, Ask::decode(ask.clone()).expect("a question").database);
+                theirs
+                    .world
+                    .has_gap(from, TransferRequest::decode(ask.clone()).expect("a question").database);
                 crate::transfer::serve(node.registry(), node.machine().taken(), from, ask, theirs).await;
             }
         });

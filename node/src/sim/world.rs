@@ -8,7 +8,7 @@ use super::{Hooks, Visit, disk, feed};
 use crate::config::Config;
 use crate::config::args::NodeArgs;
 use crate::core::clock;
-use crate::core::lease::Patience;
+use crate::core::lease::LeaseTimeouts;
 use crate::db::context::Context;
 use crate::db::fed::Fed;
 use crate::db::incoming::Incoming;
@@ -359,7 +359,7 @@ impl World {
         let args = NodeArgs { data_dir: Some(dir.to_owned()), node_id: Some(id), ..NodeArgs::default() };
         let mut config = Config::new(args).map_err(|error| error.to_string())?;
         let progress = self.how.is_limited.then_some(LEASE_TIMEOUT);
-        config.databases.lease_timeout = Patience { silence: LEASE_TIMEOUT, progress };
+        config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
         config.limits.commit_deadline = COMMIT_DEADLINE;
         config.databases.checkpoint_bytes = 64 << 10;
         let (mut context, asked) = Context::new(config.node_id, config.databases);

@@ -3,13 +3,13 @@
 
 use super::autocommit::{Ran, settle, unshown};
 use super::consent::{self, Origin};
-use super::gates::{GateLog, OpenError, is_current, open_writer};
-use super::guard::{Gone, Guard, Mode};
+use super::gates::{ConnectError, GateLog, is_current, open_writer};
+use super::guard::{Gone, Guard, SqlOrigin};
 use super::json::Json;
 use super::nesting::{Nesting, has_steps};
 use super::request::{Request, Statement};
 use super::run::{self, Bounded, FOREIGN_KEY, Failure, Runner, write_error};
-use super::writer::{Job, Place, WriteError, Writer};
+use super::writer::{Job, WriteError, Writer, WriterSettings};
 use super::{MAX_RESULT, ffi};
 use crate::core::lock::lock;
 use crate::db::database::Database;
@@ -130,7 +130,7 @@ pub(super) enum Committed {
 }
 
 /// A writing connection with its guard.
-pub(super) struct Open {
+pub(super) struct WriteConnection {
     pub(super) connection: Connection,
     guard: Guard,
     gate_log: GateLog,
@@ -139,16 +139,16 @@ pub(super) struct Open {
 }
 
 /// A writer at work.
-pub(super) struct Session<'a> {
+pub(super) struct BatchRunner<'a> {
     writer: &'a Writer,
     /// Its connection, if it has one.
-    pub(super) open: Option<Open>,
+    pub(super) open: Option<WriteConnection>,
 }
 
-impl<'a> Session<'a> {
+impl<'a> BatchRunner<'a> {
     /// Begins without a connection.
-    pub(super) fn new(writer: &'a Writer) -> Session<'a> {
-        Session { writer, open: None }
+    pub(super) fn new(writer: &'a Writer) -> BatchRunner<'a> {
+        BatchRunner { writer, open: None }
     }
 
     /// Runs requests until each has an answer.
@@ -169,12 +169,13 @@ impl<'a> Session<'a> {
     }
 
     /// The connection, opened if necessary, without an open transaction.
-    fn open(&mut self) -> Result<&Open, OpenError> {
-        let is_usable = |open: &mut Open| open.connection.is_autocommit() && is_current(&open.connection);
+    fn open(&mut self) -> Result<&WriteConnection, ConnectError> {
+        let is_usable =
+            |open: &mut WriteConnection| open.connection.is_autocommit() && is_current(&open.connection);
         self.open.take_if(|open| !is_usable(open));
         match self.open {
             Some(ref open) => Ok(open),
-            None => Ok(self.open.insert(Open::new(&self.writer.database, &self.writer.place)?)),
+            None => Ok(self.open.insert(WriteConnection::new(&self.writer.database, &self.writer.place)?)),
         }
     }
 
@@ -264,7 +265,7 @@ impl<'a> Session<'a> {
                 self.open = None;
                 return false;
             }
-            let opened = self.open().map(Open::begin);
+            let opened = self.open().map(WriteConnection::begin);
             match opened {
                 Ok(Ok(())) => return true,
                 Ok(Err(NotBegun::Wait(reason))) if reason != why => {
@@ -302,7 +303,7 @@ impl<'a> Session<'a> {
                 // An earlier attempt may have changed them.
                 let keys = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
                 let _ = open.connection.set_db_config(keys, self.writer.place.foreign_keys);
-                match open.unit(&mut member, Mode::Alone) {
+                match open.unit(&mut member, SqlOrigin::Alone) {
                     Err(Lost) if member.is_done => return member.answer(None),
                     // Without the statement that did it.
                     Err(Lost) => {
@@ -383,7 +384,7 @@ impl<'a> Session<'a> {
             open.gate_log.take();
             let asking = Asking::before(writer, open, member.alone());
             let gone = &member.job.gone;
-            let ran = open.statement(&request, statement, Mode::Alone, (limit, gone), &mut member.json);
+            let ran = open.statement(&request, statement, SqlOrigin::Alone, (limit, gone), &mut member.json);
             let is_abandoned = !asking.end().is_empty() || member.job.reply.is_closed();
             let why = match settle(ran, open.gate_log.take(), run::is_single(&statement.sql)) {
                 Ran::Done(index) => return Ok(index),
@@ -416,14 +417,14 @@ fn abandoned() -> WriteError {
 
 /// Asks the nodes whose requests are about to be committed on a connection.
 struct Asking<'a> {
-    open: &'a Open,
+    open: &'a WriteConnection,
     without: Arc<Mutex<Vec<Origin>>>,
 }
 
 impl<'a> Asking<'a> {
     fn before(
         writer: &Writer,
-        open: &'a Open,
+        open: &'a WriteConnection,
         requests: impl IntoIterator<Item = (Origin, Option<Bytes>)>,
     ) -> Asking<'a> {
         let asking = Asking { open, without: Arc::default() };
@@ -461,13 +462,13 @@ pub(super) enum NotBegun {
     Error(WriteError),
 }
 
-impl Open {
-    pub(super) fn new(database: &Database, place: &Place) -> Result<Open, OpenError> {
+impl WriteConnection {
+    pub(super) fn new(database: &Database, place: &WriterSettings) -> Result<WriteConnection, ConnectError> {
         let (mut connection, gate_log) = open_writer(database, &place.socket, place.directory)?;
         let guard = Guard::install(&mut connection, place.foreign_keys)?;
         // Writers wait at the gate by themselves, and know the reason.
         connection.busy_timeout(Duration::ZERO)?;
-        Ok(Open { connection, guard, gate_log, nesting: RefCell::default() })
+        Ok(WriteConnection { connection, guard, gate_log, nesting: RefCell::default() })
     }
 
     /// Runs a client's statement, up to the deadline and as long as somebody waits for it.
@@ -475,13 +476,13 @@ impl Open {
         &self,
         request: &Request,
         statement: &Statement,
-        mode: Mode,
+        mode: SqlOrigin,
         (limit, gone): (Instant, &Gone),
         json: &mut Json,
     ) -> Result<(), Failure> {
         let answers = may_return_rows(&statement.sql) && self.own("SAVEPOINT answers").is_ok();
         self.guard.enter(mode, Some(limit));
-        if mode != Mode::Shared && !self.connection.is_autocommit() {
+        if mode != SqlOrigin::Shared && !self.connection.is_autocommit() {
             self.guard.fix_keys(Some(self.checks_keys()));
         }
         self.guard.runs_for(gone);
@@ -557,11 +558,11 @@ impl Open {
         member.error = None;
         member.json = run::begin(&member.job.request.output);
         ffi::forget_last_rowid(&self.connection);
-        self.unit(member, Mode::Shared)
+        self.unit(member, SqlOrigin::Shared)
     }
 
     /// Runs the statements of a request: all or nothing, or each for itself.
-    fn unit(&self, member: &mut Member, mode: Mode) -> Result<(), Lost> {
+    fn unit(&self, member: &mut Member, mode: SqlOrigin) -> Result<(), Lost> {
         let request = member.job.request.clone();
         let limit = member.limit();
         // Whether foreign keys may be violated for now: within a statement, or a transaction of the client's

@@ -16,11 +16,11 @@
 //! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this
 //! node lacks the entries. The leader asks itself in the same way about its own requests.
 
-use super::forward::{Question, decode_consent};
+use super::forward::{ConsentRequest, decode_consent};
 use super::request::Request;
 use super::run::is_single;
 use super::words::needs_a_connection;
-use crate::cluster::outcome::{self, Absent, Outcome};
+use crate::cluster::outcome::{self, Absent, TxnOutcome};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::node::Node;
@@ -85,16 +85,16 @@ impl Sent {
     }
 
     /// Registers a request to the leader.
-    pub fn wait(self: &Arc<Self>, leader: NodeId) -> Waiting {
+    pub fn wait(self: &Arc<Self>, leader: NodeId) -> AwaitedRequest {
         let number = self.last.fetch_add(1, Relaxed);
         lock(&self.open).insert(number, Record { leader, agreed: Agreed::default() });
-        Waiting { sent: self.clone(), number }
+        AwaitedRequest { sent: self.clone(), number }
     }
 
     /// Consents to a transaction that the leader is about to propose. Returns the numbers of requests that
     /// nobody waits for any more.
-    pub fn consent(&self, leader: NodeId, question: Question) -> Vec<u64> {
-        let Question { id, requests } = question;
+    pub fn consent(&self, leader: NodeId, question: ConsentRequest) -> Vec<u64> {
+        let ConsentRequest { id, requests } = question;
         let mut open = lock(&self.open);
         let mut consent = |(number, results)| {
             let Some(record) = open.get_mut(&number).filter(|record| record.leader == leader) else {
@@ -110,19 +110,19 @@ impl Sent {
 
 /// A request that this node waits for; it consents to nothing more when this is dropped.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct AwaitedRequest {
     sent: Arc<Sent>,
     pub number: u64,
 }
 
-impl Waiting {
+impl AwaitedRequest {
     /// Ends the consent, and returns what was consented to.
     pub fn end(self) -> Agreed {
         lock(&self.sent.open).remove(&self.number).map(|record| record.agreed).unwrap_or_default()
     }
 }
 
-impl Drop for Waiting {
+impl Drop for AwaitedRequest {
     fn drop(&mut self) {
         lock(&self.sent.open).remove(&self.number);
     }
@@ -140,7 +140,8 @@ pub(super) fn ask(
     for (origin, results) in requests {
         by_node.entry(origin.node).or_default().push((origin.number, results.clone()));
     }
-    let own = by_node.remove(&node.id()).map(|requests| sent.consent(node.id(), Question { id, requests }));
+    let own =
+        by_node.remove(&node.id()).map(|requests| sent.consent(node.id(), ConsentRequest { id, requests }));
     let of = |node: NodeId| move |number| Origin { node, number };
     let mut without: Vec<_> = own.into_iter().flatten().map(of(node.id())).collect();
     if by_node.is_empty() {
@@ -149,7 +150,7 @@ pub(super) fn ask(
     let patience = node.raft_status().patience.max(PATIENCE);
     let asked = by_node.into_iter().map(async |(to, requests)| {
         let all: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
-        let answer = node.raft().request(to, Question { id, requests }.encode(), patience).await;
+        let answer = node.raft().request(to, ConsentRequest { id, requests }.encode(), patience).await;
         let without = answer.ok().and_then(|answer| decode_consent(&answer)).unwrap_or(all);
         without.into_iter().map(of(to)).collect::<Vec<_>>()
     });
@@ -159,7 +160,7 @@ pub(super) fn ask(
 
 /// The outcome of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum RequestFate {
     /// It was committed at this index, with these results, if known.
     Done(u64, Option<Bytes>),
     /// A part of it was committed, at this index.
@@ -172,7 +173,7 @@ pub(super) enum Fate {
 
 /// The data for a search in the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct LogSearch {
     /// The database; `None` if this node didn't know it when it sent the request.
     pub database: Option<DbId>,
     /// The last entry of this node's log before it sent the request.
@@ -182,41 +183,41 @@ pub(super) struct Place {
 /// Searches the log until the outcome is certain.
 pub(super) async fn fate(
     node: &Arc<Node>,
-    place: Place,
+    place: LogSearch,
     request: &Request,
     agreed: Agreed,
     deadline: Instant,
-) -> Fate {
+) -> RequestFate {
     let Agreed { transactions, results } = agreed;
     if transactions.is_empty() {
-        return Fate::NotDone;
+        return RequestFate::NotDone;
     }
     let Some(database) = place.database else {
-        return Fate::Unknown("this node doesn't know the database yet".into());
+        return RequestFate::Unknown("this node doesn't know the database yet".into());
     };
     let last = transactions.last().copied();
     for id in transactions {
         loop {
             let looked = outcome::find(node, Some(database), id, Some(place.since));
             let doubt = match tokio::time::timeout_at(deadline.into(), looked).await {
-                Ok(Outcome::Logged { index, is_committed: true, .. }) => {
+                Ok(TxnOutcome::Logged { index, is_committed: true, .. }) => {
                     return if is_one_transaction(request) {
-                        Fate::Done(index, results.filter(|_| last == Some(id)))
+                        RequestFate::Done(index, results.filter(|_| last == Some(id)))
                     } else {
-                        Fate::InPart(index)
+                        RequestFate::InPart(index)
                     };
                 }
-                Ok(Outcome::Logged { .. } | Outcome::Absent(Absent { doubt: None, .. })) => break,
-                Ok(Outcome::Absent(Absent { doubt: Some(why), .. })) => why,
+                Ok(TxnOutcome::Logged { .. } | TxnOutcome::Absent(Absent { doubt: None, .. })) => break,
+                Ok(TxnOutcome::Absent(Absent { doubt: Some(why), .. })) => why,
                 Err(_) => "no leader has told in time".into(),
             };
             if Instant::now() + PAUSE >= deadline {
-                return Fate::Unknown(doubt);
+                return RequestFate::Unknown(doubt);
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
-    Fate::NotDone
+    RequestFate::NotDone
 }
 
 /// Whether a request can't be committed in parts.
@@ -241,9 +242,9 @@ mod tests {
     use super::*;
     use crate::sql::request::{Kind, parse_json};
 
-    fn question(id: u8, numbers: &[u64]) -> Question {
+    fn question(id: u8, numbers: &[u64]) -> ConsentRequest {
         let requests = numbers.iter().map(|number| (*number, Some(Bytes::from(vec![id])))).collect();
-        Question { id: TxnId([id; 16]), requests }
+        ConsentRequest { id: TxnId([id; 16]), requests }
     }
 
     #[test]

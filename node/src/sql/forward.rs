@@ -49,7 +49,7 @@ pub struct Forward {
 
 /// The leader's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ForwardAnswer {
     /// It isn't the leader; nothing was done.
     NotLeader(String),
     /// It may have been committed. Only for a request with a number.
@@ -115,12 +115,12 @@ impl Forward {
     }
 }
 
-impl Answer {
+impl ForwardAnswer {
     pub fn encode(&self) -> Bytes {
         let (status, retry, body) = match self {
-            Answer::NotLeader(why) => (0, false, why.as_bytes()),
-            Answer::Unknown(why) => (1, false, why.as_bytes()),
-            Answer::Response { status, retry, body } => (*status, *retry, body.as_ref()),
+            ForwardAnswer::NotLeader(why) => (0, false, why.as_bytes()),
+            ForwardAnswer::Unknown(why) => (1, false, why.as_bytes()),
+            ForwardAnswer::Response { status, retry, body } => (*status, *retry, body.as_ref()),
         };
         let mut out = BytesMut::with_capacity(3 + body.len());
         out.put_u16_le(status);
@@ -130,14 +130,14 @@ impl Answer {
     }
 
     /// From bytes; `None` if they make no sense.
-    pub fn decode(bytes: &Bytes) -> Option<Answer> {
+    pub fn decode(bytes: &Bytes) -> Option<ForwardAnswer> {
         let head = bytes.first_chunk::<3>()?;
         let status = u16::from_le_bytes([head[0], head[1]]);
         let body = bytes.slice(3..);
         match status {
-            0 => Some(Answer::NotLeader(String::from_utf8_lossy(&body).into_owned())),
-            1 => Some(Answer::Unknown(String::from_utf8_lossy(&body).into_owned())),
-            100..=999 => Some(Answer::Response { status, retry: head[2] != 0, body }),
+            0 => Some(ForwardAnswer::NotLeader(String::from_utf8_lossy(&body).into_owned())),
+            1 => Some(ForwardAnswer::Unknown(String::from_utf8_lossy(&body).into_owned())),
+            100..=999 => Some(ForwardAnswer::Response { status, retry: head[2] != 0, body }),
             _ => None,
         }
     }
@@ -145,13 +145,13 @@ impl Answer {
 
 /// The leader's question to a node before it proposes a transaction with requests of that node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct ConsentRequest {
     pub id: TxnId,
     /// The requests, by their numbers, with their results if they commit, unless these are too long.
     pub requests: Vec<(u64, Option<Bytes>)>,
 }
 
-impl Question {
+impl ConsentRequest {
     pub fn encode(&self) -> Bytes {
         let size = |(_, results): &(u64, Option<Bytes>)| 12 + results.as_ref().map_or(0, Bytes::len);
         let mut out = BytesMut::with_capacity(17 + self.requests.iter().map(size).sum::<usize>());
@@ -166,7 +166,7 @@ impl Question {
     }
 
     /// From bytes; `None` if they make no sense.
-    pub fn decode(bytes: &Bytes) -> Option<Question> {
+    pub fn decode(bytes: &Bytes) -> Option<ConsentRequest> {
         let mut rest = bytes.clone();
         let [QUESTION, id @ ..] = *rest.first_chunk::<17>()? else { return None };
         rest.advance(17);
@@ -180,7 +180,7 @@ impl Question {
             };
             requests.push((number, results));
         }
-        Some(Question { id: TxnId(id), requests })
+        Some(ConsentRequest { id: TxnId(id), requests })
     }
 }
 
@@ -207,17 +207,17 @@ mod tests {
     fn questions_there_and_back() {
         let results = Some(Bytes::from_static(b"{}"));
         for requests in [vec![], vec![(7, results.clone())], vec![(7, None), (u64::MAX, results)]] {
-            let question = Question { id: TxnId([9; 16]), requests };
+            let question = ConsentRequest { id: TxnId([9; 16]), requests };
             let bytes = question.encode();
             assert!(is_question(&bytes) && !is_request(&bytes));
-            assert_eq!(Question::decode(&bytes), Some(question));
+            assert_eq!(ConsentRequest::decode(&bytes), Some(question));
             for end in (0..bytes.len()).filter(|end| *end < 17) {
-                assert_eq!(Question::decode(&bytes.slice(..end)), None);
+                assert_eq!(ConsentRequest::decode(&bytes.slice(..end)), None);
             }
         }
-        let cut =
-            Question { id: TxnId([9; 16]), requests: vec![(7, Some(Bytes::from_static(b"{}")))] }.encode();
-        (18..cut.len()).for_each(|end| assert_eq!(Question::decode(&cut.slice(..end)), None, "{end}"));
+        let cut = ConsentRequest { id: TxnId([9; 16]), requests: vec![(7, Some(Bytes::from_static(b"{}")))] }
+            .encode();
+        (18..cut.len()).for_each(|end| assert_eq!(ConsentRequest::decode(&cut.slice(..end)), None, "{end}"));
         for without in [&[][..], &[1], &[1, u64::MAX]] {
             assert_eq!(decode_consent(&encode_consent(without)).as_deref(), Some(without));
         }
@@ -240,9 +240,9 @@ mod tests {
             };
             assert_eq!(Forward::decode(&forward.encode()), Some(forward));
         }
-        let answer = Answer::Response { status: 503, retry: true, body: Bytes::from_static(b"x") };
-        for answer in [answer, Answer::NotLeader("why".into()), Answer::Unknown("why".into())] {
-            assert_eq!(Answer::decode(&answer.encode()), Some(answer));
+        let answer = ForwardAnswer::Response { status: 503, retry: true, body: Bytes::from_static(b"x") };
+        for answer in [answer, ForwardAnswer::NotLeader("why".into()), ForwardAnswer::Unknown("why".into())] {
+            assert_eq!(ForwardAnswer::decode(&answer.encode()), Some(answer));
         }
     }
 
@@ -259,7 +259,7 @@ mod tests {
             assert_eq!(Forward::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }
         for bytes in [&b""[..], b"\x01", b"\x02\x00\x00"] {
-            assert_eq!(Answer::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
+            assert_eq!(ForwardAnswer::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }
     }
 }

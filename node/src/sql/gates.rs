@@ -11,7 +11,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::path::Path;
 
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum ConnectError {
     #[error(transparent)]
     Gate(#[from] ClientError),
     #[error(transparent)]
@@ -25,7 +25,7 @@ pub fn open_writer(
     database: &Database,
     socket: &Path,
     directory: (u64, u64),
-) -> Result<(Connection, GateLog), OpenError> {
+) -> Result<(Connection, GateLog), ConnectError> {
     let hello = Hello {
         create: false,
         read_only: false,
@@ -41,7 +41,7 @@ pub fn open_writer(
     Ok((connection, gate_log))
 }
 
-pub fn open_reader(database: &Database) -> Result<Connection, OpenError> {
+pub fn open_reader(database: &Database) -> Result<Connection, ConnectError> {
     let gate = ReadOnlyGate::new(database.name.clone(), database.page_size, false);
     let connection = sql::open(database.path(), OpenFlags::SQLITE_OPEN_READ_ONLY, Box::new(gate))?;
     database.still_there()?;

@@ -4,7 +4,7 @@
 //!
 //! Only the node begins and ends transactions, as it groups requests into them. No client may use other
 //! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
-//! it is permitted only if the connection is closed after the request ([`Mode::Alone`]).
+//! it is permitted only if the connection is closed after the request ([`SqlOrigin::Alone`]).
 
 use super::nesting::is_ours;
 use super::run::NOT_WHOLE;
@@ -28,7 +28,7 @@ pub(super) const BUSY: Duration = Duration::from_secs(5);
 
 /// The origin of SQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum SqlOrigin {
     /// The node's own.
     Ours,
     /// A client's, in a transaction with others.
@@ -68,7 +68,7 @@ impl Drop for Waiter {
 #[derive(Debug)]
 struct State {
     began: Instant,
-    mode: Mutex<Mode>,
+    mode: Mutex<SqlOrigin>,
     /// Nanoseconds after `began` at which to stop.
     deadline: AtomicU64,
     /// Whether nobody waits for the result any more.
@@ -95,7 +95,7 @@ impl Guard {
     pub fn install(connection: &mut Connection, foreign_keys: bool) -> rusqlite::Result<Guard> {
         let guard = Guard(Arc::new(State {
             began: Instant::now(),
-            mode: Mutex::new(Mode::Ours),
+            mode: Mutex::new(SqlOrigin::Ours),
             deadline: AtomicU64::new(u64::MAX),
             cancelled: Arc::default(),
             gone: Mutex::default(),
@@ -120,12 +120,12 @@ impl Guard {
     }
 
     /// Sets the origin of the next SQL, and its deadline.
-    pub fn enter(&self, mode: Mode, deadline: Option<Instant>) {
+    pub fn enter(&self, mode: SqlOrigin, deadline: Option<Instant>) {
         *lock(&self.0.mode) = mode;
         let at = deadline.map_or(u64::MAX, |at| at.saturating_duration_since(self.0.began).as_nanos() as u64);
         self.0.deadline.store(at, Relaxed);
         self.fix_keys(None);
-        if mode != Mode::Ours {
+        if mode != SqlOrigin::Ours {
             *lock(&self.0.switched) = None;
         }
     }
@@ -166,15 +166,15 @@ impl Guard {
     pub fn expect(&self, sql: &str) {
         let mut mode = lock(&self.0.mode);
         let begins = |word: &str| word.eq_ignore_ascii_case("vacuum");
-        if *mode == Mode::Alone && sql.trim_start().get(..6).is_some_and(begins) {
-            *mode = Mode::Vacuum;
+        if *mode == SqlOrigin::Alone && sql.trim_start().get(..6).is_some_and(begins) {
+            *mode = SqlOrigin::Vacuum;
         }
     }
 
     /// Notes that the next SQL is the node's own.
     pub fn leave(&self) {
         *lock(&self.0.gone) = None;
-        self.enter(Mode::Ours, None);
+        self.enter(SqlOrigin::Ours, None);
     }
 
     /// The value of a switch on a new connection.
@@ -211,7 +211,7 @@ impl Guard {
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
         let mode = *lock(&self.0.mode);
-        if mode == Mode::Ours {
+        if mode == SqlOrigin::Ours {
             return Authorization::Allow;
         }
         let (switched, fixed_keys) = (switch(&context.action), *lock(&self.0.fixed_keys));
@@ -219,13 +219,13 @@ impl Guard {
         *lock(&self.0.wanted_keys) = wanted.map(|(_, on)| *on);
         // Without a transaction, clients may read settings.
         let is_so = || switched.as_ref().is_some_and(|(name, on)| *on == self.is_usual(name));
-        if mode == Mode::Shared && is_so() {
+        if mode == SqlOrigin::Shared && is_so() {
             return Authorization::Ignore;
         }
         let judged = if wanted.is_some() { Err(KEPT.into()) } else { judge(&context.action, mode) };
         match judged {
             Ok(authorization) => {
-                if mode == Mode::Alone {
+                if mode == SqlOrigin::Alone {
                     *lock(&self.0.switched) = switched;
                 }
                 authorization
@@ -264,18 +264,18 @@ const KEPT: &str = "PRAGMA foreign_keys has no effect within a transaction: send
 const INTO: &str = "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a backup with \
                     `quire backup FILE`, GET /db/backup, or .backup FILE in the shell";
 
-fn judge(action: &AuthAction<'_>, mode: Mode) -> Result<Authorization, String> {
-    let alone = mode != Mode::Shared;
+fn judge(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, String> {
+    let alone = mode != SqlOrigin::Shared;
     let judged = match action {
         AuthAction::Pragma { pragma_name, pragma_value } => {
             return pragma(pragma_name, *pragma_value, alone);
         }
-        AuthAction::Transaction { .. } if mode == Mode::Vacuum => Ok(()),
+        AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Savepoint { savepoint_name, .. } if is_ours(savepoint_name) => Ok(()),
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(NOT_WHOLE.into()),
-        AuthAction::Attach { filename: "" } if mode == Mode::Vacuum => Ok(()),
+        AuthAction::Attach { filename: "" } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Attach { .. } | AuthAction::Unknown { code: ffi::SQLITE_ATTACH, .. }
-            if mode == Mode::Vacuum =>
+            if mode == SqlOrigin::Vacuum =>
         {
             Err(INTO.into())
         }
@@ -417,7 +417,7 @@ pub fn is_harmless(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn guarded(mode: Mode) -> (Connection, Guard) {
+    fn guarded(mode: SqlOrigin) -> (Connection, Guard) {
         let mut connection = Connection::open_in_memory().unwrap();
         connection.execute_batch("CREATE TABLE t(x)").unwrap();
         let guard = Guard::install(&mut connection, false).unwrap();
@@ -456,7 +456,7 @@ mod tests {
             "PRAGMA hard_heap_limit=1000",
             "PRAGMA temp_store_directory='/tmp'",
         ] {
-            for mode in [Mode::Shared, Mode::Alone] {
+            for mode in [SqlOrigin::Shared, SqlOrigin::Alone] {
                 let (connection, guard) = guarded(mode);
                 assert!(connection.prepare(sql).is_err(), "{sql} in {mode:?}");
                 assert!(guard.denied().is_some(), "{sql} in {mode:?}: no reason");
@@ -476,14 +476,14 @@ mod tests {
             "PRAGMA legacy_alter_table=ON",
         ] {
             assert!(crate::sql::words::needs_a_connection(sql), "{sql}");
-            let (connection, guard) = guarded(Mode::Alone);
+            let (connection, guard) = guarded(SqlOrigin::Alone);
             guard.expect(sql);
             connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
-            guard.enter(Mode::Shared, None);
+            guard.enter(SqlOrigin::Shared, None);
             assert!(connection.execute_batch(sql).is_err(), "{sql}");
         }
         // To a file it would be a write behind everybody's back.
-        let (connection, guard) = guarded(Mode::Alone);
+        let (connection, guard) = guarded(SqlOrigin::Alone);
         guard.expect("VACUUM INTO");
         assert!(connection.execute_batch("VACUUM INTO 'copy.db'").is_err());
         assert!(guard.denied().is_some_and(|why| why.contains("attached")));
@@ -493,7 +493,7 @@ mod tests {
     /// SQLite says nothing, and leaves it as it is.
     #[test]
     fn foreign_keys_stay_as_they_are_in_a_transaction() {
-        let (connection, guard) = guarded(Mode::Alone);
+        let (connection, guard) = guarded(SqlOrigin::Alone);
         guard.fix_keys(Some(false));
         for sql in ["PRAGMA foreign_keys=ON", "PRAGMA main.Foreign_Keys(1)", "PRAGMA foreign_keys='yes'"] {
             assert!(connection.execute_batch(sql).is_err(), "{sql}");
@@ -502,15 +502,15 @@ mod tests {
         for sql in ["PRAGMA foreign_keys", "PRAGMA foreign_keys=OFF", "PRAGMA recursive_triggers=ON"] {
             connection.execute_batch(sql).unwrap();
         }
-        guard.enter(Mode::Alone, None);
+        guard.enter(SqlOrigin::Alone, None);
         connection.execute_batch("PRAGMA foreign_keys=ON").unwrap();
     }
 
     #[test]
     fn a_switch_that_nothing_follows_is_in_vain() {
-        let (connection, guard) = guarded(Mode::Alone);
+        let (connection, guard) = guarded(SqlOrigin::Alone);
         let is_in_vain = |sql: &str| {
-            guard.enter(Mode::Alone, None);
+            guard.enter(SqlOrigin::Alone, None);
             connection.execute_batch(sql).unwrap();
             guard.switched_in_vain().is_some()
         };
@@ -528,7 +528,9 @@ mod tests {
     /// Apps that set them when they connect could not start.
     #[test]
     fn what_tunes_or_is_so_anyway_is_taken_and_does_nothing() {
-        for (mode, enforced) in [(Mode::Shared, false), (Mode::Alone, false), (Mode::Shared, true)] {
+        for (mode, enforced) in
+            [(SqlOrigin::Shared, false), (SqlOrigin::Alone, false), (SqlOrigin::Shared, true)]
+        {
             let mut connection = Connection::open_in_memory().unwrap();
             let guard = Guard::install(&mut connection, enforced).unwrap();
             guard.enter(mode, None);
@@ -555,7 +557,7 @@ mod tests {
 
     #[test]
     fn what_is_taken() {
-        let (connection, _) = guarded(Mode::Shared);
+        let (connection, _) = guarded(SqlOrigin::Shared);
         for sql in [
             "PRAGMA user_version=3",
             "PRAGMA table_info(t)",
@@ -578,7 +580,7 @@ mod tests {
 
     #[test]
     fn values_have_a_bound() {
-        let (connection, _) = guarded(Mode::Shared);
+        let (connection, _) = guarded(SqlOrigin::Shared);
         let length =
             |n: i64| connection.query_row("SELECT length(zeroblob(?))", [n], |row| row.get::<_, i64>(0));
         assert_eq!(length(1 << 20), Ok(1 << 20));
@@ -589,11 +591,11 @@ mod tests {
     fn a_deadline_and_a_client_that_left_interrupt() {
         const FOREVER: &str =
             "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT max(n) FROM c";
-        let (connection, guard) = guarded(Mode::Shared);
-        guard.enter(Mode::Shared, Some(Instant::now() + Duration::from_millis(20)));
+        let (connection, guard) = guarded(SqlOrigin::Shared);
+        guard.enter(SqlOrigin::Shared, Some(Instant::now() + Duration::from_millis(20)));
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
         assert!(guard.is_late());
-        guard.enter(Mode::Shared, None);
+        guard.enter(SqlOrigin::Shared, None);
         connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
         let gone = Gone::default();
         let waiter = gone.waiter();

@@ -2,13 +2,13 @@
 //! holds the database's lease, like an app between `BEGIN IMMEDIATE` and `COMMIT`, so all other writers wait.
 //! So it is rolled back after a time without requests, and after a total time.
 
-use super::batch::{Committed, NotBegun, Open};
+use super::batch::{Committed, NotBegun, WriteConnection};
 use super::ffi;
-use super::guard::{Gone, Mode};
+use super::guard::{Gone, SqlOrigin};
 use super::request::Request;
 use super::run;
 use super::service::ELECTION;
-use super::writer::{Place, WriteError};
+use super::writer::{WriteError, WriterSettings};
 use crate::core::lock::lock;
 use crate::core::text::hex;
 use crate::db::database::Database;
@@ -53,7 +53,7 @@ pub struct Transactions(Mutex<HashMap<String, SyncSender<Command>>>);
 
 /// How long a transaction may last.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct Timeouts {
     /// Its deadline.
     pub until: Instant,
     /// Between two requests.
@@ -65,8 +65,8 @@ impl Transactions {
     pub async fn begin(
         self: &Arc<Self>,
         database: Arc<Database>,
-        place: Place,
-        limits: Limits,
+        place: WriterSettings,
+        limits: Timeouts,
     ) -> Result<String, WriteError> {
         let mut random = [0; 16];
         getrandom::fill(&mut random)
@@ -152,12 +152,12 @@ impl Drop for Listed {
     }
 }
 
-fn begin(database: &Database, place: &Place, until: Instant) -> Result<Open, WriteError> {
+fn begin(database: &Database, place: &WriterSettings, until: Instant) -> Result<WriteConnection, WriteError> {
     let began = Instant::now();
     let mut open = None;
     loop {
         let why = match &open {
-            None => match Open::new(database, place) {
+            None => match WriteConnection::new(database, place) {
                 Ok(new) => {
                     open = Some(new);
                     continue;
@@ -179,7 +179,7 @@ fn begin(database: &Database, place: &Place, until: Instant) -> Result<Open, Wri
     }
 }
 
-fn serve(open: &Open, commands: &Receiver<Command>, limits: Limits) {
+fn serve(open: &WriteConnection, commands: &Receiver<Command>, limits: Timeouts) {
     loop {
         let left = limits.until.saturating_duration_since(Instant::now());
         match commands.recv_timeout(left.min(limits.idle)) {
@@ -211,13 +211,17 @@ fn serve(open: &Open, commands: &Receiver<Command>, limits: Limits) {
     }
 }
 
-fn statements(open: &Open, request: &Request, (until, gone): (Instant, &Gone)) -> Result<Vec<u8>, EndError> {
+fn statements(
+    open: &WriteConnection,
+    request: &Request,
+    (until, gone): (Instant, &Gone),
+) -> Result<Vec<u8>, EndError> {
     let began = Instant::now();
     let limit = request.db_timeout.map_or(until, |timeout| until.min(began + timeout));
     let mut json = run::begin(&request.output);
     ffi::forget_last_rowid(&open.connection);
     for statement in &request.statements {
-        let ran = open.statement(request, statement, Mode::Alone, (limit, gone), &mut json);
+        let ran = open.statement(request, statement, SqlOrigin::Alone, (limit, gone), &mut json);
         if open.connection.is_autocommit() {
             let why = ran.err().map_or_else(|| "it ended".into(), |failure| failure.message);
             return Err(EndError::RolledBack(format!("the transaction was rolled back: {why}")));

@@ -19,7 +19,7 @@ pub(crate) fn is_ours(savepoint: &str) -> bool {
 
 /// The effect of a statement on transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum TxnEffect {
     Begin,
     Commit,
     Rollback,
@@ -28,23 +28,23 @@ pub(crate) enum Step {
     RollbackTo(String),
 }
 
-impl Step {
+impl TxnEffect {
     /// Reads it from SQLite's authorizer, with the name of a savepoint.
-    pub(crate) fn of(operation: TransactionOperation, name: Option<&str>) -> Option<Step> {
+    pub(crate) fn of(operation: TransactionOperation, name: Option<&str>) -> Option<TxnEffect> {
         // SQLite reports "COMMIT" for it, which rusqlite doesn't know.
         Some(match (operation, name.map(str::to_owned)) {
-            (TransactionOperation::Begin, None) => Step::Begin,
-            (TransactionOperation::Rollback, None) => Step::Rollback,
-            (_, None) => Step::Commit,
-            (TransactionOperation::Begin, Some(name)) => Step::Savepoint(name),
-            (TransactionOperation::Release, Some(name)) => Step::Release(name),
-            (TransactionOperation::Rollback, Some(name)) => Step::RollbackTo(name),
+            (TransactionOperation::Begin, None) => TxnEffect::Begin,
+            (TransactionOperation::Rollback, None) => TxnEffect::Rollback,
+            (_, None) => TxnEffect::Commit,
+            (TransactionOperation::Begin, Some(name)) => TxnEffect::Savepoint(name),
+            (TransactionOperation::Release, Some(name)) => TxnEffect::Release(name),
+            (TransactionOperation::Rollback, Some(name)) => TxnEffect::RollbackTo(name),
             (_, Some(_)) => return None,
         })
     }
 
     /// The effect of one statement, if it only begins or ends transactions.
-    pub(super) fn read(sql: &str) -> Option<Step> {
+    pub(super) fn read(sql: &str) -> Option<TxnEffect> {
         const KINDS: [&str; 3] = ["deferred", "immediate", "exclusive"];
         let mut words = words(sql).peekable();
         let first = words.next().filter(|word| word.is_transactions())?;
@@ -62,15 +62,15 @@ impl Step {
             return None;
         }
         match name {
-            Some(name) if first.is("savepoint") => Some(Step::Savepoint(name)),
-            Some(name) if first.is("release") => Some(Step::Release(name)),
-            Some(name) if is_to => Some(Step::RollbackTo(name)),
+            Some(name) if first.is("savepoint") => Some(TxnEffect::Savepoint(name)),
+            Some(name) if first.is("release") => Some(TxnEffect::Release(name)),
+            Some(name) if is_to => Some(TxnEffect::RollbackTo(name)),
             // BEGIN TRANSACTION accepts a name, and ignores it.
             Some(_) if !is_transaction => None,
             _ if is_to || first.is("savepoint") || first.is("release") => None,
-            _ if first.is("begin") => Some(Step::Begin),
-            _ if first.is("rollback") => Some(Step::Rollback),
-            _ => Some(Step::Commit),
+            _ if first.is("begin") => Some(TxnEffect::Begin),
+            _ if first.is("rollback") => Some(TxnEffect::Rollback),
+            _ => Some(TxnEffect::Commit),
         }
     }
 }
@@ -124,36 +124,36 @@ impl Nesting {
     }
 
     /// Applies a statement on this line, and returns the SQL for it. The error is SQLite's.
-    pub(crate) fn take(&mut self, step: Step, line: u64) -> Result<String, String> {
+    pub(crate) fn take(&mut self, step: TxnEffect, line: u64) -> Result<String, String> {
         if let Some(Begun { name, .. }) = &self.lost {
             let is_it = |other: &String| name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(other));
-            let ends = matches!(&step, Step::Commit | Step::Rollback)
-                || matches!(&step, Step::Release(name) if is_it(name));
+            let ends = matches!(&step, TxnEffect::Commit | TxnEffect::Rollback)
+                || matches!(&step, TxnEffect::Release(name) if is_it(name));
             self.lost.take_if(|_| ends);
-            return if step == Step::Rollback { Ok(String::new()) } else { Err(LOST.into()) };
+            return if step == TxnEffect::Rollback { Ok(String::new()) } else { Err(LOST.into()) };
         }
         let last = |name: &str| self.last(name).ok_or_else(|| format!("no such savepoint: {name}"));
         let name = match step {
-            Step::Begin if !self.open.is_empty() => {
+            TxnEffect::Begin if !self.open.is_empty() => {
                 return Err("cannot start a transaction within a transaction".into());
             }
-            Step::Begin => None,
-            Step::Savepoint(name) => Some(name),
-            Step::Commit if self.open.is_empty() => return Ok(String::new()),
-            Step::Commit => {
+            TxnEffect::Begin => None,
+            TxnEffect::Savepoint(name) => Some(name),
+            TxnEffect::Commit if self.open.is_empty() => return Ok(String::new()),
+            TxnEffect::Commit => {
                 self.open.clear();
                 return Ok(release(0));
             }
-            Step::Rollback if self.open.is_empty() => {
+            TxnEffect::Rollback if self.open.is_empty() => {
                 return Err("ROLLBACK, but no transaction is active".into());
             }
-            Step::Rollback => return Ok(self.undo(0)),
-            Step::Release(name) => {
+            TxnEffect::Rollback => return Ok(self.undo(0)),
+            TxnEffect::Release(name) => {
                 let at = last(&name)?;
                 self.open.truncate(at);
                 return Ok(release(at));
             }
-            Step::RollbackTo(name) => {
+            TxnEffect::RollbackTo(name) => {
                 let at = last(&name)?;
                 self.open.truncate(at + 1);
                 return Ok(roll_back(at));
@@ -199,8 +199,8 @@ pub(super) fn is_whole(statements: &[Statement]) -> bool {
         if !words(sql).next().is_some_and(Word::is_transactions) {
             return true;
         }
-        let Some(step) = Step::read(sql) else { return false };
-        let undoes = matches!(step, Step::Rollback | Step::RollbackTo(_));
+        let Some(step) = TxnEffect::read(sql) else { return false };
+        let undoes = matches!(step, TxnEffect::Rollback | TxnEffect::RollbackTo(_));
         // Other errors are reported with their statement, and change nothing.
         nesting.take(step, 0).is_ok() || !undoes
     };
@@ -210,7 +210,8 @@ pub(super) fn is_whole(statements: &[Statement]) -> bool {
             return fits(&mut nesting, sql);
         }
         let (mut own, is_within) = (Nesting::default(), nesting.depth() > 0);
-        let ends = |sql| is_within && matches!(Step::read(sql), Some(Step::Commit | Step::Rollback));
+        let ends =
+            |sql| is_within && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback));
         // A text without them is not read twice.
         !has_steps(sql) || split(sql).all(|sql| !ends(sql) && fits(&mut own, sql)) && own.depth() == 0
     });
@@ -225,15 +226,15 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     /// What SQLite makes of a statement.
-    fn told(sql: &str) -> Option<Step> {
+    fn told(sql: &str) -> Option<TxnEffect> {
         let mut connection = Connection::open_in_memory().unwrap();
-        let heard: Arc<Mutex<Option<Step>>> = Arc::default();
+        let heard: Arc<Mutex<Option<TxnEffect>>> = Arc::default();
         let hears = heard.clone();
         let authorize = move |context: AuthContext<'_>| {
             *hears.lock().unwrap() = match context.action {
-                AuthAction::Transaction { operation } => Step::of(operation, None),
+                AuthAction::Transaction { operation } => TxnEffect::of(operation, None),
                 AuthAction::Savepoint { operation, savepoint_name } => {
-                    Step::of(operation, Some(savepoint_name))
+                    TxnEffect::of(operation, Some(savepoint_name))
                 }
                 _ => None,
             };
@@ -270,7 +271,7 @@ mod tests {
             "SELECT 1",
             "",
         ] {
-            assert_eq!(Step::read(sql), told(sql), "{sql}");
+            assert_eq!(TxnEffect::read(sql), told(sql), "{sql}");
         }
     }
 

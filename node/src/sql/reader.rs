@@ -9,8 +9,8 @@
 //! shows that the results are incomplete.
 
 use super::crew::Crew;
-use super::gates::{OpenError, is_current, open_reader};
-use super::guard::{self, Guard, Mode};
+use super::gates::{ConnectError, is_current, open_reader};
+use super::guard::{self, Guard, SqlOrigin};
 use super::json::Json;
 use super::nesting::Nesting;
 use super::quick::Quick;
@@ -58,7 +58,7 @@ pub enum ReadError {
     #[error("timeout: all connections of this database are busy")]
     TimedOut,
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] ConnectError),
     #[error("no thread for a read: {0}")]
     Thread(#[from] std::io::Error),
     /// A statement would write; for [`super::request::Kind::Request`] alone.
@@ -288,7 +288,7 @@ impl Readers {
         Some(Ready { seen, ..ready })
     }
 
-    fn connection(&self) -> Result<Ready, OpenError> {
+    fn connection(&self) -> Result<Ready, ConnectError> {
         if let Some(ready) = self.idle_connection() {
             return Ok(ready);
         }
@@ -320,7 +320,7 @@ impl Readers {
         let mut json = run::begin(&request.output);
         let runner = Runner::of(&ready, request);
         let has_all = request.statements.iter().all(|statement| {
-            ready.guard.enter(Mode::Shared, Some(deadline.min(began + AT_ONCE)));
+            ready.guard.enter(SqlOrigin::Shared, Some(deadline.min(began + AT_ONCE)));
             let ran = runner.statement(statement, &mut json, &mut Bounded(CHUNK));
             ready.guard.leave();
             ran.is_ok()
@@ -405,7 +405,7 @@ impl<'a> Runner<'a> {
 
 /// Whether a statement of a request writes, or depends on one that does.
 fn writes(ready: &Ready, request: &Request) -> bool {
-    ready.guard.enter(Mode::Shared, None);
+    ready.guard.enter(SqlOrigin::Shared, None);
     let writes = request.statements.iter().any(|s| match ready.connection.prepare_cached(&s.sql) {
         Ok(statement) => !statement.readonly(),
         Err(rusqlite::Error::Empty) => false,
@@ -432,7 +432,7 @@ fn serve(ready: &Ready, request: &Request, stream: &mut Stream, deadline: Instan
     }
     if error.is_none() {
         for statement in &request.statements {
-            ready.guard.enter(Mode::Shared, Some(limit + stream.waited));
+            ready.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
             let ran = runner.statement(statement, &mut json, stream);
             ready.guard.leave();
             if (ran.is_err() && request.transaction) || stream.is_gone() {

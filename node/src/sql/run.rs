@@ -8,7 +8,7 @@ use super::MAX_RESULT;
 use super::ffi;
 use super::guard::Guard;
 use super::json::{Json, infinity};
-use super::nesting::{Nesting, Step};
+use super::nesting::{Nesting, TxnEffect};
 use super::request::{Kind, Output, Param, Statement};
 use super::time;
 use super::words::asks_journal_mode;
@@ -155,7 +155,7 @@ impl Runner<'_> {
     }
 
     fn single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
-        if let Some(step) = Step::read(&statement.sql) {
+        if let Some(step) = TxnEffect::read(&statement.sql) {
             return self.step(step, out);
         }
         self.nesting.borrow().check()?;
@@ -201,7 +201,7 @@ impl Runner<'_> {
         out.json.begin_object();
         out.json.end_object();
         for part in splitter::split(&statement.sql) {
-            if let Some(step) = Step::read(part) {
+            if let Some(step) = TxnEffect::read(part) {
                 out.json.reset(start);
                 self.step(step, out)?;
                 continue;
@@ -226,9 +226,12 @@ impl Runner<'_> {
     }
 
     /// Begins or ends a transaction of the client's.
-    fn step(&self, step: Step, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn step(&self, step: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
-        if nesting.check().is_ok() && nesting.depth() == 0 && matches!(step, Step::Commit | Step::Rollback) {
+        if nesting.check().is_ok()
+            && nesting.depth() == 0
+            && matches!(step, TxnEffect::Commit | TxnEffect::Rollback)
+        {
             return Err(Failure::of(NOT_WHOLE));
         }
         let sql = nesting.take(step, 0)?;

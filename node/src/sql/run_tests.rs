@@ -1,5 +1,5 @@
 use super::*;
-use crate::sql::guard::Mode;
+use crate::sql::guard::SqlOrigin;
 use crate::sql::request::parse_json;
 
 /// Runs a body on a new database and returns the document.
@@ -25,7 +25,7 @@ impl Bench {
         let mut json = begin(&output);
         let runner = self.runner(kind, output);
         for statement in parse_json(body.as_bytes()).unwrap() {
-            self.guard.enter(Mode::Shared, None);
+            self.guard.enter(SqlOrigin::Shared, None);
             let _ = runner.statement(&statement, &mut json, &mut Bounded(1 << 20));
             self.guard.leave();
         }
@@ -86,7 +86,7 @@ fn a_long_text_ends_with_its_time() {
     let text = Statement { sql: "INSERT INTO t VALUES(1);".repeat(1000), params: Vec::new() };
     let run = |limit| {
         let mut json = Json::new(false);
-        bench.guard.enter(Mode::Shared, limit);
+        bench.guard.enter(SqlOrigin::Shared, limit);
         let ran = runner.statement(&text, &mut json, &mut Bounded(1 << 20));
         bench.guard.leave();
         (ran.is_ok(), String::from_utf8(json.out).unwrap())

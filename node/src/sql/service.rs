@@ -5,12 +5,12 @@
 //! effect and there is time. Reads run here: a node that doesn't lead asks the leader which entry it must
 //! have applied (Raft's read index), so that results never cross the network twice.
 
-use super::consent::{self, Fate, Origin, Sent, Waiting};
+use super::consent::{self, AwaitedRequest, Origin, RequestFate, Sent};
 use super::crew::Crew;
-use super::forward::{Answer, Forward, Question, encode_consent};
+use super::forward::{ConsentRequest, Forward, ForwardAnswer, encode_consent};
 use super::fresh::{fresh, open};
 use super::guard::Gone;
-use super::interactive::{EndError, Limits, Transactions};
+use super::interactive::{EndError, Timeouts, Transactions};
 use super::nesting::is_whole;
 use super::options::Options;
 use super::params::Params;
@@ -20,7 +20,7 @@ use super::request::{Kind, Param, ParseError, Request, Statement, parse_json, pa
 use super::run::NOT_WHOLE;
 use super::stats::Stats;
 use super::words::needs_a_connection;
-use super::writer::{Job, Place, Start, WriteError, Writer};
+use super::writer::{Job, Start, WriteError, Writer, WriterSettings};
 use crate::archive::ArchiveError;
 use crate::archive::moment::Moment;
 use crate::archive::pasts::Pasts;
@@ -154,7 +154,7 @@ impl Entry {
 }
 
 pub struct Service {
-    pub(super) place: Place,
+    pub(super) place: WriterSettings,
     /// Connections to a database that nobody asks for are closed after so long.
     idle: Duration,
     databases: Mutex<HashMap<DbId, Entry>>,
@@ -170,7 +170,7 @@ pub struct Service {
 impl Service {
     /// Starts the service on the current runtime, which must not be Raft's.
     pub fn start(node: &Arc<Node>, foreign_keys: bool) -> std::io::Result<Arc<Service>> {
-        let place = Place {
+        let place = WriterSettings {
             node: Arc::downgrade(node),
             socket: node.socket_path(),
             directory: node.registry().directory_identity()?,
@@ -325,7 +325,7 @@ impl Service {
         let options = Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad(why)))?;
         let until = Instant::now() + options.timeout;
         let database = open(node, &options.database, until).await.map_err(Ok)?;
-        self.transactions.begin(database, self.place.clone(), Limits { until, idle }).await.map_err(Err)
+        self.transactions.begin(database, self.place.clone(), Timeouts { until, idle }).await.map_err(Err)
     }
 
     /// Runs statements within one; the outer error is for an invalid request.
@@ -338,11 +338,16 @@ impl Service {
     /// Answers a question of the leader.
     pub fn consent(&self, from: NodeId, question: &Bytes) -> Bytes {
         let answer = |question| encode_consent(&self.place.sent.consent(from, question));
-        Question::decode(question).map_or_else(Bytes::new, answer)
+        ConsentRequest::decode(question).map_or_else(Bytes::new, answer)
     }
 
     /// Serves a node that doesn't lead.
-    pub async fn serve_node(self: &Arc<Self>, node: &Arc<Node>, from: NodeId, forward: Forward) -> Answer {
+    pub async fn serve_node(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        from: NodeId,
+        forward: Forward,
+    ) -> ForwardAnswer {
         let Forward { kind, text, timeout, number, query, body } = forward;
         let origin = number.map(|number| Origin { node: from, number });
         let call = Call { kind, query, text, body };
@@ -358,7 +363,7 @@ impl Service {
         let asked = Serving { node, call: &call, options: &options, request: &request, deadline };
         match self.write_here(asked, origin).await {
             // A node that sends no number can't search the log.
-            Answer::Unknown(why) if number.is_none() => {
+            ForwardAnswer::Unknown(why) if number.is_none() => {
                 Reply::not_done(&options, &WriteError::Unknown(why).to_string()).into()
             }
             answer => answer,
@@ -372,8 +377,10 @@ impl Service {
         let mut numbered = true;
         let mut why = String::from(NO_LEADER);
         loop {
-            let place =
-                consent::Place { database: node.registry().id_of(&options.database), since: node.taken() };
+            let place = consent::LogSearch {
+                database: node.registry().id_of(&options.database),
+                since: node.taken(),
+            };
             let (mut waiting, mut by) = (None, None);
             let answer = if node.leadership().leading().is_ok() {
                 let waits = waiting.insert(self.place.sent.wait(node.id()));
@@ -398,30 +405,30 @@ impl Service {
             };
             why = match (answer, waiting) {
                 (None, _) => why,
-                (Some(Answer::Response { status, retry, body }), _) => {
+                (Some(ForwardAnswer::Response { status, retry, body }), _) => {
                     return Served { reply: Reply::of(status, retry, body), by };
                 }
-                (Some(Answer::NotLeader(reason)), _) => reason,
-                (Some(Answer::Unknown(reason)), None) => {
+                (Some(ForwardAnswer::NotLeader(reason)), _) => reason,
+                (Some(ForwardAnswer::Unknown(reason)), None) => {
                     return Reply::not_done(options, &WriteError::Unknown(reason).to_string()).into();
                 }
                 // The answer doesn't have the outcome, so the log decides.
-                (Some(Answer::Unknown(reason)), Some(waiting)) => {
+                (Some(ForwardAnswer::Unknown(reason)), Some(waiting)) => {
                     let said = match consent::fate(node, place, request, waiting.end(), deadline).await {
-                        Fate::Done(index, Some(results)) if options.output.raft_index => {
+                        RequestFate::Done(index, Some(results)) if options.output.raft_index => {
                             return Reply::Results(consent::with_index(results, index)).into();
                         }
-                        Fate::Done(_, Some(results)) => return Reply::Results(results).into(),
-                        Fate::Done(index, None) => Some(format!(
+                        RequestFate::Done(_, Some(results)) => return Reply::Results(results).into(),
+                        RequestFate::Done(index, None) => Some(format!(
                             "it is committed at index {index}, but its results are lost: {reason}; don't try again"
                         )),
-                        Fate::InPart(index) => Some(format!(
+                        RequestFate::InPart(index) => Some(format!(
                             "it is committed up to index {index}, perhaps not all of it: {reason}; look before you try again"
                         )),
-                        Fate::Unknown(doubt) => {
+                        RequestFate::Unknown(doubt) => {
                             Some(WriteError::Unknown(format!("{reason}; {doubt}")).to_string())
                         }
-                        Fate::NotDone => None,
+                        RequestFate::NotDone => None,
                     };
                     if let Some(said) = said {
                         return Reply::not_done(options, &said).into();
@@ -439,7 +446,12 @@ impl Service {
     }
 
     /// Has the leader run a request. `None`: it is of an older version, and doesn't know requests with a number; nothing was done.
-    async fn forward(&self, asked: Serving<'_>, to: NodeId, waiting: Option<&Waiting>) -> Option<Answer> {
+    async fn forward(
+        &self,
+        asked: Serving<'_>,
+        to: NodeId,
+        waiting: Option<&AwaitedRequest>,
+    ) -> Option<ForwardAnswer> {
         let Serving { node, call, deadline, .. } = asked;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let Call { kind, query, text, body } = call.clone();
@@ -447,8 +459,8 @@ impl Service {
         let message = Forward { kind, text, timeout, number, query, body }.message();
         let status = node.raft().watch();
         let term = status.borrow().term;
-        let unknown = |why: &str| Answer::Unknown(format!("leader (node {to}): {why}"));
-        let away = |why: &str| Answer::NotLeader(format!("leader not contactable: {why}"));
+        let unknown = |why: &str| ForwardAnswer::Unknown(format!("leader (node {to}): {why}"));
+        let away = |why: &str| ForwardAnswer::NotLeader(format!("leader not contactable: {why}"));
         let answer = tokio::select! {
             biased;
             answer = node.raft().request(to, message, timeout + GRACE) => answer,
@@ -458,16 +470,16 @@ impl Service {
             }
         };
         Some(match answer {
-            Ok(bytes) => match Answer::decode(&bytes) {
-                Some(Answer::NotLeader(why)) => away(&why),
-                Some(Answer::Unknown(why)) => unknown(&why),
+            Ok(bytes) => match ForwardAnswer::decode(&bytes) {
+                Some(ForwardAnswer::NotLeader(why)) => away(&why),
+                Some(ForwardAnswer::Unknown(why)) => unknown(&why),
                 Some(answer) => answer,
                 None => unknown("malformed answer"),
             },
             Err(RequestError::TooLarge { limit, .. }) => {
                 let limit = limit >> 20;
                 let why = format!("the request exceeds {limit} MiB, which is what nodes send each other");
-                Answer::Response { status: 413, retry: false, body: why.into() }
+                ForwardAnswer::Response { status: 413, retry: false, body: why.into() }
             }
             Err(RequestError::Older) => return None,
             Err(error @ RequestError::Unreachable(_)) => away(&error.to_string()),
@@ -476,11 +488,11 @@ impl Service {
     }
 
     /// Runs a request on this node, which should lead.
-    async fn write_here(&self, asked: Serving<'_>, origin: Option<Origin>) -> Answer {
+    async fn write_here(&self, asked: Serving<'_>, origin: Option<Origin>) -> ForwardAnswer {
         let Serving { node, options, deadline, .. } = asked;
         let request = asked.request.clone();
         if let Err(refusal) = node.leadership().leading() {
-            return Answer::NotLeader(refusal.message);
+            return ForwardAnswer::NotLeader(refusal.message);
         }
         let database = match open(node, &options.database, deadline).await {
             Ok(database) => database,
@@ -503,8 +515,8 @@ impl Service {
         };
         let message = error.to_string();
         match error {
-            WriteError::NotLeader(why) => Answer::NotLeader(why),
-            WriteError::Unknown(why) => Answer::Unknown(why),
+            WriteError::NotLeader(why) => ForwardAnswer::NotLeader(why),
+            WriteError::Unknown(why) => ForwardAnswer::Unknown(why),
             WriteError::Overloaded => Reply::unavailable(message).into(),
             WriteError::TimedOut(_) => Reply::Failed { status: 408, message, retry: true }.into(),
             WriteError::Refused(_) => Reply::not_done(options, &message).into(),
@@ -597,15 +609,15 @@ async fn result(
 /// A request that came as a read writes.
 struct Writes;
 
-impl From<Reply> for Answer {
-    fn from(reply: Reply) -> Answer {
+impl From<Reply> for ForwardAnswer {
+    fn from(reply: Reply) -> ForwardAnswer {
         let (status, retry, body) = match reply {
             Reply::Results(body) => (200, false, body),
             Reply::Failed { status, message, retry } => (status, retry, message.into()),
             // Writes never have these answers.
             Reply::Stream(..) | Reply::Redirect(_) => (500, false, "a write has no such answer".into()),
         };
-        Answer::Response { status, retry, body }
+        ForwardAnswer::Response { status, retry, body }
     }
 }
 

@@ -21,7 +21,7 @@
 //! - Before a transaction is proposed, the nodes that wait for its requests have to consent
 //!   ([`super::consent`]).
 
-use super::batch::Session;
+use super::batch::BatchRunner;
 use super::consent::{Origin, Sent};
 use super::guard::Gone;
 use super::line::Line;
@@ -108,7 +108,7 @@ impl WriteError {
 
 /// A writer's settings.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct WriterSettings {
     pub node: Weak<Node>,
     pub socket: PathBuf,
     /// Device and inode of the database directory.
@@ -125,13 +125,13 @@ pub struct Place {
 #[derive(Debug)]
 pub struct Writer {
     pub(super) database: Arc<Database>,
-    pub(super) place: Place,
+    pub(super) place: WriterSettings,
     pub(super) line: Line,
 }
 
 impl Writer {
     /// A writer; its thread starts with the first request.
-    pub fn new(database: Arc<Database>, place: Place) -> Arc<Writer> {
+    pub fn new(database: Arc<Database>, place: WriterSettings) -> Arc<Writer> {
         Arc::new(Writer { database, place, line: Line::default() })
     }
 
@@ -155,7 +155,7 @@ impl Writer {
     }
 
     fn work(self: Arc<Self>) {
-        let mut session = Session::new(&self);
+        let mut session = BatchRunner::new(&self);
         let mut took = Duration::ZERO;
         while let Some(batch) = self.line.next_batch(took) {
             let began = Instant::now();

@@ -12,9 +12,9 @@
 //! | CKPT, RECOVER | refused: the node has them |
 //! | the one that says who maps the file | shared, by the kernel. Exclusively it would have the program make a new index |
 
-use super::kernel::Reply;
-use super::paths::{Kind, Target};
-use super::process::{Open, Process, read_all};
+use super::kernel::SyscallReply;
+use super::paths::{DbFile, FileKind};
+use super::process::{OpenFile, Process, read_all};
 use super::question::Question;
 use crate::core::files::beside;
 use crate::core::lock::lock;
@@ -52,9 +52,9 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The reader lock that the shim sees, whichever one the program has.
 const READER: c_int = WAL_READ_LOCK0;
 
-pub(super) struct Database {
+pub(super) struct SupervisedDb {
     state: Mutex<State>,
-    target: Target,
+    target: DbFile,
 }
 
 struct State {
@@ -68,24 +68,24 @@ struct State {
     _region: MmapRaw,
 }
 
-impl Database {
+impl SupervisedDb {
     /// Opens or creates a database at the node, for this process and under this claim.
     pub(super) fn open(
         api: Api,
-        target: Target,
+        target: DbFile,
         create: bool,
         (pid, claim): (u32, Option<u64>),
-    ) -> Result<Database, String> {
+    ) -> Result<SupervisedDb, String> {
         let path = target.path();
         let reads = ReadLevel::Local;
         let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
         let gate = open_gate(&request, pid, claim)?;
-        let open = |kind: Kind| {
+        let open = |kind: FileKind| {
             let path = beside(&path, kind.ending());
             let opened = File::options().read(true).write(true).open(&path);
             opened.map_err(|error| format!("{}: {error}", path.display()))
         };
-        let (index, wal) = (open(Kind::Index)?, open(Kind::Wal)?);
+        let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
         let region = region.map_err(|error| format!("the wal-index: {error}"))?;
         // SAFETY: it is mapped with the size of a region, which is made of atomics, and the connection that gets the reference is
@@ -95,7 +95,7 @@ impl Database {
         connection.mapped(first, false);
         connection.guard(first.into());
         let state = State { connection, wal: PlainFile::new(wal), gate: None, passed: 0..0, _region: region };
-        Ok(Database { state: Mutex::new(state), target })
+        Ok(SupervisedDb { state: Mutex::new(state), target })
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -146,10 +146,10 @@ impl Database {
         &self,
         question: &Question<'_>,
         process: &Process,
-        open: &Open,
+        open: &OpenFile,
         lock: &libc::flock,
         keep: impl FnOnce(BorrowedFd<'_>) -> io::Result<u32>,
-    ) -> Reply {
+    ) -> SyscallReply {
         let (first, end) = (lock.l_start - FIRST_LOCK, lock.l_start - FIRST_LOCK + lock.l_len);
         let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
         let slots = (WAL_READ_LOCK0..SQLITE_SHM_NLOCK).filter(|slot| covers(*slot));
@@ -162,10 +162,10 @@ impl Database {
                     state.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
                     state.end_read();
                     if first == i64::from(WAL_WRITE_LOCK) && lock.l_len == 1 {
-                        return Reply::Done(0);
+                        return SyscallReply::Done(0);
                     }
                 }
-                Reply::GoOn
+                SyscallReply::GoOn
             }
             libc::F_RDLCK if slots != 0 => {
                 if let Some(mut state) = self.free_state().filter(|state| !state.connection.lets_read()) {
@@ -173,38 +173,43 @@ impl Database {
                     // reads, the WAL couldn't start anew.
                     let is_alone = open.slots.load(Relaxed) == 0;
                     if first > READER.into() && is_alone && state.connection.lacks_room(ROOM) {
-                        return Reply::Fail(EAGAIN);
+                        return SyscallReply::Fail(EAGAIN);
                     }
                     // A writer without pauses sometimes waits here for a checkpoint, so that the WAL can
                     // restart.
                     question.pass_on();
                     let how = SQLITE_SHM_LOCK | SQLITE_SHM_SHARED;
                     if state.connection.shm_lock(first as c_int, 1, how, 0) != Verdict::Forward {
-                        return Reply::Fail(EAGAIN);
+                        return SyscallReply::Fail(EAGAIN);
                     }
                 }
                 open.slots.fetch_or(slots, Relaxed);
-                Reply::GoOn
+                SyscallReply::GoOn
             }
             libc::F_WRLCK if first == i64::from(WAL_WRITE_LOCK) && lock.l_len == 1 => {
                 question.pass_on();
                 let is_ready = open.slots.load(Relaxed) != 0 && process.has_wal(&open.database);
                 // A reader that found a torn header tries again. A writer without a guarded WAL must not go
                 // on, as its commit would bypass the node.
-                let reply = if is_ready { self.lock_write(process, keep) } else { Reply::Fail(EAGAIN) };
-                open.writes.store(reply == Reply::Done(0), Relaxed);
+                let reply =
+                    if is_ready { self.lock_write(process, keep) } else { SyscallReply::Fail(EAGAIN) };
+                open.writes.store(reply == SyscallReply::Done(0), Relaxed);
                 reply
             }
             libc::F_WRLCK if covers(WAL_WRITE_LOCK) || covers(WAL_CKPT_LOCK) || covers(WAL_RECOVER_LOCK) => {
-                Reply::Fail(EAGAIN)
+                SyscallReply::Fail(EAGAIN)
             }
-            libc::F_WRLCK if first <= MAPPED && MAPPED < end => Reply::Fail(EAGAIN),
-            _ => Reply::GoOn,
+            libc::F_WRLCK if first <= MAPPED && MAPPED < end => SyscallReply::Fail(EAGAIN),
+            _ => SyscallReply::GoOn,
         }
     }
 
-    fn lock_write(&self, process: &Process, keep: impl FnOnce(BorrowedFd<'_>) -> io::Result<u32>) -> Reply {
-        let Some(mut state) = self.turn() else { return Reply::Fail(EAGAIN) };
+    fn lock_write(
+        &self,
+        process: &Process,
+        keep: impl FnOnce(BorrowedFd<'_>) -> io::Result<u32>,
+    ) -> SyscallReply {
+        let Some(mut state) = self.turn() else { return SyscallReply::Fail(EAGAIN) };
         let state = &mut *state;
         // The present header is that of the program's snapshot or a newer one; SQLite compares them itself.
         state.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
@@ -212,7 +217,7 @@ impl Database {
         let verdict = state.connection.shm_lock(WAL_WRITE_LOCK, 1, how, 0);
         if verdict != Verdict::Answer(SQLITE_OK) {
             state.end_read();
-            return Reply::Fail(if verdict == Verdict::Answer(SQLITE_FULL) { ENOSPC } else { EAGAIN });
+            return SyscallReply::Fail(if verdict == Verdict::Answer(SQLITE_FULL) { ENOSPC } else { EAGAIN });
         }
         // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
         // or is gone, even if this process dies. It is always the same open file.
@@ -222,10 +227,10 @@ impl Database {
             if state.gate.is_none() {
                 state.connection.abandon();
                 state.end_read();
-                return Reply::Fail(EAGAIN);
+                return SyscallReply::Fail(EAGAIN);
             }
         }
-        Reply::Done(0)
+        SyscallReply::Done(0)
     }
 
     /// Called when the program closes the index through which it had WRITE, which ends all its locks.
@@ -245,12 +250,12 @@ impl Database {
         from: u64,
         len: usize,
         at: u64,
-    ) -> io::Result<Reply> {
+    ) -> io::Result<SyscallReply> {
         let State { connection, wal, passed, .. } = &mut *self.state_for(question);
         let end = at.saturating_add(len as u64);
         // The disk was full within the last write, so the program gets that error for the rest.
         if passed.start < at && at < passed.end && end == passed.end {
-            return Ok(Reply::GoOn);
+            return Ok(SyscallReply::GoOn);
         }
         let mut head = [0; HEADER_SIZE];
         let head = head.get_mut(..len).unwrap_or_default();
@@ -260,26 +265,26 @@ impl Database {
         let action = match connection.wal_passes(at, len, head) {
             Ok(None) => {
                 *passed = at..end;
-                return Ok(Reply::GoOn);
+                return Ok(SyscallReply::GoOn);
             }
-            Ok(Some(Action::Hold)) => return Ok(Reply::Done(len as i64)),
+            Ok(Some(Action::Hold)) => return Ok(SyscallReply::Done(len as i64)),
             Ok(Some(action)) => action,
-            Err(_) => return Ok(Reply::Fail(EIO)),
+            Err(_) => return Ok(SyscallReply::Fail(EIO)),
         };
         question.pass_on();
         let mut data = vec![0; len];
         read_all(question.thread(), from, &mut data)?;
         Ok(match wal.act(connection, action, &data, at) {
-            SQLITE_OK => Reply::Done(len as i64),
-            SQLITE_FULL => Reply::Fail(ENOSPC),
-            _ => Reply::Fail(EIO),
+            SQLITE_OK => SyscallReply::Done(len as i64),
+            SQLITE_FULL => SyscallReply::Fail(ENOSPC),
+            _ => SyscallReply::Fail(EIO),
         })
     }
 
-    pub(super) fn truncate_wal(&self, question: &Question<'_>) -> Reply {
+    pub(super) fn truncate_wal(&self, question: &Question<'_>) -> SyscallReply {
         match self.state_for(question).connection.wal_truncate() {
-            Verdict::Forward => Reply::GoOn,
-            Verdict::Answer(_) => Reply::Fail(EIO),
+            Verdict::Forward => SyscallReply::GoOn,
+            Verdict::Answer(_) => SyscallReply::Fail(EIO),
         }
     }
 

@@ -57,7 +57,7 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(super) enum SyscallReply {
     /// The kernel runs it.
     GoOn,
     /// It returns this value without being run.
@@ -117,11 +117,11 @@ impl Listener {
     }
 
     /// Answers a call. False if the thread has ended or was interrupted.
-    pub(super) fn answer(&self, id: u64, reply: Reply) -> bool {
+    pub(super) fn answer(&self, id: u64, reply: SyscallReply) -> bool {
         let (val, error, flags) = match reply {
-            Reply::GoOn => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
-            Reply::Done(value) => (value, 0, 0),
-            Reply::Fail(errno) => (0, -errno, 0),
+            SyscallReply::GoOn => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
+            SyscallReply::Done(value) => (value, 0, 0),
+            SyscallReply::Fail(errno) => (0, -errno, 0),
         };
         let mut answer = seccomp_notif_resp { id, val, error, flags };
         self.ask(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut answer).is_ok()
@@ -139,7 +139,7 @@ impl Listener {
         match done {
             Err(Errno::EINVAL) => {
                 self.put(id, file, number)?;
-                self.answer(id, Reply::Done(number.into()));
+                self.answer(id, SyscallReply::Done(number.into()));
                 Ok(())
             }
             done => done,

@@ -45,13 +45,13 @@ pub use launch::{SUPERVISED, VARIABLE, check, submit};
 
 use crate::core::files::beside;
 use crate::core::lock::lock;
-use database::Database;
+use database::SupervisedDb;
 use filter::Range;
-use kernel::Reply;
+use kernel::SyscallReply;
 use nix::errno::Errno;
 use nix::libc;
-use paths::{Found, Kind, Links, Target};
-use process::{Held, Open, Process};
+use paths::{DbFile, FileKind, Links, Resolved};
+use process::{Held, OpenFile, Process};
 use question::{Question, Questions};
 use quire_vfs::shim::ffi::Api;
 use quire_vfs::shim::report;
@@ -76,7 +76,7 @@ const MOST_BYTES: u64 = 1 << 20;
 
 /// The settings of a supervisor.
 #[derive(Clone)]
-pub struct Settings {
+pub struct SupervisorSettings {
     /// SQLite's functions.
     pub api: Api,
     /// The claim under which the program runs, if it runs on one node of the cluster at a time.
@@ -89,7 +89,7 @@ pub struct Settings {
 
 struct Supervisor {
     range: Range,
-    settings: Settings,
+    settings: SupervisorSettings,
     links: Links,
     processes: Mutex<HashMap<u32, Arc<Process>>>,
     /// The process of each thread, and when it was looked up.
@@ -99,17 +99,17 @@ struct Supervisor {
 
 /// A program that is about to start with a supervisor.
 #[derive(Debug)]
-pub struct Offer(UnixStream);
+pub struct Launch(UnixStream);
 
-impl Offer {
+impl Launch {
     /// Prepares the command, which calls [`submit`] before it becomes the program.
-    pub fn new(command: &mut Command) -> io::Result<Offer> {
-        launch::offer(command).map(Offer)
+    pub fn new(command: &mut Command) -> io::Result<Launch> {
+        launch::offer(command).map(Launch)
     }
 
     /// Waits for the program in the background, and then answers its calls until its last process has ended.
     /// If that is impossible, `failed` gets the reason.
-    pub fn supervise(self, settings: Settings, failed: impl FnOnce(String) + Send + 'static) {
+    pub fn supervise(self, settings: SupervisorSettings, failed: impl FnOnce(String) + Send + 'static) {
         std::thread::spawn(move || match launch::receive(&self.0) {
             Ok(Some((installed, range))) => {
                 drop(self);
@@ -123,7 +123,7 @@ impl Offer {
 }
 
 impl Supervisor {
-    fn new(range: Range, settings: Settings) -> Arc<Supervisor> {
+    fn new(range: Range, settings: SupervisorSettings) -> Arc<Supervisor> {
         Arc::new(Supervisor {
             range,
             links: Links::new(&settings.links),
@@ -135,11 +135,11 @@ impl Supervisor {
     }
 
     /// The reply to a call; `None` if it was answered already.
-    fn answer(self: &Arc<Self>, question: &Question<'_>) -> Option<Reply> {
+    fn answer(self: &Arc<Self>, question: &Question<'_>) -> Option<SyscallReply> {
         let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(question)));
         match handled.unwrap_or_else(|_| Err(Errno::EIO.into())) {
             Ok(reply) => reply,
-            Err(error) => Some(Reply::Fail(match error.raw_os_error() {
+            Err(error) => Some(SyscallReply::Fail(match error.raw_os_error() {
                 Some(number @ (libc::EMFILE | libc::ENFILE)) => {
                     self.tell_of_limit(Errno::from_raw(number));
                     NOT_TO_READ
@@ -227,7 +227,7 @@ impl Supervisor {
         gone.end();
     }
 
-    fn handle(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Option<Reply>> {
+    fn handle(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Option<SyscallReply>> {
         let (number, args) = question.call();
         let with = |path, flags, mode, directory| {
             self.open(question, path, flags as i32, mode as u32, directory as i32)
@@ -249,7 +249,7 @@ impl Supervisor {
                 process::read_all(question.thread(), args[2], &mut how)?;
                 let word = |n: usize| how[8 * n..].first_chunk().map_or(0, |word| u64::from_ne_bytes(*word));
                 if word(0) as i32 & (libc::O_ACCMODE | libc::O_CREAT) == 0 {
-                    return Ok(Some(Reply::GoOn));
+                    return Ok(Some(SyscallReply::GoOn));
                 }
                 with(args[1], word(0), word(1), args[0])
             }
@@ -263,39 +263,43 @@ impl Supervisor {
                         close(question, &process, number);
                     }
                 }
-                Ok(Some(Reply::GoOn))
+                Ok(Some(SyscallReply::GoOn))
             }
             call => self.on_file(question, call),
         }
     }
 
     /// Handles a call on a database's descriptor.
-    fn on_file(self: &Arc<Self>, question: &Question<'_>, call: libc::c_long) -> io::Result<Option<Reply>> {
+    fn on_file(
+        self: &Arc<Self>,
+        question: &Question<'_>,
+        call: libc::c_long,
+    ) -> io::Result<Option<SyscallReply>> {
         let (_, args) = question.call();
         let (thread, number) = (question.thread(), args[0] as u32);
         let process = match self.known(thread) {
             Some(process) => process,
             // Forked children close descriptors of databases that they never use, which needs no connection.
-            None if call == libc::SYS_close => return Ok(Some(Reply::GoOn)),
+            None if call == libc::SYS_close => return Ok(Some(SyscallReply::GoOn)),
             None => self.meet(question)?,
         };
         let open = match process.held(number) {
             Some(Held::File(open)) => open,
-            Some(Held::Ours) if call == libc::SYS_close => return Ok(Some(Reply::Done(0))),
-            Some(Held::Ours) => return Ok(Some(Reply::GoOn)),
-            None if call == libc::SYS_close => return Ok(Some(Reply::GoOn)),
+            Some(Held::Ours) if call == libc::SYS_close => return Ok(Some(SyscallReply::Done(0))),
+            Some(Held::Ours) => return Ok(Some(SyscallReply::GoOn)),
+            None if call == libc::SYS_close => return Ok(Some(SyscallReply::GoOn)),
             None => match self.inherited(question, &process, number)? {
                 Some(open) => open,
-                None => return Ok(Some(Reply::GoOn)),
+                None => return Ok(Some(SyscallReply::GoOn)),
             },
         };
         let database = &open.database;
         Ok(Some(match (call, open.kind) {
             (libc::SYS_close, _) => {
                 close(question, &process, number);
-                Reply::GoOn
+                SyscallReply::GoOn
             }
-            (libc::SYS_fcntl, Kind::Index) => {
+            (libc::SYS_fcntl, FileKind::Index) => {
                 let lock = read_lock(thread, args[2])?;
                 let keep = |gate: std::os::fd::BorrowedFd<'_>| {
                     process.give(self.range, Held::Ours, |number| question.put(gate, number))
@@ -303,14 +307,14 @@ impl Supervisor {
                 database.lock_index(question, &process, &open, &lock, keep)
             }
             // SQLite asks for more than a shared lock to leave WAL mode, or to delete the WAL.
-            (libc::SYS_fcntl, Kind::Main)
+            (libc::SYS_fcntl, FileKind::Main)
                 if i32::from(read_lock(thread, args[2])?.l_type) == libc::F_WRLCK =>
             {
-                Reply::Fail(libc::EAGAIN)
+                SyscallReply::Fail(libc::EAGAIN)
             }
-            (libc::SYS_fcntl, _) | (_, Kind::Index) => Reply::GoOn, // The index grows.
-            (libc::SYS_ftruncate, Kind::Wal) => database.truncate_wal(question),
-            (libc::SYS_pwrite64 | libc::SYS_write, Kind::Wal) if args[2] <= MOST_BYTES => {
+            (libc::SYS_fcntl, _) | (_, FileKind::Index) => SyscallReply::GoOn, // The index grows.
+            (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(question),
+            (libc::SYS_pwrite64 | libc::SYS_write, FileKind::Wal) if args[2] <= MOST_BYTES => {
                 let (data, len) = (args[1], args[2] as usize);
                 if call == libc::SYS_pwrite64 {
                     return database.write_wal(question, data, len, args[3]).map(Some);
@@ -318,7 +322,7 @@ impl Supervisor {
                 // The write goes to the file's position, which the program and this process share.
                 let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
                 let reply = database.write_wal(question, data, len, file.stream_position()?)?;
-                if let Reply::Done(n) = reply {
+                if let SyscallReply::Done(n) = reply {
                     file.seek(SeekFrom::Current(n))?;
                 }
                 reply
@@ -327,7 +331,7 @@ impl Supervisor {
             _ => {
                 let main = database.path();
                 tell_of_copy(&main, &main);
-                Reply::Fail(libc::EIO)
+                SyscallReply::Fail(libc::EIO)
             }
         }))
     }
@@ -338,23 +342,24 @@ impl Supervisor {
         question: &Question<'_>,
         process: &Arc<Process>,
         number: u32,
-    ) -> io::Result<Option<Arc<Open>>> {
+    ) -> io::Result<Option<Arc<OpenFile>>> {
         question.pass_on();
         let path = PathBuf::from(format!("/proc/{}/fd/{number}", process.pid));
         let Ok(target) = std::fs::read_link(&path) else { return Ok(None) };
-        let Found::Database(target) = paths::look(question.thread(), libc::AT_FDCWD, &target, &self.links)?
+        let Resolved::Database(target) =
+            paths::look(question.thread(), libc::AT_FDCWD, &target, &self.links)?
         else {
             return Ok(None);
         };
         let kind = target.kind;
         let database = self.database(process, target, false).map_err(io::Error::other)?;
-        let open = Arc::new(Open::new(kind, database, None));
+        let open = Arc::new(OpenFile::new(kind, database, None));
         process.hold(number, Held::File(open.clone()));
         Ok(Some(open))
     }
 
     /// The process's connection to a database, made if necessary.
-    fn database(&self, process: &Process, target: Target, create: bool) -> Result<Arc<Database>, String> {
+    fn database(&self, process: &Process, target: DbFile, create: bool) -> Result<Arc<SupervisedDb>, String> {
         let main = target.path();
         let is_open = || process.database(&main).filter(|database| !database.is_replaced());
         if let Some(open) = is_open() {
@@ -365,7 +370,7 @@ impl Supervisor {
             return Ok(open);
         }
         let user = (process.pid, self.settings.claim);
-        let database = Arc::new(Database::open(self.settings.api, target, create, user)?);
+        let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
         process.opened(&main, &database);
         Ok(database)
     }
@@ -378,7 +383,7 @@ impl Supervisor {
         flags: i32,
         mode: u32,
         directory: i32,
-    ) -> io::Result<Option<Reply>> {
+    ) -> io::Result<Option<SyscallReply>> {
         question.pass_on();
         let thread = question.thread();
         let path = match process::read_path(thread, path) {
@@ -388,25 +393,25 @@ impl Supervisor {
                     "can't read what process {thread} writes, so it can read databases, and not write them: {error}. Start it as the \
                      user of quire run; it must not have rights of its own"
                 ));
-                return Ok(Some(Reply::GoOn));
+                return Ok(Some(SyscallReply::GoOn));
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
-            Err(_) => return Ok(Some(Reply::GoOn)), // The kernel says what is wrong with it.
+            Err(_) => return Ok(Some(SyscallReply::GoOn)), // The kernel says what is wrong with it.
         };
         let is_apart = ["/dev", "/proc", "/sys"].iter().any(|apart| path.starts_with(apart));
         if is_apart && !path.starts_with("/dev/shm") {
-            return Ok(Some(Reply::GoOn));
+            return Ok(Some(SyscallReply::GoOn));
         }
         let target = match paths::look(thread, directory, &path, &self.links) {
-            Ok(Found::Database(target)) => target,
-            Ok(Found::Ordinary) if !process::asks_itself(process::process_of(thread)?) => {
+            Ok(Resolved::Database(target)) => target,
+            Ok(Resolved::Ordinary) if !process::asks_itself(process::process_of(thread)?) => {
                 report::tell(&format!(
                     "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
                      alone: it was kept from opening that file. Stop it, and start this command again, which imports the file or says \
                      what to do",
                     path.display()
                 ));
-                return Ok(Some(Reply::Fail(NOT_TO_READ)));
+                return Ok(Some(SyscallReply::Fail(NOT_TO_READ)));
             }
             // If the kernel opened it, writes to it would bypass the node.
             Err(error) if paths::is_passing(error) => {
@@ -415,36 +420,36 @@ impl Supervisor {
                 }
                 // The flags with which SQLite opens its files.
                 let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
-                return Ok(Some(Reply::Fail(if is_sqlite { NOT_TO_READ } else { error as i32 })));
+                return Ok(Some(SyscallReply::Fail(if is_sqlite { NOT_TO_READ } else { error as i32 })));
             }
-            Ok(_) | Err(_) => return Ok(Some(Reply::GoOn)),
+            Ok(_) | Err(_) => return Ok(Some(SyscallReply::GoOn)),
         };
         // SQLite opens no file only to write. A program that does so copies one, also if it has the extension.
         let pid = process::process_of(thread)?;
-        let copies = target.kind == Kind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
+        let copies = target.kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
         if process::is_quire(pid) || !copies && process::asks_itself(pid) {
-            return Ok(Some(Reply::GoOn));
+            return Ok(Some(SyscallReply::GoOn));
         }
         let (main, kind) = (target.path(), target.kind);
         let file = beside(&main, kind.ending());
         let creates = flags & libc::O_CREAT != 0;
         if flags & libc::O_EXCL != 0 && creates && file.exists() {
-            return Ok(Some(Reply::Fail(libc::EEXIST)));
+            return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
         }
         // Replicated databases have no journal, and programs may not truncate their files.
         let empties = flags & libc::O_TRUNC != 0;
-        if kind == Kind::Main && empties {
+        if kind == FileKind::Main && empties {
             tell_of_copy(&path, &main);
         }
-        if kind == Kind::Journal || empties {
-            return Ok(Some(Reply::Fail(libc::EACCES)));
+        if kind == FileKind::Journal || empties {
+            return Ok(Some(SyscallReply::Fail(libc::EACCES)));
         }
         let process = self.meet(question)?;
-        let database = match self.database(&process, target, creates && kind == Kind::Main) {
+        let database = match self.database(&process, target, creates && kind == FileKind::Main) {
             Ok(database) => database,
             Err(why) => {
                 report::tell(&format!("can't open {}: {why}", main.display()));
-                return Ok(Some(Reply::Fail(NOT_TO_READ)));
+                return Ok(Some(SyscallReply::Fail(NOT_TO_READ)));
             }
         };
         let flags =
@@ -454,18 +459,22 @@ impl Supervisor {
         })?;
         // This process keeps no copy of a file with locks, as some drivers use locks that last as long as any
         // copy.
-        let own = if kind == Kind::Wal { Some(opened.try_clone()?) } else { None };
-        let open = Arc::new(Open::new(kind, database, own));
+        let own = if kind == FileKind::Wal { Some(opened.try_clone()?) } else { None };
+        let open = Arc::new(OpenFile::new(kind, database, own));
         process.give(self.range, Held::File(open), |number| question.answer_with(opened.as_fd(), number))?;
         Ok(None)
     }
 
     /// Handles the removal of a file. SQLite removes the WAL of a database that seems empty.
-    fn unlink(&self, question: &Question<'_>, path: u64, directory: i32) -> io::Result<Reply> {
+    fn unlink(&self, question: &Question<'_>, path: u64, directory: i32) -> io::Result<SyscallReply> {
         question.pass_on();
         let thread = question.thread();
-        let Ok(path) = process::read_path(thread, path) else { return Ok(Reply::GoOn) };
-        Ok(if paths::is_kept(thread, directory, &path)? { Reply::Fail(libc::EACCES) } else { Reply::GoOn })
+        let Ok(path) = process::read_path(thread, path) else { return Ok(SyscallReply::GoOn) };
+        Ok(if paths::is_kept(thread, directory, &path)? {
+            SyscallReply::Fail(libc::EACCES)
+        } else {
+            SyscallReply::GoOn
+        })
     }
 }
 
@@ -483,7 +492,7 @@ fn tell_of_copy(path: &Path, main: &Path) {
 
 fn close(question: &Question<'_>, process: &Process, number: u32) {
     if let Some(Held::File(open)) = process.held(number)
-        && open.kind == Kind::Index
+        && open.kind == FileKind::Index
         && open.writes.load(Ordering::Relaxed)
     {
         open.database.close_index(question);

@@ -21,7 +21,7 @@ const MOST_RENAMES: usize = 1000;
 
 /// One of a database's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     Main,
     Wal,
     /// `-shm`, the wal-index.
@@ -29,16 +29,16 @@ pub(super) enum Kind {
     Journal,
 }
 
-impl Kind {
-    const ALL: [Kind; 4] = [Kind::Wal, Kind::Index, Kind::Journal, Kind::Main];
+impl FileKind {
+    const ALL: [FileKind; 4] = [FileKind::Wal, FileKind::Index, FileKind::Journal, FileKind::Main];
 
     /// The suffix of its name.
     pub(super) const fn ending(self) -> &'static str {
         match self {
-            Kind::Main => "",
-            Kind::Wal => "-wal",
-            Kind::Index => "-shm",
-            Kind::Journal => "-journal",
+            FileKind::Main => "",
+            FileKind::Wal => "-wal",
+            FileKind::Index => "-shm",
+            FileKind::Journal => "-journal",
         }
     }
 }
@@ -52,16 +52,16 @@ struct Entry {
 
 /// A file of a replicated database.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct DbFile {
     /// The main file.
     main: Entry,
-    pub(super) kind: Kind,
+    pub(super) kind: FileKind,
 }
 
 /// The target of a path.
 #[derive(Debug)]
-pub(super) enum Found {
-    Database(Target),
+pub(super) enum Resolved {
+    Database(DbFile),
     /// The link to a replicated database that should be here is missing.
     Ordinary,
     Other,
@@ -149,7 +149,8 @@ pub(super) fn is_passing(error: Errno) -> bool {
 /// Whether a path names the WAL or the index of a replicated database directly, and not by a link.
 pub(super) fn is_kept(thread: u32, directory: i32, path: &Path) -> nix::Result<bool> {
     let name = path.as_os_str().as_bytes();
-    let main = [Kind::Wal, Kind::Index].iter().find_map(|kind| name.strip_suffix(kind.ending().as_bytes()));
+    let main =
+        [FileKind::Wal, FileKind::Index].iter().find_map(|kind| name.strip_suffix(kind.ending().as_bytes()));
     let Some(main) = main else { return Ok(false) };
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
     let entry =
@@ -162,32 +163,32 @@ pub(super) fn is_kept(thread: u32, directory: i32, path: &Path) -> nix::Result<b
 }
 
 /// Resolves a path of a thread, relative to the directory of this descriptor.
-pub(super) fn look(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Found> {
+pub(super) fn look(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
-    let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Found::Other) };
+    let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Other) };
     let is_listed = links.has(&entry);
     Ok(match target(thread, entry)? {
-        Some(target) => Found::Database(target),
-        None if is_listed => Found::Ordinary,
-        None => Found::Other,
+        Some(target) => Resolved::Database(target),
+        None if is_listed => Resolved::Ordinary,
+        None => Resolved::Other,
     })
 }
 
-fn target(thread: u32, entry: Entry) -> nix::Result<Option<Target>> {
+fn target(thread: u32, entry: Entry) -> nix::Result<Option<DbFile>> {
     let bytes = entry.name.as_bytes();
-    let split = |kind: Kind| Some((kind, bytes.strip_suffix(kind.ending().as_bytes())?));
-    let Some((kind, main)) = Kind::ALL.into_iter().find_map(split) else { return Ok(None) };
+    let split = |kind: FileKind| Some((kind, bytes.strip_suffix(kind.ending().as_bytes())?));
+    let Some((kind, main)) = FileKind::ALL.into_iter().find_map(split) else { return Ok(None) };
     let name = OsString::from_vec(main.to_vec());
     if is_replicated(&entry.directory, &name) {
-        return Ok(Some(Target { main: Entry { directory: entry.directory, name }, kind }));
+        return Ok(Some(DbFile { main: Entry { directory: entry.directory, name }, kind }));
     }
-    if kind == Kind::Main || readlinkat(&entry.directory, &*name).is_err() {
+    if kind == FileKind::Main || readlinkat(&entry.directory, &*name).is_err() {
         return Ok(None);
     }
     // Some drivers open a database by a link, and derive the names of its other files from that. They get the
     // database's files.
     let main = follow(thread, entry.directory, Path::new(&name))?;
-    Ok(main.filter(|main| is_replicated(&main.directory, &main.name)).map(|main| Target { main, kind }))
+    Ok(main.filter(|main| is_replicated(&main.directory, &main.name)).map(|main| DbFile { main, kind }))
 }
 
 /// Whether a file lies in the directory of a node and has the name of a database there.
@@ -196,7 +197,7 @@ fn is_replicated(directory: &OwnedFd, name: &OsStr) -> bool {
         && faccessat(directory, MARKER, AccessFlags::F_OK, AtFlags::empty()).is_ok()
 }
 
-impl Target {
+impl DbFile {
     /// The main file's path for this process, as long as this value lives.
     pub(super) fn path(&self) -> PathBuf {
         let here = PathBuf::from(format!("/proc/self/fd/{}", self.main.directory.as_raw_fd()));
@@ -226,19 +227,19 @@ mod tests {
         symlink(&app, root.join("moved")).unwrap();
         let links = Links::new(&[app.join("data.sqlite"), app.join("lost.db")]);
         let found = |path: &Path| match look(std::process::id(), libc::AT_FDCWD, path, &links) {
-            Ok(Found::Database(target)) => Some((target.path(), target.kind)),
-            Ok(Found::Ordinary) => Some((PathBuf::new(), Kind::Main)),
-            Ok(Found::Other) | Err(_) => None,
+            Ok(Resolved::Database(target)) => Some((target.path(), target.kind)),
+            Ok(Resolved::Ordinary) => Some((PathBuf::new(), FileKind::Main)),
+            Ok(Resolved::Other) | Err(_) => None,
         };
         let shop = node.join("shop.db");
         for (path, kind) in [
-            (shop.clone(), Kind::Main),
-            (node.join("shop.db-wal"), Kind::Wal),
-            (node.join("../db/shop.db-shm"), Kind::Index),
-            (node.join("shop.db-journal"), Kind::Journal),
-            (app.join("data.sqlite"), Kind::Main),
-            (root.join("moved/data.sqlite"), Kind::Main),
-            (root.join("moved/data.sqlite-wal"), Kind::Wal),
+            (shop.clone(), FileKind::Main),
+            (node.join("shop.db-wal"), FileKind::Wal),
+            (node.join("../db/shop.db-shm"), FileKind::Index),
+            (node.join("shop.db-journal"), FileKind::Journal),
+            (app.join("data.sqlite"), FileKind::Main),
+            (root.join("moved/data.sqlite"), FileKind::Main),
+            (root.join("moved/data.sqlite-wal"), FileKind::Wal),
         ] {
             assert_eq!(found(&path), Some((shop.clone(), kind)), "{}", path.display());
         }
@@ -247,7 +248,7 @@ mod tests {
         {
             assert_eq!(found(&root.join(other)), None, "{other}");
         }
-        assert_eq!(found(&root.join("moved/lost.db")), Some((PathBuf::new(), Kind::Main)));
+        assert_eq!(found(&root.join("moved/lost.db")), Some((PathBuf::new(), FileKind::Main)));
         for (path, expected) in [
             (node.join("shop.db-wal"), true),
             (node.join("shop.db"), false),
@@ -273,7 +274,7 @@ mod tests {
         std::thread::scope(|scope| {
             let looks = scope.spawn(|| {
                 let found = || look(std::process::id(), libc::AT_FDCWD, &path, &Links::new(&[]));
-                (0..5_000).all(|_| matches!(found(), Ok(Found::Database(_))))
+                (0..5_000).all(|_| matches!(found(), Ok(Resolved::Database(_))))
             });
             while !looks.is_finished() {
                 std::fs::rename(root.join("a"), root.join("b")).unwrap();

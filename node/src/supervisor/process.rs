@@ -1,8 +1,8 @@
 //! A process of the program: its memory, and the files of replicated databases that it has open.
 
-use super::database::Database;
+use super::database::SupervisedDb;
 use super::filter::Range;
-use super::paths::Kind;
+use super::paths::FileKind;
 use crate::core::lock::lock;
 use nix::errno::Errno;
 use nix::libc;
@@ -28,9 +28,9 @@ const EXTENSION: &str = "libquire_vfs";
 const QUIRE: &str = "quire";
 
 /// A file of a database that the program has open.
-pub(super) struct Open {
-    pub(super) kind: Kind,
-    pub(super) database: Arc<Database>,
+pub(super) struct OpenFile {
+    pub(super) kind: FileKind,
+    pub(super) database: Arc<SupervisedDb>,
     /// A WAL. The file shares its position with the program, as some drivers write at the position.
     pub(super) file: Option<File>,
     /// An index: the reader slots that were locked through it, and whether WRITE was.
@@ -38,16 +38,16 @@ pub(super) struct Open {
     pub(super) writes: AtomicBool,
 }
 
-impl Open {
-    pub(super) fn new(kind: Kind, database: Arc<Database>, file: Option<File>) -> Open {
-        Open { kind, database, file, slots: AtomicU8::new(0), writes: AtomicBool::new(false) }
+impl OpenFile {
+    pub(super) fn new(kind: FileKind, database: Arc<SupervisedDb>, file: Option<File>) -> OpenFile {
+        OpenFile { kind, database, file, slots: AtomicU8::new(0), writes: AtomicBool::new(false) }
     }
 }
 
 /// The file that a descriptor number means.
 #[derive(Clone)]
 pub(super) enum Held {
-    File(Arc<Open>),
+    File(Arc<OpenFile>),
     /// The gate lock, which the program must not close.
     Ours,
 }
@@ -58,7 +58,7 @@ pub(super) struct Process {
     memory: File,
     held: Mutex<HashMap<u32, Held>>,
     /// Databases by device and inode of the main file.
-    databases: Mutex<HashMap<(u64, u64), Weak<Database>>>,
+    databases: Mutex<HashMap<(u64, u64), Weak<SupervisedDb>>>,
     /// Held while a database is opened, which may take long.
     pub(super) opening: Mutex<()>,
     tether: UnixStream,
@@ -207,9 +207,9 @@ impl Process {
     }
 
     /// Whether it has a WAL of this database open whose writes come here.
-    pub(super) fn has_wal(&self, database: &Arc<Database>) -> bool {
+    pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
         let is_one = |held: &Held| match held {
-            Held::File(open) => open.kind == Kind::Wal && Arc::ptr_eq(&open.database, database),
+            Held::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
             Held::Ours => false,
         };
         lock(&self.held).values().any(is_one)
@@ -238,14 +238,14 @@ impl Process {
     }
 
     /// The database with this main file, if the process has it open already.
-    pub(super) fn database(&self, main: &Path) -> Option<Arc<Database>> {
+    pub(super) fn database(&self, main: &Path) -> Option<Arc<SupervisedDb>> {
         let found = main.metadata().ok()?;
         let mut databases = lock(&self.databases);
         databases.retain(|_, database| database.strong_count() > 0);
         databases.get(&(found.dev(), found.ino()))?.upgrade()
     }
 
-    pub(super) fn opened(&self, main: &Path, database: &Arc<Database>) {
+    pub(super) fn opened(&self, main: &Path, database: &Arc<SupervisedDb>) {
         if let Ok(found) = main.metadata() {
             lock(&self.databases).insert((found.dev(), found.ino()), Arc::downgrade(database));
         }

@@ -4,7 +4,7 @@
 //! listens again: that takes two switches between processes. Before it waits for anything, it lets another
 //! thread listen ([`Question::pass_on`]), so that no call of the program waits for another one.
 
-use super::kernel::{Installed, Listener, Reply};
+use super::kernel::{Installed, Listener, SyscallReply};
 use crate::core::lock::lock;
 use nix::libc::{self, seccomp_notif};
 use std::cell::Cell;
@@ -16,13 +16,13 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 const MOST_IDLE: usize = 8;
 
 /// A call's number and its arguments.
-pub(super) type Call = (i32, [u64; 6]);
+pub(super) type Syscall = (i32, [u64; 6]);
 
 /// A thread's call and the reply to it, for kernels on which a signal interrupts the call, which is then made
 /// again.
 enum Asked {
     Now,
-    Before(Call, Reply),
+    Before(Syscall, SyscallReply),
 }
 
 /// The right to listen.
@@ -35,7 +35,7 @@ struct Turn {
 }
 
 /// Returns the reply to a call; `None` if it was answered already.
-type Answer = dyn Fn(&Question<'_>) -> Option<Reply> + Send + Sync;
+type Answer = dyn Fn(&Question<'_>) -> Option<SyscallReply> + Send + Sync;
 
 /// The questions of one program.
 pub(super) struct Questions {
@@ -51,7 +51,7 @@ pub(super) struct Questions {
 impl Questions {
     pub(super) fn new(
         installed: Installed,
-        answer: impl Fn(&Question<'_>) -> Option<Reply> + Send + Sync + 'static,
+        answer: impl Fn(&Question<'_>) -> Option<SyscallReply> + Send + Sync + 'static,
     ) -> Arc<Questions> {
         Arc::new(Questions {
             listener: Listener::new(installed.listener),
@@ -105,7 +105,7 @@ impl Question<'_> {
         self.notice.pid
     }
 
-    pub(super) fn call(&self) -> Call {
+    pub(super) fn call(&self) -> Syscall {
         (self.notice.data.nr, self.notice.data.args)
     }
 
@@ -131,7 +131,7 @@ impl Question<'_> {
         self.questions.is_free.notify_one();
     }
 
-    pub(super) fn answer(&self, reply: Reply) {
+    pub(super) fn answer(&self, reply: SyscallReply) {
         let was_heard = self.questions.listener.answer(self.notice.id, reply);
         if self.is_repeated() {
             let mut asked = lock(&self.questions.asked);
@@ -161,7 +161,7 @@ impl Question<'_> {
     }
 
     /// The reply to the same call before it was interrupted. Waits for a reply that is being prepared.
-    fn before(&self) -> Option<Reply> {
+    fn before(&self) -> Option<SyscallReply> {
         if !self.is_repeated() {
             return None;
         }

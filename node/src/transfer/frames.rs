@@ -23,13 +23,13 @@ use quire_vfs::format::{PageNo, PageSize};
 const VERSION: u8 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct TransferRequest {
     pub(crate) hashes: u32,
     pub(crate) database: DbId,
     pub(crate) at_least: u64,
 }
 
-impl Ask {
+impl TransferRequest {
     pub(crate) fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(24);
         out.put_slice(&[1, VERSION, 0, 0]);
@@ -39,7 +39,7 @@ impl Ask {
         out.freeze()
     }
 
-    pub(crate) fn decode(mut frame: Bytes) -> Result<Ask, String> {
+    pub(crate) fn decode(mut frame: Bytes) -> Result<TransferRequest, String> {
         if frame.len() != 24 || frame[0] != 1 {
             return Err("malformed request for a state".into());
         }
@@ -47,7 +47,7 @@ impl Ask {
             return Err(format!("transfers of version {} are not spoken here, but {VERSION}", frame[1]));
         }
         frame.advance(4);
-        Ok(Ask {
+        Ok(TransferRequest {
             hashes: frame.get_u32_le(),
             database: DbId(frame.get_u64_le()),
             at_least: frame.get_u64_le(),
@@ -173,8 +173,8 @@ mod tests {
     proptest! {
         #[test]
         fn frames_round_trip(words in any::<(u32, u64, u64, u64, u64, u64)>(), pages in any::<u32>(), part in 0u32..100) {
-            let ask = Ask { hashes: words.0, database: DbId(words.1), at_least: words.2 };
-            prop_assert_eq!(Ask::decode(ask.encode()).unwrap(), ask);
+            let ask = TransferRequest { hashes: words.0, database: DbId(words.1), at_least: words.2 };
+            prop_assert_eq!(TransferRequest::decode(ask.encode()).unwrap(), ask);
             let position = LogPosition { term: words.1, leader: words.2, index: words.3 };
             let differing = pages / 100 * part;
             let offer = Offer { page_size: words.0, position, as_of: words.5, checksum: DbChecksum(words.4), pages, differing };
@@ -184,7 +184,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             let bytes = Bytes::from(bytes);
-            let _ = Ask::decode(bytes.clone());
+            let _ = TransferRequest::decode(bytes.clone());
             let _ = Offer::decode(bytes.clone());
             let size = PageSize::new(512).unwrap();
             prop_assert!(decode_pages(&bytes, size, u32::MAX).is_none_or(|pages| pages.count() <= 3));

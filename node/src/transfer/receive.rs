@@ -1,6 +1,6 @@
 //! The receiver of a transfer.
 
-use super::frames::{Ask, Frame, decode_pages, encode_hashes};
+use super::frames::{Frame, TransferRequest, decode_pages, encode_hashes};
 use super::{BACKLOG, HASHES, TransferError};
 use crate::core::blocking;
 use crate::core::consensus::{Consensus, Frames};
@@ -71,7 +71,7 @@ pub(super) async fn receive(
 
     let mut stream = consensus.open_bulk(peer).await?;
     let stream = &mut *stream;
-    let ask = Ask { hashes: have.len() as u32, database: database.id, at_least };
+    let ask = TransferRequest { hashes: have.len() as u32, database: database.id, at_least };
     stream.send(vec![ask.encode()]).await?;
     for some in have.chunks(HASHES) {
         stream.send(vec![encode_hashes(some)]).await?;

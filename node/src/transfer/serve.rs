@@ -1,6 +1,6 @@
 //! The source of a transfer.
 
-use super::frames::{Ask, DONE, Offer, encode_refusal, pages_frame};
+use super::frames::{DONE, Offer, TransferRequest, encode_refusal, pages_frame};
 use super::{BACKLOG, HASHES, TransferError};
 use crate::core::blocking;
 use crate::core::consensus::Frames;
@@ -51,7 +51,7 @@ async fn give(
     let here = registry.node_id();
     let refused = move |why: String| TransferError::Refused { peer: here, why };
     let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
-    let ask = Ask::decode(ask).map_err(refused)?;
+    let ask = TransferRequest::decode(ask).map_err(refused)?;
     let database = registry.open(ask.database).await.map_err(refused)?;
     let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
     // Hashes of pages that this node's copy doesn't have are ignored.

@@ -5,7 +5,7 @@ use super::{Feeder, LOOK, RECORD, look_at};
 use crate::archive::ArchiveError;
 use crate::archive::compact;
 use crate::archive::expire::Limit;
-use crate::archive::store::{Archived, Head, VERSION};
+use crate::archive::store::{ArchiveHead, Archived, VERSION};
 use crate::archive::survey::{Survey, survey};
 use crate::core::command::DbId;
 use crate::node::archived::{ArchiveStatus, Ending};
@@ -90,7 +90,7 @@ impl Feeder<'_> {
         let is_same = self
             .written
             .as_ref()
-            .is_some_and(|written| Head { time: written.time, ..head.clone() } == *written);
+            .is_some_and(|written| ArchiveHead { time: written.time, ..head.clone() } == *written);
         let archive = self.node.archive();
         let is_due = archive.ending() == Ending::Now
             || archive.status().is_some_and(|status| status.has_failed())
@@ -105,7 +105,7 @@ impl Feeder<'_> {
         Ok(())
     }
 
-    pub(super) fn head(&self) -> Head {
+    pub(super) fn head(&self) -> ArchiveHead {
         let now = self.node.machine().calendar().now();
         let taken = self.node.taken();
         // An unfinished large transaction needs its first part again.
@@ -124,7 +124,7 @@ impl Feeder<'_> {
         let open =
             self.delayed.iter().map(|(id, delayed)| (id.0, delayed.name.clone())).chain(unbased).collect();
         let status = self.node.archive().status().unwrap_or_default();
-        Head {
+        ArchiveHead {
             cluster: self.node.cluster_id(),
             size: status.size,
             oldest: status.oldest,

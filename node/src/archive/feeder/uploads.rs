@@ -2,7 +2,7 @@
 
 use super::{Feeder, MAX_GATHERED};
 use crate::archive::moment::now;
-use crate::archive::upload::Large;
+use crate::archive::upload::LargeUpload;
 use crate::archive::{ArchiveError, journal};
 use crate::core::command::{DbId, TransactionHead};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ const AT_ONCE: (usize, usize) = (64, 32);
 
 /// Transactions of a database that are gathered or on their way.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct UploadQueue {
     database: DbId,
     /// When the first was committed, in milliseconds since 1970, and when it was gathered.
     pub(super) time: u64,
@@ -33,11 +33,11 @@ pub(super) struct Uploaded {
 
 impl Feeder<'_> {
     /// Queues a transaction.
-    pub(super) fn gather(&mut self, record: journal::Record, head: &TransactionHead, body: &Bytes) {
+    pub(super) fn gather(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
         let Some(chain) = self.chains.get_mut(&head.database) else { return };
         if chain.gathered.is_empty() {
             let (time, since) = (record.time, Instant::now());
-            self.waiting.insert(record.index, Waiting { database: head.database, time, since });
+            self.waiting.insert(record.index, UploadQueue { database: head.database, time, since });
         }
         self.bytes += body.len();
         chain.gathered.push((record, body.clone()));
@@ -106,7 +106,7 @@ impl Feeder<'_> {
     /// Begins to upload a large transaction, which has files of its own.
     pub(super) async fn large(
         &mut self,
-        record: journal::Record,
+        record: journal::JournalRecord,
         head: &TransactionHead,
         parts: Vec<u64>,
         last: Bytes,
@@ -118,11 +118,11 @@ impl Feeder<'_> {
         chain.is_uploading = true;
         // The log must keep its parts until the upload ends.
         let first = parts.first().copied().unwrap_or(index);
-        let waiting = Waiting { database: head.database, time: record.time, since: Instant::now() };
+        let waiting = UploadQueue { database: head.database, time: record.time, since: Instant::now() };
         self.waiting.insert(first, waiting);
         self.bytes += last.len();
         let gathered = last.len();
-        let large = Large { name: chain.name.clone(), min, record, parts, last };
+        let large = LargeUpload { name: chain.name.clone(), min, record, parts, last };
         let (archive, node) = (self.archive.clone(), self.node.clone());
         self.uploads.spawn(async move {
             Ok(Uploaded { first, last: index, gathered, files: large.upload(&archive, &node).await? })

@@ -1,7 +1,7 @@
 //! Inserts rows in batches. A statement costs the node more than a row, and other writers wait until the end,
 //! so many rows share a statement.
 
-use super::{Target, failed};
+use super::{ImportTarget, failed};
 use crate::backup::input::Input;
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ fn places(row: &[Value]) -> Option<String> {
 
 /// The rows of the next request.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct RowBatch {
     /// An INSERT up to its values.
     insert: String,
     width: usize,
@@ -35,11 +35,11 @@ pub(super) struct Batch {
     bytes: usize,
 }
 
-impl Batch {
+impl RowBatch {
     /// Begins without rows, for these columns.
-    pub(super) fn new(table: &str, columns: &[String]) -> Batch {
+    pub(super) fn new(table: &str, columns: &[String]) -> RowBatch {
         let insert = format!("INSERT INTO {table}({}) VALUES", columns.join(","));
-        Batch { insert, width: columns.len(), rows: Vec::new(), bytes: 0 }
+        RowBatch { insert, width: columns.len(), rows: Vec::new(), bytes: 0 }
     }
 
     /// Takes a row, which begins on this line.
@@ -63,7 +63,7 @@ impl Batch {
     }
 
     /// Inserts the batch, and returns its number of rows. A row that doesn't fit ends the import.
-    pub(super) fn send<T: Target>(&mut self, target: &mut T, input: &Input) -> Result<u64, T::Error> {
+    pub(super) fn send<T: ImportTarget>(&mut self, target: &mut T, input: &Input) -> Result<u64, T::Error> {
         if self.rows.is_empty() {
             return Ok(0);
         }

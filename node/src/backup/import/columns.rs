@@ -4,7 +4,7 @@
 //! the same number of decimals, like amounts. `007`, `1e5`, and numbers of more digits than SQLite keeps are
 //! texts.
 
-use super::rows::Row;
+use super::rows::TextRow;
 
 /// Statistics of a column's values.
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,7 +95,7 @@ pub(super) fn heading(text: &str) -> String {
 
 /// The names of columns with these headings. A column without a heading is named by its place, and equal
 /// headings get a number.
-pub(super) fn names(header: &Row) -> Vec<String> {
+pub(super) fn names(header: &TextRow) -> Vec<String> {
     let headings: Vec<String> = header.fields.iter().map(|field| heading(&field.text)).collect();
     let mut names: Vec<String> = Vec::with_capacity(headings.len());
     for (at, heading) in headings.iter().enumerate() {
@@ -180,7 +180,7 @@ mod tests {
     fn each_column_has_a_name_of_its_own() {
         let names = |headings: &[&str]| {
             let field = |text: &&str| Field { text: (*text).to_owned(), is_quoted: false };
-            super::names(&Row { line: 1, fields: headings.iter().map(field).collect() })
+            super::names(&TextRow { line: 1, fields: headings.iter().map(field).collect() })
         };
         assert_eq!(names(&["", "a", "A", "a", "a_2"]), ["column_1", "a", "A_3", "a_4", "a_2"]);
         assert_eq!(names(&[" unit\nprice ", "x\u{a0}"]), ["unit price", "x"]);

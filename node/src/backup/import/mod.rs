@@ -17,13 +17,13 @@ mod staged;
 use crate::backup::input::Input;
 use crate::sql::keywords::quoted;
 use crate::sql::request::blob_literal;
-use batch::Batch;
+use batch::RowBatch;
 use encoding_rs::Encoding;
 pub use numbers::Commas;
 pub use plan::{Plan, looks_like_rows};
-use rows::{Field, Row, Rows};
+use rows::{Field, TextRow, TextRows};
 use serde_json::{Value, json};
-pub use staged::{Work, import};
+pub use staged::{ImportJob, import};
 use std::io::BufRead;
 
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ impl ImportError {
 }
 
 /// A transaction that takes rows.
-pub trait Target {
+pub trait ImportTarget {
     type Error: From<ImportError>;
 
     /// Runs statements, each with its values. Returns the number and the error of one that has failed, which
@@ -51,7 +51,7 @@ pub trait Target {
 
 /// The user's options for a file.
 #[derive(Debug, Default)]
-pub struct Options {
+pub struct ImportOptions {
     /// The table for its rows.
     pub table: String,
     /// The separator of its columns; detected if not given.
@@ -91,7 +91,7 @@ pub fn encoding(name: &str) -> Result<&'static Encoding, String> {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Column {
+pub struct ImportColumn {
     pub name: String,
     /// As declared.
     pub kind: String,
@@ -99,7 +99,7 @@ pub struct Column {
     pub commas: Option<Commas>,
 }
 
-impl Column {
+impl ImportColumn {
     /// Whether it converts texts to numbers, by SQLite's rules of affinity.
     fn is_number(&self) -> bool {
         let kind = self.kind.to_ascii_uppercase();
@@ -112,17 +112,18 @@ fn failed(input: &Input, line: u64, why: &str) -> ImportError {
     ImportError::said(format!("{}: line {line}: {why}; nothing is imported", input.name))
 }
 
-fn next(input: &Input, rows: &mut Rows<impl BufRead>) -> Result<Option<Row>, ImportError> {
+fn next(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextRow>, ImportError> {
     rows.next().map_err(|error| ImportError::said(format!("{}: {error}", input.name)))
 }
 
 impl Plan<'_> {
     /// Inserts all rows, and reports their number after each batch. Returns the total.
-    pub fn load<T: Target>(&self, target: &mut T, progress: &dyn Fn(u64)) -> Result<u64, T::Error> {
+    pub fn load<T: ImportTarget>(&self, target: &mut T, progress: &dyn Fn(u64)) -> Result<u64, T::Error> {
         let table = quoted(&self.options.table);
         let mut first = Vec::new();
         if self.is_new {
-            let column = |(_, column): &(usize, Column)| format!("{} {}", quoted(&column.name), column.kind);
+            let column =
+                |(_, column): &(usize, ImportColumn)| format!("{} {}", quoted(&column.name), column.kind);
             let columns: Vec<_> = self.columns.iter().map(column).collect();
             first.push(json!(format!("CREATE TABLE {table}({})", columns.join(", "))));
         } else if self.options.does_replace {
@@ -137,10 +138,10 @@ impl Plan<'_> {
             return Ok(0);
         }
         let names: Vec<_> = self.columns.iter().map(|(_, column)| quoted(&column.name)).collect();
-        let mut batch = Batch::new(&table, &names);
+        let mut batch = RowBatch::new(&table, &names);
 
         let said = |error: std::io::Error| ImportError::said(format!("{}: {error}", self.input.name));
-        let mut rows = Rows::new(self.input.text(self.encoding).map_err(said)?, self.shape);
+        let mut rows = TextRows::new(self.input.text(self.encoding).map_err(said)?, self.shape);
         for _ in 0..self.begins {
             next(self.input, &mut rows)?;
         }
@@ -165,15 +166,15 @@ impl Plan<'_> {
     }
 
     /// The values of a row for the columns.
-    fn values(&self, mut row: Row) -> Vec<Value> {
-        let value = |(at, column): &(usize, Column)| match row.fields.get_mut(*at) {
+    fn values(&self, mut row: TextRow) -> Vec<Value> {
+        let value = |(at, column): &(usize, ImportColumn)| match row.fields.get_mut(*at) {
             Some(field) => self.value(*at, field, column),
             None => Value::Null,
         };
         self.columns.iter().map(value).collect()
     }
 
-    fn value(&self, at: usize, field: &mut Field, column: &Column) -> Value {
+    fn value(&self, at: usize, field: &mut Field, column: &ImportColumn) -> Value {
         let mut text = std::mem::take(&mut field.text);
         let is_quoted = field.is_quoted && !self.habits.quotes;
         if at > 0 && !field.is_quoted && self.habits.spaces {

@@ -3,9 +3,9 @@
 
 use super::columns::{Values, heading, names};
 use super::numbers::{Commas, Numbers, Strays};
-use super::rows::{Field, Row, Rows};
-use super::shape::{Sample, Separator, Shape};
-use super::{Column, ImportError, Options, failed, next};
+use super::rows::{Field, TextRow, TextRows};
+use super::shape::{Separator, Shape, TextSample};
+use super::{ImportColumn, ImportError, ImportOptions, failed, next};
 use crate::backup::input::Input;
 use crate::sql::words::{Word, words};
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
@@ -22,7 +22,7 @@ const LOOK: u64 = 10_000;
 #[derive(Debug)]
 pub struct Plan<'a> {
     pub(super) input: &'a Input,
-    pub(super) options: &'a Options,
+    pub(super) options: &'a ImportOptions,
     pub(super) encoding: &'static Encoding,
     pub(super) shape: Shape,
     /// Rows before the first that goes into the table.
@@ -31,7 +31,7 @@ pub struct Plan<'a> {
     pub(super) width: Width,
     pub(super) habits: Habits,
     /// The table's column for each value of a row.
-    pub columns: Vec<(usize, Column)>,
+    pub columns: Vec<(usize, ImportColumn)>,
     /// The statement that creates the table, if it is new.
     pub is_new: bool,
     /// Rows to insert.
@@ -50,7 +50,7 @@ pub(super) struct Habits {
 }
 
 impl Habits {
-    fn take(&mut self, row: &Row) {
+    fn take(&mut self, row: &TextRow) {
         self.quotes &= row.fields.iter().all(|field| field.is_quoted);
         let mut others = row.fields.iter().skip(1).filter(|field| !field.is_quoted && !field.text.is_empty());
         self.spaces &= others.all(|field| field.text.starts_with(' '));
@@ -79,7 +79,7 @@ impl Seen {
     }
 
     /// The numbers with commas that the column has.
-    fn with_commas(&self, options: &Options, separator: u8) -> Option<&Numbers> {
+    fn with_commas(&self, options: &ImportOptions, separator: u8) -> Option<&Numbers> {
         let is_meant = |numbers: &&Numbers| match options.commas {
             Some(said) => numbers.commas == said,
             // Where commas separate the columns, `"1,2"` may as well be a list.
@@ -90,7 +90,7 @@ impl Seen {
     }
 
     /// Warnings about the values of a column that looks like numbers.
-    fn doubt(&self, column: &Column, options: &Options, is_new: bool) -> Option<String> {
+    fn doubt(&self, column: &ImportColumn, options: &ImportOptions, is_new: bool) -> Option<String> {
         if options.is_literal || column.commas.is_some() || !(is_new || column.is_number()) {
             return None;
         }
@@ -120,7 +120,7 @@ pub(super) struct Width {
 
 impl Width {
     /// A row that fits. Some programs end each row with a separator.
-    pub(super) fn take(self, row: &Row) -> Result<(), String> {
+    pub(super) fn take(self, row: &TextRow) -> Result<(), String> {
         let surplus = row.fields.get(self.most..).unwrap_or_default();
         if row.fields.len() >= self.least && surplus.iter().all(Field::is_empty) {
             return Ok(());
@@ -131,7 +131,7 @@ impl Width {
     }
 
     /// Whether it is no row. A single column may be empty.
-    pub(super) fn skips(self, row: &Row) -> bool {
+    pub(super) fn skips(self, row: &TextRow) -> bool {
         self.most != 1 && (row.is_blank() || (self.skips_empty && row.fields.iter().all(Field::is_empty)))
     }
 }
@@ -141,8 +141,8 @@ impl<'a> Plan<'a> {
     pub fn new(
         may_go_on: &dyn Fn() -> bool,
         input: &'a Input,
-        options: &'a Options,
-        known: &[Column],
+        options: &'a ImportOptions,
+        known: &[ImportColumn],
     ) -> Result<Plan<'a>, ImportError> {
         let said = |error: std::io::Error| ImportError::said(format!("{}: {error}", input.name));
         let encoding = match options.encoding {
@@ -159,12 +159,12 @@ impl<'a> Plan<'a> {
         };
         let shape = Shape { separator, end: sample.end() };
 
-        let mut rows = Rows::new(input.text(encoding).map_err(said)?, shape);
+        let mut rows = TextRows::new(input.text(encoding).map_err(said)?, shape);
         for _ in 0..begins {
             next(input, &mut rows)?;
         }
         let mut first = next(input, &mut rows)?;
-        while known.len() != 1 && first.as_ref().is_some_and(Row::is_blank) {
+        while known.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {
             begins += 1;
             first = next(input, &mut rows)?;
         }
@@ -283,11 +283,11 @@ fn is_script(text: &str) -> bool {
 }
 
 /// The beginning of a text.
-fn head(from: impl Read) -> std::io::Result<Sample> {
+fn head(from: impl Read) -> std::io::Result<TextSample> {
     let mut text = Vec::new();
     from.take(SAMPLE).read_to_end(&mut text)?;
     let is_whole = (text.len() as u64) < SAMPLE;
-    Ok(Sample { text, is_whole })
+    Ok(TextSample { text, is_whole })
 }
 
 /// Detects the encoding of a text: UTF-16 without a mark has zeros beside its ASCII characters.
@@ -300,7 +300,7 @@ fn unmarked(head: &[u8]) -> &'static Encoding {
     }
 }
 
-fn separator(input: &Input, sample: &Sample, options: &Options) -> Result<u8, ImportError> {
+fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Result<u8, ImportError> {
     match sample.separator(options.skip) {
         Separator::Sure(separator) | Separator::Likely(separator) => Ok(separator),
         Separator::None => Ok(b','),
@@ -316,7 +316,7 @@ fn separator(input: &Input, sample: &Sample, options: &Options) -> Result<u8, Im
 }
 
 /// Whether the first row has headings rather than values.
-fn has_header(first: &Row, options: &Options, known: &[Column]) -> Result<bool, String> {
+fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) -> Result<bool, String> {
     if known.is_empty() {
         let is_value =
             |text: &str| text.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit());
@@ -345,17 +345,21 @@ fn has_header(first: &Row, options: &Options, known: &[Column]) -> Result<bool, 
     }
 }
 
-fn place(known: &[Column], name: &str) -> Option<usize> {
+fn place(known: &[ImportColumn], name: &str) -> Option<usize> {
     known.iter().position(|column| heading(&column.name).eq_ignore_ascii_case(name))
 }
 
-fn column(name: String, values: &Seen, options: &Options) -> Column {
+fn column(name: String, values: &Seen, options: &ImportOptions) -> ImportColumn {
     let kind = if options.is_literal { "TEXT" } else { values.values.declared() };
-    Column { name, kind: kind.into(), commas: None }
+    ImportColumn { name, kind: kind.into(), commas: None }
 }
 
 /// The columns of a new table, without those that have neither heading nor values.
-fn made(header: &Row, values: &[Seen], options: &Options) -> Result<Vec<(usize, Column)>, String> {
+fn made(
+    header: &TextRow,
+    values: &[Seen],
+    options: &ImportOptions,
+) -> Result<Vec<(usize, ImportColumn)>, String> {
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
     // A first column without heading has the names of the rows.
     let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.is_used);
@@ -372,12 +376,12 @@ fn made(header: &Row, values: &[Seen], options: &Options) -> Result<Vec<(usize, 
 
 /// The columns of a table with these headings.
 fn matched(
-    header: &Row,
+    header: &TextRow,
     values: &[Seen],
-    options: &Options,
-    known: &[Column],
-) -> Result<Vec<(usize, Column)>, String> {
-    let mut found: Vec<(usize, Column)> = Vec::new();
+    options: &ImportOptions,
+    known: &[ImportColumn],
+) -> Result<Vec<(usize, ImportColumn)>, String> {
+    let mut found: Vec<(usize, ImportColumn)> = Vec::new();
     for (at, name) in names(header).into_iter().enumerate() {
         let text = heading(&header.fields[at].text);
         match place(known, &name) {

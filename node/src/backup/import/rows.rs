@@ -9,7 +9,7 @@ use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Row {
+pub(super) struct TextRow {
     /// The line where it begins, from 1.
     pub(super) line: u64,
     pub(super) fields: Vec<Field>,
@@ -29,7 +29,7 @@ impl Field {
     }
 }
 
-impl Row {
+impl TextRow {
     /// Whether its line has only spaces.
     pub(super) fn is_blank(&self) -> bool {
         matches!(&self.fields[..], [only] if only.text.trim().is_empty() && !only.is_quoted)
@@ -48,21 +48,21 @@ enum At {
     Closed(usize, usize),
 }
 
-pub(super) struct Rows<R> {
+pub(super) struct TextRows<R> {
     input: R,
     shape: Shape,
     /// Lines taken.
     lines: u64,
 }
 
-impl<R: BufRead> Rows<R> {
+impl<R: BufRead> TextRows<R> {
     /// The input is UTF-8 without a byte-order mark.
-    pub(super) fn new(input: R, shape: Shape) -> Rows<R> {
-        Rows { input, shape, lines: 0 }
+    pub(super) fn new(input: R, shape: Shape) -> TextRows<R> {
+        TextRows { input, shape, lines: 0 }
     }
 
     /// The next row; `None` after the last.
-    pub(super) fn next(&mut self) -> io::Result<Option<Row>> {
+    pub(super) fn next(&mut self) -> io::Result<Option<TextRow>> {
         let line = self.lines + 1;
         let bad = |why: &str| io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"));
         let mut bytes = Vec::new();
@@ -116,7 +116,7 @@ impl<R: BufRead> Rows<R> {
             last = &last[..last.len() - 1];
         }
         fields.push(take(last, begin, field).map_err(bad)?);
-        Ok(Some(Row { line, fields }))
+        Ok(Some(TextRow { line, fields }))
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
     const COMMAS: Shape = Shape { separator: b',', end: b'\n' };
 
     fn rows(text: &str, shape: Shape) -> Result<Vec<(u64, Vec<String>)>, String> {
-        let mut rows = Rows::new(text.as_bytes(), shape);
+        let mut rows = TextRows::new(text.as_bytes(), shape);
         let mut all = Vec::new();
         while let Some(row) = rows.next().map_err(|why| why.to_string())? {
             all.push((row.line, row.fields.into_iter().map(|field| field.text).collect()));
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn what_is_quoted_and_what_is_blank() {
-        let row = |text: &str| Rows::new(text.as_bytes(), COMMAS).next().unwrap().unwrap();
+        let row = |text: &str| TextRows::new(text.as_bytes(), COMMAS).next().unwrap().unwrap();
         assert!(row("\n").is_blank() && row("\r\n").is_blank());
         assert!(!row("\"\"\n").is_blank() && !row(",\n").is_blank());
         let quoted: Vec<bool> = row(",\"\",x,\"x\"").fields.iter().map(|field| field.is_quoted).collect();
@@ -200,7 +200,7 @@ mod tests {
             let said = rows(text, COMMAS).unwrap_err();
             assert!(said.starts_with(why), "{text:?}: {said}");
         }
-        let mut rows = Rows::new(&b"\xff\n"[..], COMMAS);
+        let mut rows = TextRows::new(&b"\xff\n"[..], COMMAS);
         assert_eq!(rows.next().unwrap_err().kind(), ErrorKind::InvalidData);
     }
 }

@@ -2,7 +2,7 @@
 //! `sep=;`, as for spreadsheets, names the separator; otherwise it is the one with which all rows have the
 //! same number of columns.
 
-use super::rows::Rows;
+use super::rows::TextRows;
 
 /// Separators that are detected.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -20,7 +20,7 @@ pub(super) struct Shape {
 
 /// The beginning of a text.
 #[derive(Debug)]
-pub(super) struct Sample {
+pub(super) struct TextSample {
     pub(super) text: Vec<u8>,
     /// Whether the text ends there.
     pub(super) is_whole: bool,
@@ -39,7 +39,7 @@ pub(super) enum Separator {
     None,
 }
 
-impl Sample {
+impl TextSample {
     /// The separator that a first line `sep=;` names.
     pub(super) fn declared(&self) -> Option<u8> {
         let line = self.text.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
@@ -92,7 +92,7 @@ impl Sample {
 
     /// How many columns the rows have.
     fn counts(&self, shape: Shape, skip: u64) -> Vec<usize> {
-        let mut rows = Rows::new(&self.text[..], shape);
+        let mut rows = TextRows::new(&self.text[..], shape);
         let mut counts = Vec::new();
         for _ in 0..skip {
             let _ = rows.next();
@@ -120,8 +120,8 @@ impl Sample {
 mod tests {
     use super::*;
 
-    fn sample(text: &str) -> Sample {
-        Sample { text: text.into(), is_whole: true }
+    fn sample(text: &str) -> TextSample {
+        TextSample { text: text.into(), is_whole: true }
     }
 
     #[test]
@@ -141,7 +141,7 @@ mod tests {
         ] {
             assert_eq!(sample(text).separator(0), found, "{text}");
         }
-        let cut = Sample { text: b"a;b;c\n1;2;3\n4;".into(), is_whole: false };
+        let cut = TextSample { text: b"a;b;c\n1;2;3\n4;".into(), is_whole: false };
         assert_eq!(cut.separator(0), Sure(b';'));
         assert_eq!(sample("Sales 2024, all\na;b\n1;2\n").separator(1), Sure(b';'));
     }

@@ -1,7 +1,7 @@
 //! Imports the rows of a file that a node has received, through a connection like an app's, in one
 //! transaction.
 
-use super::{Column, ImportError, Options, Plan, Target};
+use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::load::{LoadError, PATIENCE, Staged, not_written, sqlite};
 use crate::backup::stop::Stop;
 use crate::db::own_writer::GateLog;
@@ -14,8 +14,8 @@ use serde_json::Value;
 use std::path::Path;
 
 #[derive(Debug)]
-pub struct Work {
-    pub options: Options,
+pub struct ImportJob {
+    pub options: ImportOptions,
     /// Only returns the plan, without a change.
     pub is_preview: bool,
     /// Enforces foreign keys.
@@ -27,7 +27,7 @@ pub struct Imported {
     pub rows: u64,
     /// Whether the table was created for them.
     pub is_new: bool,
-    pub columns: Vec<Column>,
+    pub columns: Vec<ImportColumn>,
     /// Warnings about them.
     pub doubts: Vec<String>,
 }
@@ -47,7 +47,7 @@ struct Writer<'a> {
     stop: &'a Stop,
 }
 
-impl Target for Writer<'_> {
+impl ImportTarget for Writer<'_> {
     type Error = LoadError;
 
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, LoadError> {
@@ -74,7 +74,7 @@ impl Target for Writer<'_> {
 /// Imports the rows of a file into a table.
 pub fn import(
     staged: &Staged,
-    Work { options, is_preview, foreign_keys }: &Work,
+    ImportJob { options, is_preview, foreign_keys }: &ImportJob,
     (database, socket): (&Path, &Path),
     stop: &Stop,
 ) -> Result<Imported, LoadError> {
@@ -97,9 +97,9 @@ pub fn import(
 }
 
 /// The columns of a table that rows can be put into; none if there is no such table.
-fn columns(connection: &Connection, table: &str) -> rusqlite::Result<Vec<Column>> {
+fn columns(connection: &Connection, table: &str) -> rusqlite::Result<Vec<ImportColumn>> {
     let mut find = connection.prepare("SELECT name, type FROM pragma_table_info(?)")?;
-    let found =
-        find.query_map([table], |row| Ok(Column { name: row.get(0)?, kind: row.get(1)?, commas: None }))?;
+    let found = find
+        .query_map([table], |row| Ok(ImportColumn { name: row.get(0)?, kind: row.get(1)?, commas: None }))?;
     found.collect()
 }

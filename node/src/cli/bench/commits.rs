@@ -4,7 +4,7 @@
 use super::floor::Floor;
 use super::postgres::Postgres;
 use super::processor::Spent;
-use super::trace::{self, Step};
+use super::trace::{self, TracedStep};
 use super::{CREATE, Scene, Turn, WARM_UP, commit, commits, middle, plain, say, sorted, tell};
 use crate::config::args::BenchArgs;
 use anyhow::Context as _;
@@ -143,7 +143,7 @@ pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
     if !args.app.json {
         say!("µs after the app began; logging the steps takes time, too");
         say!("medians of {:>6} commits   of the slowest hundredth", times.len());
-        for Step { what, micros, slowest } in &steps {
+        for TracedStep { what, micros, slowest } in &steps {
             say!("{micros:>25} {slowest:>26}  {what}");
         }
     }

@@ -7,7 +7,7 @@
 
 use super::client::{authorization, wants_user};
 use super::postgres::Postgres;
-use super::stream::{Stream, Target};
+use super::stream::{ServerAddress, Stream};
 use super::{Scene, Turn, WARM_UP, directory, middle, plain, tell};
 use crate::config::args::BenchHttpArgs;
 use anyhow::{Context as _, bail, ensure};
@@ -42,7 +42,7 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
     };
     let user = args.user.as_deref().map(authorization);
     let connect = |url: &String| {
-        let target = Target::new(url, args.cacert.as_deref(), args.insecure)?;
+        let target = ServerAddress::new(url, args.cacert.as_deref(), args.insecure)?;
         let server = Server { target, user: user.clone() };
         server.execute(&json!([CREATE, [INSERT, BODY]]))?;
         anyhow::Ok(server)
@@ -163,7 +163,7 @@ fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Resu
 
 /// The server, and the user of the requests.
 struct Server {
-    target: Target,
+    target: ServerAddress,
     /// The value of the header.
     user: Option<String>,
 }

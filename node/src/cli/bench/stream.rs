@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Where a server is, and how it is spoken to.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct ServerAddress {
     /// With its scheme.
     pub(super) url: String,
     /// `HOST:PORT`.
@@ -24,9 +24,9 @@ pub(super) struct Target {
     tls: Option<Arc<ClientConfig>>,
 }
 
-impl Target {
+impl ServerAddress {
     /// From a URL, `http://HOST:PORT` or `https://HOST:PORT`; without a scheme it is the former.
-    pub(super) fn new(url: &str, cacert: Option<&Path>, insecure: bool) -> anyhow::Result<Target> {
+    pub(super) fn new(url: &str, cacert: Option<&Path>, insecure: bool) -> anyhow::Result<ServerAddress> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         let address = rest.trim_end_matches('/');
         if address.is_empty() || address.contains('/') || !["http", "https"].contains(&scheme) {
@@ -41,7 +41,7 @@ impl Target {
             }
             (_, cacert) => Some(Arc::new(config(cacert.filter(|_| !insecure))?)),
         };
-        Ok(Target { url: format!("{scheme}://{address}"), address: address.to_owned(), tls })
+        Ok(ServerAddress { url: format!("{scheme}://{address}"), address: address.to_owned(), tls })
     }
 
     /// A connection that is ready for requests. A peer that is silent for so long is given up.
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn urls() {
-        let url = |url: &str, insecure| Target::new(url, None, insecure).map(|target| target.url);
+        let url = |url: &str, insecure| ServerAddress::new(url, None, insecure).map(|target| target.url);
         for given in ["127.0.0.1:4001", "http://127.0.0.1:4001", "http://127.0.0.1:4001/"] {
             assert_eq!(url(given, false).unwrap(), "http://127.0.0.1:4001");
         }

@@ -30,7 +30,7 @@ const STEPS: [(&str, &str, usize); 9] = [
 
 /// A step, and its time after the app began to commit.
 #[derive(Debug, serde::Serialize)]
-pub(super) struct Step {
+pub(super) struct TracedStep {
     pub(super) what: String,
     /// The median of all commits.
     pub(super) micros: u64,
@@ -73,7 +73,7 @@ pub(super) fn steps(
     cluster: &LocalCluster,
     leader: u64,
     commits: &[(u64, u64)],
-) -> anyhow::Result<Vec<Step>> {
+) -> anyhow::Result<Vec<TracedStep>> {
     let logs: Vec<_> = cluster.nodes.iter().map(|node| (node.id, node.log())).collect();
     let (mut own, mut others) = (Vec::new(), Vec::new());
     for (id, log) in &logs {
@@ -93,7 +93,7 @@ pub(super) fn steps(
     let mut steps = Vec::new();
     for (n, what) in (1..).zip(names.chain(["app: transaction ended".into()])) {
         let median = |lines: &[Vec<u64>]| middle(lines.iter().map(|line| line[n] as f64)) as u64;
-        steps.push(Step { what, micros: median(&lines), slowest: median(slowest) });
+        steps.push(TracedStep { what, micros: median(&lines), slowest: median(slowest) });
     }
     steps.sort_by_key(|step| step.micros);
     Ok(steps)

@@ -7,7 +7,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 
 /// The fields of a line, without its events.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
-pub(super) struct Head {
+pub(super) struct LineHead {
     /// The log entry.
     #[serde(default)]
     pub(super) index: u64,
@@ -23,15 +23,15 @@ pub(super) struct Head {
     pub(super) error: Option<String>,
 }
 
-impl Head {
+impl LineHead {
     /// For a line that only reports the last entry that was read.
-    pub(super) fn mark(index: u64) -> Head {
-        Head { index, ..Head::default() }
+    pub(super) fn mark(index: u64) -> LineHead {
+        LineHead { index, ..LineHead::default() }
     }
 
     /// For a line with events. `more`: the next line continues the transaction.
-    pub(super) fn part(index: u64, more: bool) -> Head {
-        Head { events: Some(IgnoredAny), more, ..Head::mark(index) }
+    pub(super) fn part(index: u64, more: bool) -> LineHead {
+        LineHead { events: Some(IgnoredAny), more, ..LineHead::mark(index) }
     }
 
     /// Whether the line only reports the last entry that was read.
@@ -41,7 +41,7 @@ impl Head {
 }
 
 /// Takes a line with its end, and what it says.
-pub(super) type Take<'a> = &'a mut dyn FnMut(&Head, &[u8]) -> anyhow::Result<()>;
+pub(super) type TakeLine<'a> = &'a mut dyn FnMut(&LineHead, &[u8]) -> anyhow::Result<()>;
 
 pub(super) struct Lines<R> {
     from: BufReader<R>,
@@ -54,7 +54,7 @@ impl<R: Read> Lines<R> {
     }
 
     /// `None`: there are no more whole ones.
-    pub(super) fn next(&mut self) -> io::Result<Option<(Head, &[u8])>> {
+    pub(super) fn next(&mut self) -> io::Result<Option<(LineHead, &[u8])>> {
         self.line.clear();
         self.from.read_until(b'\n', &mut self.line)?;
         if !self.line.ends_with(b"\n") {

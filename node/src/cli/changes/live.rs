@@ -5,8 +5,8 @@
 //! parts of a large transaction in a file until the last part has arrived. Transactions that the nodes have
 //! deleted come from the archive, if there is one.
 
-use super::lines::{Head, Lines, Take};
-use super::nodes::{Nodes, Refused, answered};
+use super::lines::{LineHead, Lines, TakeLine};
+use super::nodes::{FeedError, FeedNodes, answered};
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
 use std::io::{Read, Seek as _, Write as _};
@@ -26,7 +26,7 @@ const GONE: u16 = 410;
 
 /// The reader of one database.
 pub(super) struct Live {
-    pub(super) nodes: Nodes,
+    pub(super) nodes: FeedNodes,
     /// `db=NAME&tables=a,b`
     pub(super) what: String,
     /// The last entry that was passed on. `None`: begin with the next transaction.
@@ -47,7 +47,7 @@ enum End {
 
 impl Live {
     /// Passes on all changes until the database is dropped.
-    pub(super) fn follow(&mut self, take: Take<'_>) -> anyhow::Result<()> {
+    pub(super) fn follow(&mut self, take: TakeLine<'_>) -> anyhow::Result<()> {
         loop {
             let before = self.last;
             let end = match (self.open(), before) {
@@ -87,7 +87,7 @@ impl Live {
     }
 
     /// Passes on the changes that the archive has since a moment.
-    pub(super) fn read_archive(&mut self, from: &str, take: Take<'_>) -> anyhow::Result<()> {
+    pub(super) fn read_archive(&mut self, from: &str, take: TakeLine<'_>) -> anyhow::Result<()> {
         let mut from = escape(from);
         loop {
             let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.what);
@@ -102,7 +102,7 @@ impl Live {
         }
     }
 
-    fn open(&mut self) -> Result<impl Read + use<>, Refused> {
+    fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
         let path = format!("/db/changes?{}{from}", self.what);
         let answer = self.nodes.ask(|client| answered(client, client.stream(&path, BEGIN, SILENCE)))?;
@@ -113,8 +113,8 @@ impl Live {
     fn read(
         &mut self,
         stream: impl Read,
-        take: Take<'_>,
-        mut is_last: impl FnMut(&mut Nodes, &Head) -> Option<End>,
+        take: TakeLine<'_>,
+        mut is_last: impl FnMut(&mut FeedNodes, &LineHead) -> Option<End>,
     ) -> anyhow::Result<End> {
         let mut lines = Lines::new(stream);
         let mut held = SpooledTempFile::new(HELD);

@@ -23,13 +23,13 @@ const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// A refusal or a failed request.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
-pub(super) struct Refused {
+pub(super) struct FeedError {
     /// The HTTP status, if the node answered.
     pub(super) status: Option<u16>,
     pub(super) why: String,
 }
 
-impl Refused {
+impl FeedError {
     /// Whether a repeated request would get the same answer.
     fn is_final(&self) -> bool {
         self.status.is_some_and(|status| (400..500).contains(&status) && status != 408 && status != 429)
@@ -38,7 +38,7 @@ impl Refused {
 
 /// The known nodes. Each request goes to one of them.
 #[derive(Clone, Debug)]
-pub(super) struct Nodes {
+pub(super) struct FeedNodes {
     client: Client,
     known: Vec<String>,
     /// The first `named` ones are those that the user gave.
@@ -50,9 +50,9 @@ pub(super) struct Nodes {
     has_said: bool,
 }
 
-impl Nodes {
+impl FeedNodes {
     /// The nodes that a command's flag names, separated by commas.
-    pub(super) fn named(args: &ClientArgs) -> anyhow::Result<Nodes> {
+    pub(super) fn named(args: &ClientArgs) -> anyhow::Result<FeedNodes> {
         let mut named = args.http_addr.split(',');
         let first = named.next().unwrap_or_default().to_owned();
         let client = Client::with(&ClientArgs { http_addr: first, ..args.clone() })?;
@@ -62,12 +62,12 @@ impl Nodes {
             known.push(client.at(address).address().to_owned());
         }
         let named = known.len();
-        Ok(Nodes { client, known, named, at: 0, learnt: None, looked: None, has_said: false })
+        Ok(FeedNodes { client, known, named, at: 0, learnt: None, looked: None, has_said: false })
     }
 
     /// Asks one node after the other until one returns a result, or until all that answer refuse for good.
     /// Tells the user once what it waits for.
-    pub(super) fn ask<T>(&mut self, what: impl Fn(&Client) -> Result<T, Refused>) -> Result<T, Refused> {
+    pub(super) fn ask<T>(&mut self, what: impl Fn(&Client) -> Result<T, FeedError>) -> Result<T, FeedError> {
         let (mut tries, mut last_word) = (0, None);
         loop {
             let refused = match what(&self.client) {
@@ -81,7 +81,7 @@ impl Nodes {
             tries += 1;
             let is_round = tries % self.known.len() == 0;
             let why = refused.why.clone();
-            last_word = last_word.or(Some(refused).filter(Refused::is_final));
+            last_word = last_word.or(Some(refused).filter(FeedError::is_final));
             if is_round {
                 match last_word {
                     Some(refused) => return Err(refused),
@@ -147,16 +147,16 @@ impl Nodes {
         answer.is_ok_and(|answer| answer.status() == 503 && said(answer).contains("[-]leader"))
     }
 
-    pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, Refused> {
+    pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FeedError> {
         let body = body.to_string();
         self.ask(|client| {
             let mut response = answered(client, client.send(path, &body, PATIENCE))?;
             let answer: Result<Value, _> = response.body_mut().read_json();
-            let answer = answer.map_err(|why| Refused { status: None, why: told(&why) })?;
+            let answer = answer.map_err(|why| FeedError { status: None, why: told(&why) })?;
             // For example, the error of a statement that a change of leader interrupted.
             let failed = answer["error"].as_str().or(answer["results"][0]["error"].as_str());
             match failed {
-                Some(why) => Err(Refused { status: None, why: format!("{}: {why}", client.address()) }),
+                Some(why) => Err(FeedError { status: None, why: format!("{}: {why}", client.address()) }),
                 None => Ok(answer),
             }
         })
@@ -167,14 +167,14 @@ impl Nodes {
 pub(super) fn answered(
     client: &Client,
     answer: Result<Response<Body>, ureq::Error>,
-) -> Result<Response<Body>, Refused> {
+) -> Result<Response<Body>, FeedError> {
     let at = client.address();
     let response = answer
-        .map_err(|why| Refused { status: None, why: format!("{at} does not answer ({})", told(&why)) })?;
+        .map_err(|why| FeedError { status: None, why: format!("{at} does not answer ({})", told(&why)) })?;
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),
-        401 => Err(Refused { status: Some(status), why: wants_user(at) }),
-        _ => Err(Refused { status: Some(status), why: format!("{at}: {}", said(response)) }),
+        401 => Err(FeedError { status: Some(status), why: wants_user(at) }),
+        _ => Err(FeedError { status: Some(status), why: format!("{at}: {}", said(response)) }),
     }
 }

@@ -5,7 +5,7 @@
 //! URL's host and a hash of the whole URL. An update succeeds only if the stored position is the one that the
 //! command stored last: of two commands with the same target, the second one fails.
 
-use super::nodes::{Nodes, Refused};
+use super::nodes::{FeedError, FeedNodes};
 use crate::core::text::hex;
 use anyhow::bail;
 use ring::digest::{SHA256, digest};
@@ -24,7 +24,7 @@ const CONFLICT: u16 = 409;
 
 /// Position of a webhook in the changes of a database.
 pub(super) struct Position {
-    nodes: Nodes,
+    nodes: FeedNodes,
     of: [String; 2],
     /// The last entry that the receiver has. `None`: nothing was sent yet.
     pub(super) at: Option<u64>,
@@ -32,7 +32,7 @@ pub(super) struct Position {
 
 impl Position {
     /// Reads the position, and creates its row if there is none.
-    pub(super) fn find(mut nodes: Nodes, database: &str, url: &Url) -> anyhow::Result<Position> {
+    pub(super) fn find(mut nodes: FeedNodes, database: &str, url: &Url) -> anyhow::Result<Position> {
         match nodes.post(&format!("/db/create?db={DATABASE}"), &json!([])) {
             Err(refused) if refused.status != Some(CONFLICT) => return Err(refused.into()),
             _ => {}
@@ -68,11 +68,11 @@ impl Position {
         Ok(())
     }
 
-    fn execute(&mut self, statements: &Value) -> Result<Value, Refused> {
+    fn execute(&mut self, statements: &Value) -> Result<Value, FeedError> {
         self.nodes.post(&format!("/db/execute?db={DATABASE}"), statements)
     }
 
-    fn read(&mut self) -> Result<Option<u64>, Refused> {
+    fn read(&mut self) -> Result<Option<u64>, FeedError> {
         let [database, target] = &self.of;
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
         let found = self.nodes.post(&path, &json!([[FIND, database, target]]))?;

@@ -3,8 +3,8 @@
 //! A header of the backup has its log entry. The command keeps the backup in an unlinked file, which the
 //! kernel removes when the command ends.
 
-use super::lines::{Head, Take};
-use super::nodes::{Nodes, Refused, answered};
+use super::lines::{LineHead, TakeLine};
+use super::nodes::{FeedError, FeedNodes, answered};
 use crate::archive::moment;
 use crate::cli::client::Client;
 use crate::core::rows::{self, Comparison, Go, Pages, Pair, Parents, Side, Table};
@@ -37,16 +37,21 @@ impl Pages for Copy {
         self.pages
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, rows::Error> {
+    fn read(&self, page: u32) -> Result<Bytes, rows::RowsError> {
         let mut bytes = vec![0; self.page_size];
         let at = u64::from(page - 1) * self.page_size as u64;
-        self.file.read_exact_at(&mut bytes, at).map_err(|why| rows::Error::Read(why.to_string()))?;
+        self.file.read_exact_at(&mut bytes, at).map_err(|why| rows::RowsError::Read(why.to_string()))?;
         Ok(bytes.into())
     }
 }
 
 /// Passes all rows of a database, or of these tables, to `take`, and returns the log entry of that state.
-pub(super) fn read(nodes: &mut Nodes, name: &str, wanted: &[String], take: Take<'_>) -> anyhow::Result<u64> {
+pub(super) fn read(
+    nodes: &mut FeedNodes,
+    name: &str,
+    wanted: &[String],
+    take: TakeLine<'_>,
+) -> anyhow::Result<u64> {
     let copy = nodes.ask(|client| copy(client, name))??;
     let mut lines = Lines { index: copy.index, time: moment::now(), line: None, take };
     let read = copy.hand_over(name, wanted, &mut lines);
@@ -56,12 +61,12 @@ pub(super) fn read(nodes: &mut Nodes, name: &str, wanted: &[String], take: Take<
 }
 
 /// The outer error comes from the node, the inner one from this machine.
-fn copy(client: &Client, name: &str) -> Result<anyhow::Result<Copy>, Refused> {
+fn copy(client: &Client, name: &str) -> Result<anyhow::Result<Copy>, FeedError> {
     let path = format!("/db/backup?db={name}&fmt=binary");
     let response = answered(client, client.stream(&path, PATIENCE, PATIENCE))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));
-    let broken = |why: String| Refused {
+    let broken = |why: String| FeedError {
         status: None,
         why: format!("{}: the backup broke off: {why}", client.address()),
     };
@@ -104,7 +109,7 @@ impl Copy {
         Ok(Copy { file, index, page_size, pages: pages.context("the backup is no database")? })
     }
 
-    fn hand_over(&self, name: &str, wanted: &[String], lines: &mut Lines<'_>) -> Result<(), rows::Error> {
+    fn hand_over(&self, name: &str, wanted: &[String], lines: &mut Lines<'_>) -> Result<(), rows::RowsError> {
         let side = Side::new(self)?;
         // All rows are compared with the empty state.
         let empty = Copy { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };
@@ -135,7 +140,7 @@ struct Lines<'a> {
     index: u64,
     time: u64,
     line: Option<Json>,
-    take: Take<'a>,
+    take: TakeLine<'a>,
 }
 
 impl Lines<'_> {
@@ -151,7 +156,7 @@ impl Lines<'_> {
         let Some(mut line) = self.line.take() else { return Ok(()) };
         event::end_line(&mut line, more.then_some("more"));
         line.out.push(b'\n');
-        (self.take)(&Head::part(self.index, more), &line.out).map_err(io::Error::other)
+        (self.take)(&LineHead::part(self.index, more), &line.out).map_err(io::Error::other)
     }
 
     /// A database without tables has a line, too.
@@ -160,6 +165,6 @@ impl Lines<'_> {
             return self.close(false);
         }
         let line = format!("{{\"index\":{}}}\n", self.index);
-        (self.take)(&Head::mark(self.index), line.as_bytes()).map_err(io::Error::other)
+        (self.take)(&LineHead::mark(self.index), line.as_bytes()).map_err(io::Error::other)
     }
 }

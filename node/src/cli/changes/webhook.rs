@@ -8,7 +8,7 @@
 //! again. It stores each acknowledged position in the cluster ([`super::position`]) before it sends the next
 //! request. So a restarted command repeats at most the last request.
 
-use super::lines::Head;
+use super::lines::LineHead;
 use super::position::Position;
 use crate::cli::client::{authorization, told};
 use crate::core::text::hex;
@@ -36,7 +36,7 @@ const ANSWER: u64 = 64 << 10;
 const OLD: u64 = 100;
 
 /// A line to send, and its fields.
-pub(super) type Line = (Head, Vec<u8>);
+pub(super) type Delivery = (LineHead, Vec<u8>);
 
 pub(super) struct Webhook {
     agent: ureq::Agent,
@@ -83,7 +83,7 @@ impl Webhook {
 
     /// Sends all lines that wait as one request, then stores the position. Returns once the channel is
     /// closed.
-    pub(super) fn send(&self, lines: &Receiver<Line>, position: &mut Position) -> anyhow::Result<()> {
+    pub(super) fn send(&self, lines: &Receiver<Delivery>, position: &mut Position) -> anyhow::Result<()> {
         while let Ok(first) = lines.recv() {
             let (mut body, mut next, mut received) = (self.begin.clone(), Some(first), None);
             while let Some((head, line)) = next {

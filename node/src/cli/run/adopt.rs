@@ -22,7 +22,7 @@
 
 use super::super::invite::quoted;
 use super::look;
-use super::paths::{Found, IMPORTING, Place, follow, name_of};
+use super::paths::{AppPath, IMPORTING, LinkTarget, follow, name_of};
 use crate::backup::load::{self, LoadError};
 use crate::backup::stop::Stop;
 use crate::core::files::{beside, remove_if_there, sync_dir};
@@ -147,7 +147,7 @@ impl Databases {
     /// Tells the user once that a file leads to the database of another one, and whenever it doesn't lead to the one that is named.
     fn tell_of_others(&self, file: &Path, database: &Path, name: Option<&str>) {
         let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return };
-        let place = Place { directory: &self.directory, name: found, file };
+        let place = LinkTarget { directory: &self.directory, name: found, file };
         let (is_new, shown) = (place.record(), file.display());
         match name {
             Some(name) if name != found => note!(
@@ -176,12 +176,12 @@ impl Databases {
         stop: &Stop,
     ) -> anyhow::Result<()> {
         let (file, known) = match follow(file)? {
-            Found::Ordinary(file) => (file, None),
-            Found::Interrupted { link, name } => {
+            AppPath::Ordinary(file) => (file, None),
+            AppPath::Interrupted { link, name } => {
                 put_back(&link)?;
                 (link, Some(name))
             }
-            Found::Replicated { link, database } => {
+            AppPath::Replicated { link, database } => {
                 self.check_own(&database)?;
                 let Some(link) = link else { return Ok(()) };
                 self.tell_of_others(&link, &database, name);
@@ -208,7 +208,7 @@ impl Databases {
         let may_share = name.is_some();
         let name = name.map(str::to_owned).or(known).map_or_else(|| name_of(&file), Ok)?;
         name::check(&name)?;
-        let place = Place { directory: &self.directory, name: &name, file: &file };
+        let place = LinkTarget { directory: &self.directory, name: &name, file: &file };
         if !may_share {
             place.check_free()?;
         }
@@ -262,7 +262,7 @@ impl Databases {
     fn import(
         &self,
         source: &mut Source,
-        place: Place<'_>,
+        place: LinkTarget<'_>,
         may_share: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
@@ -352,13 +352,13 @@ impl Databases {
     /// Makes an ordinary file of what an app's path leads to.
     pub(super) fn undo(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
-            Found::Ordinary(file) => {
+            AppPath::Ordinary(file) => {
                 note!("{} is no replicated database; nothing to undo", file.display());
                 return Ok(());
             }
-            Found::Interrupted { link, .. } => return put_back(&link),
-            Found::Replicated { link: Some(link), database } => (link, database),
-            Found::Replicated { .. } => {
+            AppPath::Interrupted { link, .. } => return put_back(&link),
+            AppPath::Replicated { link: Some(link), database } => (link, database),
+            AppPath::Replicated { .. } => {
                 bail!("this is the replicated database itself; copy it with quire backup")
             }
         };

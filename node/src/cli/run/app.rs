@@ -1,7 +1,7 @@
 //! The app's process: started on the node, sent the signals that come, started again if that was asked for.
 
 use super::super::node::PARENT;
-use super::claim::Claim;
+use super::claim::ClaimRequest;
 use super::course::{Course, code};
 use super::hooks::{self, Way};
 use super::keeper::{FIRST_PAUSE, Keeper, MAX_PAUSE};
@@ -10,7 +10,7 @@ use super::look;
 use super::signals::{Signals, is_from_terminal};
 use crate::db::side_file::side_path;
 use crate::db::sql;
-use crate::supervisor::{self, Offer, Settings};
+use crate::supervisor::{self, Launch, SupervisorSettings};
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -48,7 +48,7 @@ pub(super) struct App<'a> {
 }
 
 /// How a run of the app ended, with its restarts.
-pub(super) enum Outcome {
+pub(super) enum AppExit {
     /// It has ended with this status.
     Ended(u8),
     /// The claim is lost, for this reason.
@@ -66,7 +66,7 @@ pub(super) struct Restarts {
 }
 
 /// Returns once a claim is lost, if the app has one.
-async fn lost(claim: &mut Option<&mut Claim>) -> String {
+async fn lost(claim: &mut Option<&mut ClaimRequest>) -> String {
     match claim {
         Some(claim) => claim.lost().await,
         None => std::future::pending().await,
@@ -87,9 +87,9 @@ impl App<'_> {
         &self,
         keeper: &mut Keeper,
         signals: &mut Signals,
-        mut claim: Option<&mut Claim>,
+        mut claim: Option<&mut ClaimRequest>,
         Restarts { pause, has_warned }: &mut Restarts,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<AppExit> {
         if let Way::Extension(why) = &self.way
             && !*has_warned
             && hooks::is_out_of_reach(&self.program)
@@ -109,22 +109,22 @@ impl App<'_> {
                 return Err(fault);
             }
             if let Some(why) = course.moved.filter(|_| !was_asked) {
-                return Ok(Outcome::Moved(why));
+                return Ok(AppExit::Moved(why));
             }
             if !self.restarts || was_asked || status.success() {
-                return Ok(Outcome::Ended(code(status)));
+                return Ok(AppExit::Ended(code(status)));
             }
             let last = if began.elapsed() >= STEADY { Duration::ZERO } else { *pause };
             *pause = (2 * last).clamp(FIRST_PAUSE, MAX_PAUSE);
             note!("the app has ended ({status}), and is started again in {pause:?}");
             tokio::select! {
-                signal = signals.end() => return Ok(Outcome::Ended(128 + signal as u8)),
+                signal = signals.end() => return Ok(AppExit::Ended(128 + signal as u8)),
                 why = keeper.keep() => return Err(why),
-                why = lost(&mut claim) => return Ok(Outcome::Moved(why)),
+                why = lost(&mut claim) => return Ok(AppExit::Moved(why)),
                 () = sleep(*pause) => {}
             }
             if claim.is_some() {
-                return Ok(Outcome::Failed);
+                return Ok(AppExit::Failed);
             }
         }
     }
@@ -141,12 +141,16 @@ impl App<'_> {
             command.env_remove(supervisor::VARIABLE);
             return command.spawn().context("can't start the app");
         }
-        let offer = Offer::new(command.as_std_mut()).context("can't start the app")?;
+        let offer = Launch::new(command.as_std_mut()).context("can't start the app")?;
         let child = command.spawn().context("can't start the app")?;
         // Database drivers often hide the reason of an error, so the extension prints it.
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
-        let settings =
-            Settings { api: sql::api(), claim, links: self.links.clone(), tell: |text| note!("{text}") };
+        let settings = SupervisorSettings {
+            api: sql::api(),
+            claim,
+            links: self.links.clone(),
+            tell: |text| note!("{text}"),
+        };
         let (program, way_out) = (self.program.display().to_string(), self.way_out());
         offer.supervise(settings, move |why| {
             note!("{program} can read databases, and not write them: {why}. {way_out}");
@@ -159,7 +163,7 @@ impl App<'_> {
         &self,
         keeper: &mut Keeper,
         signals: &mut Signals,
-        claim: &mut Option<&mut Claim>,
+        claim: &mut Option<&mut ClaimRequest>,
         has_warned: &mut bool,
     ) -> anyhow::Result<(ExitStatus, Course)> {
         let mut left = Left::new()?;

@@ -11,20 +11,20 @@ use tokio::net::UnixStream;
 
 /// A request to run an app, and its answer.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct ClaimRequest {
     stream: UnixStream,
     buffer: BytesMut,
     /// The claim's number, which each of the app's transactions carries.
     pub(super) number: u64,
 }
 
-impl Claim {
+impl ClaimRequest {
     /// Tells the node at a socket that this command wants to run an app.
-    pub(super) async fn ask(socket: &Path, app: &str, address: &str) -> io::Result<Claim> {
+    pub(super) async fn ask(socket: &Path, app: &str, address: &str) -> io::Result<ClaimRequest> {
         let mut stream = UnixStream::connect(SocketPath::new(socket)?.as_path()).await?;
         let request = Request::Claim { app: app.to_owned(), address: address.to_owned() };
         stream.write_all(&request.encode()).await?;
-        Ok(Claim { stream, buffer: BytesMut::new(), number: 0 })
+        Ok(ClaimRequest { stream, buffer: BytesMut::new(), number: 0 })
     }
 
     /// The node's next message. Cancel safe.

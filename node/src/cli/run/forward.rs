@@ -27,7 +27,7 @@ const NOWHERE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/
 
 /// Where the app runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum AppLocation {
     Nowhere,
     Here,
     /// Where another command listens.
@@ -44,14 +44,14 @@ pub(super) struct Forwarder {
 #[derive(Debug)]
 struct Target {
     app: String,
-    place: watch::Receiver<Place>,
+    place: watch::Receiver<AppLocation>,
 }
 
 impl Forwarder {
     pub(super) async fn bind(
         listen: SocketAddr,
         app: String,
-        place: watch::Receiver<Place>,
+        place: watch::Receiver<AppLocation>,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
         let ours = listener.local_addr()?;
@@ -118,27 +118,27 @@ impl Target {
     }
 
     /// Returns once the app runs elsewhere.
-    async fn moved(&self, last: Place) {
+    async fn moved(&self, last: AppLocation) {
         let mut place = self.place.clone();
-        if place.wait_for(|now| *now != last && *now != Place::Nowhere).await.is_err() {
+        if place.wait_for(|now| *now != last && *now != AppLocation::Nowhere).await.is_err() {
             std::future::pending().await
         }
     }
 
     /// Connects to the app as soon as that is possible. Returns the connection and the app's place.
-    async fn connect(&self, is_passed_on: bool) -> Option<(TcpStream, Place)> {
+    async fn connect(&self, is_passed_on: bool) -> Option<(TcpStream, AppLocation)> {
         let mut place = self.place.clone();
         let deadline = Instant::now() + MOVE;
         while Instant::now() < deadline {
             let now = place.borrow_and_update().clone();
             let attempt = match &now {
-                Place::Here => Some(self.app.as_str()),
-                Place::There(address) if !is_passed_on => Some(address.as_str()),
-                Place::There(_) | Place::Nowhere => None,
+                AppLocation::Here => Some(self.app.as_str()),
+                AppLocation::There(address) if !is_passed_on => Some(address.as_str()),
+                AppLocation::There(_) | AppLocation::Nowhere => None,
             };
             if let Some(address) = attempt
                 && let Ok(Ok(mut stream)) = timeout(CONNECT, TcpStream::connect(address)).await
-                && (now == Place::Here || stream.write_all(PREAMBLE).await.is_ok())
+                && (now == AppLocation::Here || stream.write_all(PREAMBLE).await.is_ok())
             {
                 return Some((stream, now));
             }
@@ -184,8 +184,8 @@ mod tests {
         address
     }
 
-    async fn forwarder(app: String) -> (String, watch::Sender<Place>) {
-        let place = watch::Sender::new(Place::Nowhere);
+    async fn forwarder(app: String) -> (String, watch::Sender<AppLocation>) {
+        let place = watch::Sender::new(AppLocation::Nowhere);
         let forwarder =
             Forwarder::bind("127.0.0.1:0".parse().unwrap(), app, place.subscribe()).await.unwrap();
         let address = forwarder.address().unwrap().to_string();
@@ -205,18 +205,18 @@ mod tests {
     async fn every_address_leads_to_the_app_while_it_moves() {
         let (first, first_place) = forwarder(app("first ").await).await;
         let (second, second_place) = forwarder(app("second ").await).await;
-        first_place.send_replace(Place::Here);
-        second_place.send_replace(Place::There(first.clone()));
+        first_place.send_replace(AppLocation::Here);
+        second_place.send_replace(AppLocation::There(first.clone()));
         assert_eq!((ask(&first).await, ask(&second).await), ("first GET ".into(), "first GET ".into()));
 
         // Each takes the other for the one that runs it: a connection waits there until one does.
-        first_place.send_replace(Place::There(second.clone()));
+        first_place.send_replace(AppLocation::There(second.clone()));
         let asked = tokio::spawn({
             let first = first.clone();
             async move { ask(&first).await }
         });
         tokio::task::yield_now().await;
-        second_place.send_replace(Place::Here);
+        second_place.send_replace(AppLocation::Here);
         assert_eq!(asked.await.unwrap(), "second GET ");
     }
 

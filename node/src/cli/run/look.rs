@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 
 /// A process that has a file open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct FileUser {
     pub pid: u32,
     name: String,
 }
 
-impl fmt::Display for Process {
+impl fmt::Display for FileUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (process {})", self.name, self.pid)
     }
 }
 
-pub(super) fn process(pid: u32) -> Process {
+pub(super) fn process(pid: u32) -> FileUser {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    Process { pid, name: name.trim().to_owned() }
+    FileUser { pid, name: name.trim().to_owned() }
 }
 
 /// The descriptors of a process, as links to its files.
@@ -44,7 +44,7 @@ fn all() -> impl Iterator<Item = u32> {
 }
 
 /// The processes that have a file open, but for this one and those that also have `except`.
-pub(super) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<Process> {
+pub(super) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
     all()
         .filter(|&pid| pid != std::process::id() && has_open(pid, file))
         .filter(|&pid| except.is_none_or(|except| !has_open(pid, except)))
@@ -72,7 +72,7 @@ pub(super) fn family(of: &[u32]) -> Vec<u32> {
 
 /// A process of an app that has a database of a directory open.
 pub(super) struct Opened {
-    pub process: Process,
+    pub process: FileUser,
     pub database: PathBuf,
     /// Whether it has loaded the extension.
     pub is_loaded: bool,
@@ -87,7 +87,7 @@ fn database(pid: u32, directory: &Path) -> Option<PathBuf> {
 }
 
 /// A process that has a database of a directory open, and that no `quire run` has started, nor a process of such an app.
-pub(super) fn stranger(directory: &Path) -> Option<(Process, PathBuf)> {
+pub(super) fn stranger(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
     let served = family(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
     let mut others = all().filter(|pid| !served.contains(pid));
@@ -116,7 +116,7 @@ mod tests {
         let metadata = file.metadata().unwrap();
         assert_eq!(users(&metadata, None), []);
         let mut cat = Command::new("cat").stdin(Stdio::piped()).stdout(file).spawn().unwrap();
-        let expected = Process { pid: cat.id(), name: "cat".into() };
+        let expected = FileUser { pid: cat.id(), name: "cat".into() };
         // The child may not have become cat yet.
         while process(cat.id()) != expected {
             std::thread::yield_now();

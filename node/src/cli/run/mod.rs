@@ -44,12 +44,12 @@ use crate::config::args::RunArgs;
 use crate::supervisor;
 use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
-use app::{App, Outcome, Restarts};
+use app::{App, AppExit, Restarts};
 use hooks::Way;
 use keeper::Keeper;
 use manager::Relay;
 use nix::sys::signal::Signal;
-use paths::{Found, follow};
+use paths::{AppPath, follow};
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use signals::Signals;
 use std::ffi::OsString;
@@ -143,9 +143,9 @@ async fn run_app(
         return single::run(args, config, app, keeper, signals).await;
     }
     match app.run(keeper, signals, None, &mut Restarts::default()).await? {
-        Outcome::Ended(code) => Ok(code),
-        Outcome::Moved(why) => bail!(why),
-        Outcome::Failed => bail!("the app has failed"),
+        AppExit::Ended(code) => Ok(code),
+        AppExit::Moved(why) => bail!(why),
+        AppExit::Failed => bail!("the app has failed"),
     }
 }
 
@@ -187,7 +187,7 @@ fn app<'a>(args: &'a RunArgs, config: &Config, program: PathBuf, way: Way) -> an
         tokio::spawn(relay.run());
     }
     let links = args.db.iter().filter_map(|file| match follow(file) {
-        Ok(Found::Replicated { link, .. }) => link,
+        Ok(AppPath::Replicated { link, .. }) => link,
         _ => None,
     });
     Ok(App {

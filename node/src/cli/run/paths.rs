@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// What comes between a database's name and the hash of the path in the name of a record.
 const INFIX: &str = ".used-by-";
 
-pub(in crate::cli) enum Found {
+pub(in crate::cli) enum AppPath {
     /// It leads to an ordinary file, or to none.
     Ordinary(PathBuf),
     /// It leads nowhere: an import into a database of this name has left the link.
@@ -43,19 +43,19 @@ pub(in crate::cli) enum Found {
     Replicated { link: Option<PathBuf>, database: PathBuf },
 }
 
-pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<Found> {
+pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
     let (mut path, mut link) = (std::path::absolute(file)?, None);
     for _ in 0..MAX_LINKS {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { bail!("this is no file") };
         let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
         let there = parent.join(name);
         if parent.join(MARKER).exists() {
-            return Ok(Found::Replicated { link, database: there });
+            return Ok(AppPath::Replicated { link, database: there });
         }
-        let Ok(target) = std::fs::read_link(&there) else { return Ok(Found::Ordinary(there)) };
+        let Ok(target) = std::fs::read_link(&there) else { return Ok(AppPath::Ordinary(there)) };
         if target.parent() == Some(&beside(Path::new(name), IMPORTING)) {
             let name = target.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            return Ok(Found::Interrupted { link: there, name });
+            return Ok(AppPath::Interrupted { link: there, name });
         }
         path = parent.join(target);
         link = Some(there);
@@ -67,7 +67,7 @@ pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<Found> {
 /// cluster.
 pub(in crate::cli) fn replicated(file: &Path) -> Option<String> {
     match follow(file).ok()? {
-        Found::Replicated { database, .. } => Some(database.file_stem()?.to_string_lossy().into_owned()),
+        AppPath::Replicated { database, .. } => Some(database.file_stem()?.to_string_lossy().into_owned()),
         _ => None,
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn name_of(file: &Path) -> anyhow::Result<String> {
 
 /// A replicated database that the path of an app's file is to lead to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct LinkTarget<'a> {
     /// The directory of the node's databases.
     pub directory: &'a Path,
     pub name: &'a str,
@@ -95,7 +95,7 @@ pub(super) struct Place<'a> {
     pub file: &'a Path,
 }
 
-impl Place<'_> {
+impl LinkTarget<'_> {
     /// Another path on this machine that leads to the database.
     pub(super) fn other(&self) -> Option<PathBuf> {
         let mut recorded = self.recorded();
@@ -134,8 +134,8 @@ impl Place<'_> {
     /// The file by which a path leads to the database, if it does so by another one than the app's.
     fn leads_here(&self, path: &Path) -> Option<PathBuf> {
         let link = match follow(path).ok()? {
-            Found::Replicated { link, database } if database == self.database() => link?,
-            Found::Interrupted { link, name } if name == self.name => link,
+            AppPath::Replicated { link, database } if database == self.database() => link?,
+            AppPath::Interrupted { link, name } if name == self.name => link,
             _ => return None,
         };
         (link != self.file).then_some(link)
@@ -204,14 +204,14 @@ mod tests {
         }
         std::fs::write(directory.join(MARKER), "").unwrap();
         let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));
-        let place = |file| Place { directory: &directory, name: "db", file };
+        let place = |file| LinkTarget { directory: &directory, name: "db", file };
         assert_eq!(place(&blog).other(), None);
 
         // One that a version without records has linked.
         symlink(directory.join("db.db"), &shop).unwrap();
         assert_eq!(place(&blog).other(), Some(shop.clone()));
         assert_eq!(place(&shop).other(), None);
-        assert_eq!(Place { name: "d", ..place(&blog) }.other(), None);
+        assert_eq!(LinkTarget { name: "d", ..place(&blog) }.other(), None);
         assert!(place(&shop).record() && !place(&shop).record());
         assert_eq!(place(&blog).other(), Some(shop.clone()));
         let said = place(&blog).check_free().unwrap_err().to_string();

@@ -4,9 +4,9 @@
 //! The leader decides which command runs it ([`crate::core::claim`]). A command that loses its claim ends its
 //! app, which can't write any more by then, and stands by again.
 
-use super::app::{App, Outcome, Restarts};
-use super::claim::Claim;
-use super::forward::{Forwarder, Place};
+use super::app::{App, AppExit, Restarts};
+use super::claim::ClaimRequest;
+use super::forward::{AppLocation, Forwarder};
 use super::keeper::Keeper;
 use super::manager;
 use super::signals::Signals;
@@ -40,7 +40,7 @@ struct Single<'a> {
     socket: PathBuf,
     /// Where other nodes reach the app through this one.
     address: String,
-    place: watch::Sender<Place>,
+    place: watch::Sender<AppLocation>,
     args: &'a RunArgs,
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn run(
     keeper: &mut Keeper,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
-    let place = watch::Sender::new(Place::Nowhere);
+    let place = watch::Sender::new(AppLocation::Nowhere);
     let forwarder = match (args.listen, args.app_addr.clone()) {
         (Some(listen), Some(app)) => Some(Forwarder::bind(listen, app, place.subscribe()).await?),
         _ => None,
@@ -88,26 +88,26 @@ impl Single<'_> {
             };
             note!("{} runs here now", self.name);
             self.tell(self.args.on_active.as_deref()).await;
-            self.place.send_replace(Place::Here);
+            self.place.send_replace(AppLocation::Here);
             let outcome = app.run(keeper, signals, Some(&mut claim), &mut restarts).await;
-            self.place.send_replace(Place::Nowhere);
+            self.place.send_replace(AppLocation::Nowhere);
             self.tell(self.args.on_standby.as_deref()).await;
             // Gives up the claim, so that the next command can begin.
             drop(claim);
             match outcome? {
-                Outcome::Ended(code) => return Ok(code),
-                Outcome::Failed => {}
-                Outcome::Moved(why) => note!("{} has ended here: {why}", self.name),
+                AppExit::Ended(code) => return Ok(code),
+                AppExit::Failed => {}
+                AppExit::Moved(why) => note!("{} has ended here: {why}", self.name),
             }
         }
     }
 
     /// Waits until the app may run here.
-    async fn stand_by(&self) -> anyhow::Result<Claim> {
+    async fn stand_by(&self) -> anyhow::Result<ClaimRequest> {
         let mut said = None;
         loop {
             // The node may be restarting.
-            let Ok(mut claim) = Claim::ask(&self.socket, &self.name, &self.address).await else {
+            let Ok(mut claim) = ClaimRequest::ask(&self.socket, &self.name, &self.address).await else {
                 sleep(PAUSE).await;
                 continue;
             };
@@ -116,7 +116,7 @@ impl Single<'_> {
                     Ok(ClaimState::Holds(_)) => return Ok(claim),
                     Ok(ClaimState::StandsBy { node, address }) => {
                         if !address.is_empty() {
-                            self.place.send_replace(Place::There(address));
+                            self.place.send_replace(AppLocation::There(address));
                         }
                         if let Some(node) = node.filter(|_| said != node) {
                             note!("{} runs on node {node}; standing by", self.name);

@@ -4,7 +4,7 @@
 
 use super::super::invite::quoted;
 use super::look::users;
-use super::paths::{Found, follow};
+use super::paths::{AppPath, follow};
 use crate::db::side_file::side_path;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub(super) struct Watch(Vec<Watched>);
 impl Watch {
     pub(super) fn new(files: &[PathBuf]) -> Watch {
         let watched = |file: &PathBuf| match follow(file).ok()? {
-            Found::Replicated { link: Some(_), database } => {
+            AppPath::Replicated { link: Some(_), database } => {
                 Some(Watched { file: file.clone(), database, last: There::Database, said: There::Database })
             }
             _ => None,
@@ -70,14 +70,14 @@ impl Watch {
 impl Watched {
     fn there(&self) -> There {
         match follow(&self.file) {
-            Ok(Found::Replicated { database, .. }) if database != self.database => There::Other(database),
-            Ok(Found::Replicated { database, .. }) => {
+            Ok(AppPath::Replicated { database, .. }) if database != self.database => There::Other(database),
+            Ok(AppPath::Replicated { database, .. }) => {
                 let is_stray =
                     database.metadata().is_ok_and(|found| found.len() > 0) && !side_path(&database).exists();
                 if is_stray { There::Stray } else { There::Database }
             }
-            Ok(Found::Ordinary(file)) if file.exists() => There::File(file),
-            Ok(Found::Ordinary(_) | Found::Interrupted { .. }) | Err(_) => There::Nothing,
+            Ok(AppPath::Ordinary(file)) if file.exists() => There::File(file),
+            Ok(AppPath::Ordinary(_) | AppPath::Interrupted { .. }) | Err(_) => There::Nothing,
         }
     }
 

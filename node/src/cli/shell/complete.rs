@@ -11,14 +11,14 @@ pub(super) struct Names(pub(super) Vec<(String, Vec<String>)>);
 
 /// What could stand there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Offer {
+pub(super) enum Completions {
     /// These, in place of what stands from this byte on.
     Words(usize, Vec<String>),
     Files,
 }
 
 /// What completes the line up to the cursor. Lines before it belong to the same statement.
-pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> Offer {
+pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> Completions {
     if before.is_empty() && line.starts_with('.') {
         return dot(line, names);
     }
@@ -28,7 +28,7 @@ pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> 
     let (head, word) = line.split_at(start);
     let is_for_table = follows_table_word(before, head);
     if word.is_empty() && !head.ends_with('.') && !is_for_table {
-        return Offer::Words(start, Vec::new());
+        return Completions::Words(start, Vec::new());
     }
     let names = names();
     let mut found = BTreeSet::new();
@@ -46,11 +46,11 @@ pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> 
             columns = names.0.iter().flat_map(|(_, columns)| columns).collect();
         }
         columns.into_iter().for_each(|column| add(column));
-        return Offer::Words(start, found.into_iter().collect());
+        return Completions::Words(start, found.into_iter().collect());
     }
     names.0.iter().for_each(|(name, _)| add(name));
     if is_for_table {
-        return Offer::Words(start, found.into_iter().collect());
+        return Completions::Words(start, found.into_iter().collect());
     }
     let text = format!("{before} {head}").to_lowercase();
     let is_named = |name: &String| text.split(|c| !is_word(c)).any(|word| word.eq_ignore_ascii_case(name));
@@ -65,7 +65,7 @@ pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> 
     for keyword in KEYWORDS.iter().filter(|keyword| begins(keyword, word)) {
         found.push(if is_lower { keyword.to_lowercase() } else { (*keyword).to_owned() });
     }
-    Offer::Words(start, found)
+    Completions::Words(start, found)
 }
 
 fn begins(name: &str, with: &str) -> bool {
@@ -80,17 +80,17 @@ fn follows_table_word(before: &str, head: &str) -> bool {
     ends && ["from", "join", "into", "update", "table"].iter().any(|word| last.eq_ignore_ascii_case(word))
 }
 
-fn dot(line: &str, names: impl FnOnce() -> Names) -> Offer {
+fn dot(line: &str, names: impl FnOnce() -> Names) -> Completions {
     let Some((command, arguments)) = line.split_once(char::is_whitespace) else {
         let known = super::dot::COMMANDS.iter().flat_map(|command| command.names);
         let known = known.map(|name| format!(".{name}")).filter(|name| begins(name, line));
-        return Offer::Words(0, known.collect());
+        return Completions::Words(0, known.collect());
     };
     let start = line.len() - arguments.split(char::is_whitespace).next_back().unwrap_or("").len();
     let word = &line[start..];
     let of = |words: Vec<&str>| {
         let fitting = words.into_iter().filter(|known| begins(known, word)).map(str::to_owned);
-        Offer::Words(start, fitting.collect())
+        Completions::Words(start, fitting.collect())
     };
     match command {
         ".mode" => of(MODES.iter().map(|(name, _)| *name).collect()),
@@ -102,7 +102,7 @@ fn dot(line: &str, names: impl FnOnce() -> Names) -> Offer {
             let names = names();
             of(names.0.iter().map(|(name, _)| name.as_str()).collect())
         }
-        ".read" | ".backup" | ".restore" | ".output" | ".dump" | ".import" => Offer::Files,
+        ".read" | ".backup" | ".restore" | ".output" | ".dump" | ".import" => Completions::Files,
         _ => of(Vec::new()),
     }
 }
@@ -123,8 +123,8 @@ mod tests {
 
     fn words(before: &str, line: &str) -> Vec<String> {
         match offer(before, line, names) {
-            Offer::Words(_, words) => words,
-            Offer::Files => vec!["(files)".into()],
+            Completions::Words(_, words) => words,
+            Completions::Files => vec!["(files)".into()],
         }
     }
 
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn what_is_replaced() {
-        assert_eq!(offer("", "SELECT é, it", names), Offer::Words(11, vec!["item".into()]));
-        assert_eq!(offer("", ".mode js", names), Offer::Words(6, vec!["json".into()]));
+        assert_eq!(offer("", "SELECT é, it", names), Completions::Words(11, vec!["item".into()]));
+        assert_eq!(offer("", ".mode js", names), Completions::Words(6, vec!["json".into()]));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Commands that begin with a dot: which there are, how a line becomes one, and those that set something.
 
-use super::error::Error;
+use super::error::ShellError;
 use super::mode::Mode;
 use super::session::LEVELS;
 use super::{Flow, Shell, dot_cluster, dot_files, dot_import, dot_schema};
@@ -34,29 +34,29 @@ const ELSEWHERE: [(&str, &str); 4] = [
     ("load", "the node loads no extensions"),
 ];
 
-pub(super) struct Command {
+pub(super) struct DotCommand {
     task: Task,
     /// Without the dot; the first is its own, the others are rqlite's or SQLite's.
     pub(super) names: &'static [&'static str],
     arguments: &'static str,
     help: &'static str,
     most: usize,
-    run: fn(&mut Shell, &[String]) -> Result<Flow, Error>,
+    run: fn(&mut Shell, &[String]) -> Result<Flow, ShellError>,
 }
 
 macro_rules! commands {
     ($($task:ident, $names:expr, $arguments:literal, $most:expr, $help:literal, $run:expr;)*) => {
-        &[$(Command {
+        &[$(DotCommand {
             task: Task::$task, names: &$names, arguments: $arguments, most: $most, help: $help,
             run: |shell, args| {
-                let run: fn(&mut Shell, &[String]) -> Result<_, Error> = $run;
+                let run: fn(&mut Shell, &[String]) -> Result<_, ShellError> = $run;
                 run(shell, args).map(Flow::from)
             },
         }),*]
     };
 }
 
-pub(super) const COMMANDS: &[Command] = commands! {
+pub(super) const COMMANDS: &[DotCommand] = commands! {
     Files, ["backup"], "[--force] FILE", 2, "Save the database as a SQLite file", dot_files::backup;
     Statements, ["bail"], "on|off", 1, "End the shell at the first error", |shell, args| {
         shell.has_bail = is_on(args)?;
@@ -114,29 +114,29 @@ pub(super) const COMMANDS: &[Command] = commands! {
     };
 };
 
-pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, Error> {
-    let mut words = split(line).map_err(Error::said)?;
+pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
+    let mut words = split(line).map_err(ShellError::said)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();
-    let command = find(&name).map_err(Error::Said)?;
+    let command = find(&name).map_err(ShellError::Said)?;
     if words.len() > command.most {
         return Err(usage(command));
     }
     (command.run)(shell, &words).map_err(|error| match error {
-        Error::Said(text) if text.is_empty() => usage(command),
+        ShellError::Said(text) if text.is_empty() => usage(command),
         error => error,
     })
 }
 
-fn usage(command: &Command) -> Error {
-    Error::said(format!("usage: {}", command.usage()))
+fn usage(command: &DotCommand) -> ShellError {
+    ShellError::said(format!("usage: {}", command.usage()))
 }
 
-pub(super) fn misused<T>() -> Result<T, Error> {
-    Err(Error::said(""))
+pub(super) fn misused<T>() -> Result<T, ShellError> {
+    Err(ShellError::said(""))
 }
 
 /// By its name, or the beginning of it; else what may be meant.
-fn find(name: &str) -> Result<&'static Command, String> {
+fn find(name: &str) -> Result<&'static DotCommand, String> {
     if let Some(exact) = COMMANDS.iter().find(|command| command.names.contains(&name)) {
         return Ok(exact);
     }
@@ -155,8 +155,8 @@ fn find(name: &str) -> Result<&'static Command, String> {
 }
 
 /// The commands that begin so, each with the first of its names that does.
-fn begun(name: &str) -> Vec<(&'static str, &'static Command)> {
-    let begins = |command: &'static Command| {
+fn begun(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
+    let begins = |command: &'static DotCommand| {
         let known = command.names.iter().find(|known| !name.is_empty() && known.starts_with(name));
         known.map(|known| (*known, command))
     };
@@ -196,7 +196,7 @@ fn split(line: &str) -> Result<Vec<String>, String> {
     if words.is_empty() { Err("a command is missing".into()) } else { Ok(words) }
 }
 
-fn is_on(args: &[String]) -> Result<bool, Error> {
+fn is_on(args: &[String]) -> Result<bool, ShellError> {
     match args.first().map(|word| word.to_lowercase()).as_deref() {
         Some("on" | "yes" | "1" | "true") => Ok(true),
         Some("off" | "no" | "0" | "false") => Ok(false),
@@ -204,44 +204,44 @@ fn is_on(args: &[String]) -> Result<bool, Error> {
     }
 }
 
-fn mode(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+fn mode(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(name) = args.first() else {
         return Ok(shell.output.line(shell.look.mode.name())?);
     };
-    shell.look.mode = Mode::find(name).map_err(Error::Said)?;
+    shell.look.mode = Mode::find(name).map_err(ShellError::Said)?;
     if let Some(table) = args.get(1) {
         shell.look.table.clone_from(table);
     }
     Ok(())
 }
 
-fn level(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+fn level(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(level) = args.first().map(|level| level.to_lowercase()) else {
         return Ok(shell.output.line(&shell.session.level)?);
     };
     if !LEVELS.contains(&&*level) {
-        return Err(Error::said(format!("there is no level {level}; there are {}", LEVELS.join(", "))));
+        return Err(ShellError::said(format!("there is no level {level}; there are {}", LEVELS.join(", "))));
     }
     shell.session.level = level;
     Ok(())
 }
 
-fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(text) = args.first() else {
         return Ok(shell.output.line(&format!("{:?}", shell.session.timeout))?);
     };
     // Whoever means seconds says so as elsewhere.
     let parsed = Params::parse(&format!("timeout={text}")).duration("timeout");
-    match parsed.map_err(Error::Said)? {
+    match parsed.map_err(ShellError::Said)? {
         Some(timeout) if timeout.as_millis() > 0 && timeout.as_secs() <= 3600 => {
             shell.session.timeout = timeout
         }
-        _ => return Err(Error::said("give a time from 1ms to 1h")),
+        _ => return Err(ShellError::said("give a time from 1ms to 1h")),
     }
     Ok(())
 }
 
-fn quit(_: &mut Shell, args: &[String]) -> Result<Flow, Error> {
+fn quit(_: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     match args.first().map(|status| status.parse()) {
         None => Ok(Flow::Quit(0)),
         Some(Ok(status)) => Ok(Flow::Quit(status)),
@@ -249,7 +249,7 @@ fn quit(_: &mut Shell, args: &[String]) -> Result<Flow, Error> {
     }
 }
 
-fn show(shell: &mut Shell, _: &[String]) -> Result<(), Error> {
+fn show(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let flag = |flag: bool| if flag { "on" } else { "off" }.to_owned();
     let all = [
         ("address", shell.session.nodes.client().address().to_owned()),
@@ -271,7 +271,7 @@ fn show(shell: &mut Shell, _: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-fn help(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(name) = args.first().map(|name| name.trim_start_matches('.').to_lowercase()) else {
         return Ok(shell.output.write(&overview())?);
     };
@@ -280,7 +280,7 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
         Err(why) => {
             let begun = begun(&name);
             if begun.is_empty() {
-                return Err(Error::Said(why));
+                return Err(ShellError::Said(why));
             }
             begun.into_iter().map(|(_, command)| command).collect()
         }
@@ -305,7 +305,7 @@ fn overview() -> String {
             semicolon. BEGIN opens a transaction, which COMMIT or ROLLBACK ends.\n"
 }
 
-impl Command {
+impl DotCommand {
     fn usage(&self) -> String {
         format!(".{} {}", self.names[0], self.arguments).trim_end().to_owned()
     }

@@ -2,11 +2,11 @@
 
 use super::cell::Cell;
 use super::dot::misused;
-use super::error::Error;
+use super::error::ShellError;
 use super::mode::{Mode, Printer};
 use super::nodes::said;
 use super::reply::Rows;
-use super::{Look, Shell};
+use super::{Shell, Style};
 use crate::cli::backup::escape;
 use crate::cli::client::{members, wants_user};
 use serde_json::{Value, json};
@@ -16,10 +16,10 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Prints objects as the rows of a result, with headings, in the present mode.
-pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> Result<(), Error> {
+pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> Result<(), ShellError> {
     // A list is for results, which have few columns; here it would be hard to read.
     let mode = if shell.look.mode == Mode::List { Mode::Column } else { shell.look.mode };
-    let look = Look { mode, headers: Some(true), ..shell.look.clone() };
+    let look = Style { mode, headers: Some(true), ..shell.look.clone() };
     let mut printer = Printer::new(&look, &mut shell.output);
     printer.columns(columns.iter().map(|name| (*name).to_owned()).collect())?;
     for object in objects {
@@ -33,14 +33,14 @@ pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> R
     Ok(printer.end(true)?)
 }
 
-pub(super) fn nodes(shell: &mut Shell, _: &[String]) -> Result<(), Error> {
+pub(super) fn nodes(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.client_that_answers()?;
     let nodes = members(&client.get("/nodes?nonvoters&ver=2")?);
     print(shell, &["id", "api_addr", "addr", "voter", "leader", "reachable", "error"], &nodes)
 }
 
 /// Prints what a path of the node answers, or the part of it that is named.
-pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result<(), Error> {
+pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.client_that_answers()?;
     let key = args.first().map(|key| format!("?key={}", escape(key))).unwrap_or_default();
     let value = client.get(&format!("{path}{key}"))?;
@@ -48,22 +48,22 @@ pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result
     Ok(shell.output.line(&text)?)
 }
 
-pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), Error> {
+pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.client_that_answers()?;
     let at = client.address();
     let answer = client.fetch("/readyz", PATIENCE);
-    let answer = answer.map_err(|error| Error::said(format!("{at}: {error}")))?;
+    let answer = answer.map_err(|error| ShellError::said(format!("{at}: {error}")))?;
     let (status, text) = (answer.status().as_u16(), said(answer));
     match status {
         200 => shell.output.line(&text)?,
-        401 => return Err(Error::said(wants_user(at))),
-        503 => return Err(Error::said(format!("{at} is not ready\n{text}"))),
-        _ => return Err(Error::said(text)),
+        401 => return Err(ShellError::said(wants_user(at))),
+        503 => return Err(ShellError::said(format!("{at} is not ready\n{text}"))),
+        _ => return Err(ShellError::said(text)),
     }
     Ok(())
 }
 
-pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let to = match args {
         [] => None,
         [what] if what == "transfer" => Some(json!({})),
@@ -81,7 +81,7 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     print(shell, &["id", "api_addr", "addr"], &[leader])
 }
 
-pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(id) = args.first() else { return misused() };
     shell.session.outside_transaction(".remove")?;
     shell.confirm(&format!("Node {id} leaves the cluster for good, and can't return under this id."), id)?;

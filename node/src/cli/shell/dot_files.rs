@@ -1,11 +1,11 @@
 //! Commands that read and write files.
 
 use super::dot::misused;
-use super::error::Error;
+use super::error::ShellError;
 use super::nodes::Server;
-use super::output::Output;
+use super::output::ShellOutput;
 use super::{Flow, Shell};
-use crate::cli::backup::{self, Target};
+use crate::cli::backup::{self, BackupTarget};
 use crate::cli::restore;
 use serde_json::Value;
 use std::fs::File;
@@ -21,18 +21,19 @@ fn flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
 }
 
 /// After Ctrl-C, the command fails with the error of the closed connection.
-fn interrupted(shell: &Shell, error: anyhow::Error) -> Error {
-    if shell.session.nodes.was_interrupted() { Error::Interrupted("") } else { error.into() }
+fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
+    if shell.session.nodes.was_interrupted() { ShellError::Interrupted("") } else { error.into() }
 }
 
-pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, rest) = flag(args, "--force");
     let [file] = rest.as_slice() else { return misused() };
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
-fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), Error> {
-    let target = Target::new(Path::new(file), is_forced).map_err(|why| Error::said(why.to_string()))?;
+fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
+    let target =
+        BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::said(why.to_string()))?;
     // Earlier output comes first.
     shell.output.flush()?;
     let state = shell.session.state()?;
@@ -46,7 +47,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     Ok(())
 }
 
-pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, rest) = flag(args, "--force");
     let mut parameters = String::from("fmt=sql");
     parameters += &backup::tables(rest.get(1..).unwrap_or_default());
@@ -70,7 +71,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     }
 }
 
-pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (does_replace, rest) = flag(args, "--replace");
     let [file] = rest.as_slice() else { return misused() };
     shell.session.present(".restore")?;
@@ -78,14 +79,16 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     if let Server::Other(server) = shell.session.nodes.meet()?
         && !does_replace
     {
-        return Err(Error::said(format!("{server} replaces what the database has; say so with --replace")));
+        return Err(ShellError::said(format!(
+            "{server} replaces what the database has; say so with --replace"
+        )));
     }
     let name = shell.session.database().to_owned();
     if does_replace {
         shell.confirm(&format!("All that {name} has is replaced by {file}."), &name)?;
     }
     let client = shell.session.nodes.client_that_answers()?;
-    let source = restore::Source::open(Path::new(file))?;
+    let source = restore::StableFile::open(Path::new(file))?;
     let loaded = restore::load(&client, source, &name, does_replace, "--replace");
     shell.names = None;
     let loaded = loaded.map_err(|error| interrupted(shell, error))?;
@@ -93,7 +96,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     let errors =
         loaded["results"].as_array().into_iter().flatten().filter_map(|result| result["error"].as_str());
     if let Some(error) = errors.chain(loaded["error"].as_str()).next() {
-        return Err(Error::said(error));
+        return Err(ShellError::said(error));
     }
     let index = match &loaded["index"] {
         Value::Null => String::new(),
@@ -102,25 +105,25 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     Ok(shell.output.line(&format!("{name}: {file} is loaded{index}"))?)
 }
 
-pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, Error> {
+pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     let [name] = args else { return misused() };
     if shell.depth >= MAX_DEPTH {
-        return Err(Error::said(format!(
+        return Err(ShellError::said(format!(
             "{name}: files are read within each other {MAX_DEPTH} deep at most"
         )));
     }
-    let file = File::open(name).map_err(|error| Error::said(format!("{name}: {error}")))?;
+    let file = File::open(name).map_err(|error| ShellError::said(format!("{name}: {error}")))?;
     shell.depth += 1;
     let flow = shell.input(&mut BufReader::new(file), Some(name));
     shell.depth -= 1;
     Ok(flow)
 }
 
-pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     shell.output.flush()?;
     shell.output = match args.first().map(String::as_str) {
-        None | Some("stdout" | "-") => Output::stdout(),
-        Some(file) => Output::file(Path::new(file))?,
+        None | Some("stdout" | "-") => ShellOutput::stdout(),
+        Some(file) => ShellOutput::file(Path::new(file))?,
     };
     Ok(())
 }

@@ -1,18 +1,19 @@
 //! `.import`: the rows of a text file become rows of a table, all or none.
 
 use super::dot::misused;
-use super::error::Error;
+use super::error::ShellError;
 use super::import;
-use super::mode::{Look, Mode, USUAL_SEPARATOR};
+use super::mode::{Mode, Style, USUAL_SEPARATOR};
 use super::{Shell, visible};
-use crate::backup::import::{Options, Plan, encoding, separator};
+use crate::backup::import::{ImportOptions, Plan, encoding, separator};
 use crate::backup::input::Input;
 use std::path::Path;
 
-pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     shell.session.present(".import")?;
     let mut separator = None;
-    let mut options = Options { null: shell.look.null.clone(), is_literal: true, ..Options::default() };
+    let mut options =
+        ImportOptions { null: shell.look.null.clone(), is_literal: true, ..ImportOptions::default() };
     let mut words = Vec::new();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -20,14 +21,14 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
             "--csv" => separator = Some(",".into()),
             "--tabs" => separator = Some("\t".into()),
             "--skip" => {
-                options.skip = args.next().and_then(|rows| rows.parse().ok()).ok_or(Error::said(""))?;
+                options.skip = args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::said(""))?;
             }
             "--header" => options.has_header = Some(true),
             "--no-header" => options.has_header = Some(false),
-            "--separator" => separator = Some(args.next().ok_or(Error::said(""))?.clone()),
+            "--separator" => separator = Some(args.next().ok_or(ShellError::said(""))?.clone()),
             "--encoding" => {
-                let name = args.next().ok_or(Error::said(""))?;
-                options.encoding = Some(encoding(name).map_err(Error::said)?);
+                let name = args.next().ok_or(ShellError::said(""))?;
+                options.encoding = Some(encoding(name).map_err(ShellError::said)?);
             }
             _ => words.push(arg.as_str()),
         }
@@ -35,7 +36,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     let [file, table] = words[..] else { return misused() };
     options.table = table.to_owned();
     let separator = separator.or_else(|| usual(&shell.look, file));
-    options.separator = separator.as_deref().map(self::separator).transpose().map_err(Error::said)?;
+    options.separator = separator.as_deref().map(self::separator).transpose().map_err(ShellError::said)?;
     // Standard input is the shell's own.
     let path = Path::new(".").join(file);
     let input = Input::open(if file == "-" { &path } else { Path::new(file) })?;
@@ -54,7 +55,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
 }
 
 /// What separates columns in the present mode; `None` if that is to be found out.
-fn usual(look: &Look, file: &str) -> Option<String> {
+fn usual(look: &Style, file: &str) -> Option<String> {
     let is_table = [".csv", ".tsv"].iter().any(|ending| file.to_ascii_lowercase().ends_with(ending));
     match look.mode {
         // In a pipe that is so from the start, whatever the file.

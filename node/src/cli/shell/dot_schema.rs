@@ -4,7 +4,7 @@ use super::Shell;
 use super::cell::Cell;
 use super::complete::Names;
 use super::dot_cluster::print;
-use super::error::Error;
+use super::error::ShellError;
 use super::output::visible;
 use crate::cli::backup;
 use serde_json::json;
@@ -48,7 +48,7 @@ impl Shell {
     }
 
     /// Prints names: at a terminal in columns, else one on each line.
-    fn list(&mut self, sql: &str, pattern: Option<&String>) -> Result<(), Error> {
+    fn list(&mut self, sql: &str, pattern: Option<&String>) -> Result<(), ShellError> {
         let pattern = pattern.map_or("%", String::as_str);
         let rows = self.session.rows(sql, &[json!(pattern)])?.0;
         let names: Vec<String> =
@@ -69,19 +69,19 @@ impl Shell {
     }
 }
 
-pub(super) fn tables(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn tables(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let sql = format!(
         "SELECT name FROM sqlite_master WHERE type IN ('table','view') AND {OWN} AND name LIKE ? ORDER BY name"
     );
     shell.list(&sql, args.first())
 }
 
-pub(super) fn indexes(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn indexes(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let sql = "SELECT name FROM sqlite_master WHERE type='index' AND tbl_name LIKE ? ORDER BY name";
     shell.list(sql, args.first())
 }
 
-pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let sql = format!(
         "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL AND {OWN} AND tbl_name LIKE ? \
          ORDER BY tbl_name, type='table' DESC, type='view' DESC, name"
@@ -95,7 +95,7 @@ pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
+pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     match args.first() {
         None => shell.output.line(shell.session.database())?,
         Some(name) => {
@@ -106,9 +106,9 @@ pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), Error> {
+pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     if shell.session.past().is_some() {
-        return Err(Error::said(
+        return Err(ShellError::said(
             ".dbs: a node knows the databases of now only; quire restore --from URL --list shows all that the archive has",
         ));
     }

@@ -2,7 +2,7 @@
 //! features only the history file, and a buffer that keeps what was typed or pasted ahead for the next line.
 
 use super::Shell;
-use super::complete::{Names, Offer, offer};
+use super::complete::{Completions, Names, offer};
 use crate::cli::named_directory;
 use anyhow::Context as _;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
@@ -111,8 +111,8 @@ impl Completer for Help {
 
     fn complete(&self, line: &str, pos: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
         match offer(&self.before, &line[..pos], || self.names()) {
-            Offer::Files => self.files.complete_path(line, pos),
-            Offer::Words(start, words) => {
+            Completions::Files => self.files.complete_path(line, pos),
+            Completions::Words(start, words) => {
                 let pair = |word: String| Pair { display: word.clone(), replacement: word };
                 Ok((start, words.into_iter().map(pair).collect()))
             }

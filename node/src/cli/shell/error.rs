@@ -3,7 +3,7 @@
 use std::io;
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::cli) enum Error {
+pub(in crate::cli) enum ShellError {
     /// The server's error for a statement, or the shell's for a command.
     #[error("{0}")]
     Said(String),
@@ -13,25 +13,25 @@ pub(in crate::cli) enum Error {
     Output(io::Error),
 }
 
-impl Error {
-    pub(super) fn said(text: impl Into<String>) -> Error {
-        Error::Said(text.into())
+impl ShellError {
+    pub(super) fn said(text: impl Into<String>) -> ShellError {
+        ShellError::Said(text.into())
     }
 
     /// The reader of the output is gone.
     pub(super) fn is_closed_output(&self) -> bool {
-        matches!(self, Error::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
+        matches!(self, ShellError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
 }
 
-impl From<io::Error> for Error {
-    fn from(error: io::Error) -> Error {
-        Error::Output(error)
+impl From<io::Error> for ShellError {
+    fn from(error: io::Error) -> ShellError {
+        ShellError::Output(error)
     }
 }
 
-impl From<anyhow::Error> for Error {
-    fn from(error: anyhow::Error) -> Error {
-        Error::Said(format!("{error:#}"))
+impl From<anyhow::Error> for ShellError {
+    fn from(error: anyhow::Error) -> ShellError {
+        ShellError::Said(format!("{error:#}"))
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 /// A statement or a dot command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct InputItem {
     pub(super) is_dot: bool,
     pub(super) text: String,
     /// Where it begins, from 1.
@@ -27,12 +27,12 @@ pub(super) struct Gatherer {
 
 impl Gatherer {
     /// Takes a line, or several, without the last line's end; returns what is complete.
-    pub(super) fn take(&mut self, lines: &str) -> Vec<Piece> {
+    pub(super) fn take(&mut self, lines: &str) -> Vec<InputItem> {
         let mut pieces = Vec::new();
         for line in lines.split('\n') {
             self.lines += 1;
             if self.text.is_empty() && line.starts_with('.') {
-                pieces.push(Piece { is_dot: true, text: line.trim_end().to_owned(), line: self.lines });
+                pieces.push(InputItem { is_dot: true, text: line.trim_end().to_owned(), line: self.lines });
                 continue;
             }
             self.line(line, &mut pieces);
@@ -40,14 +40,14 @@ impl Gatherer {
         pieces
     }
 
-    fn line(&mut self, line: &str, pieces: &mut Vec<Piece>) {
+    fn line(&mut self, line: &str, pieces: &mut Vec<InputItem>) {
         let mut from = 0;
         for (at, byte) in line.bytes().enumerate() {
             if self.splitter.take(byte) {
                 self.add(&line[from..=at]);
                 from = at + 1;
                 let text = std::mem::take(&mut self.text);
-                pieces.push(Piece { is_dot: false, text, line: self.begins });
+                pieces.push(InputItem { is_dot: false, text, line: self.begins });
             }
         }
         self.splitter.take(b'\n');
@@ -79,10 +79,10 @@ impl Gatherer {
     }
 
     /// The statement that is open where the input ends.
-    pub(super) fn rest(&mut self) -> Option<Piece> {
+    pub(super) fn rest(&mut self) -> Option<InputItem> {
         let (text, line) = (std::mem::take(&mut self.text), self.begins);
         self.splitter = Splitter::default();
-        (!text.trim().is_empty()).then_some(Piece { is_dot: false, text, line })
+        (!text.trim().is_empty()).then_some(InputItem { is_dot: false, text, line })
     }
 
     pub(super) fn clear(&mut self) {
@@ -115,12 +115,12 @@ pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
 mod tests {
     use super::*;
 
-    fn sql(text: &str, line: u64) -> Piece {
-        Piece { is_dot: false, text: text.into(), line }
+    fn sql(text: &str, line: u64) -> InputItem {
+        InputItem { is_dot: false, text: text.into(), line }
     }
 
-    fn dot(text: &str, line: u64) -> Piece {
-        Piece { is_dot: true, text: text.into(), line }
+    fn dot(text: &str, line: u64) -> InputItem {
+        InputItem { is_dot: true, text: text.into(), line }
     }
 
     #[test]

@@ -34,17 +34,17 @@ use crate::config::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
 use complete::Names;
 use editor::Editor;
-use error::Error;
-use input::{Gatherer, Piece, read_line};
+use error::ShellError;
+use input::{Gatherer, InputItem, read_line};
 use interrupt::Interrupt;
-use mode::{Look, Mode, Printer, USUAL_SEPARATOR};
+use mode::{Mode, Printer, Style, USUAL_SEPARATOR};
 use nodes::{Nodes, Server};
-use output::Output;
+use output::ShellOutput;
 pub(super) use output::visible;
-use past::Past;
+use past::ShellMoment;
 use rustyline::error::ReadlineError;
-use session::{LEVELS, Session};
-use statement::{Kind, kind};
+use session::{LEVELS, ShellSession};
+use statement::{StatementKind, kind};
 use std::cell::RefCell;
 use std::io::{BufRead, IsTerminal, stdin};
 use std::process::ExitCode;
@@ -68,9 +68,9 @@ impl From<()> for Flow {
 }
 
 struct Shell {
-    session: Session,
-    look: Look,
-    output: Output,
+    session: ShellSession,
+    look: Style,
+    output: ShellOutput,
     /// Standard input is a terminal.
     is_interactive: bool,
     /// An error ends the shell.
@@ -119,9 +119,9 @@ fn targets(args: &ShellArgs) -> (String, Vec<&String>) {
 }
 
 /// A session for a command that is no shell. Ctrl-C ends what it does; to be called before there are other threads.
-pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<Session> {
+pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<ShellSession> {
     let nodes = Nodes::new(Client::with(args)?, &[], Interrupt::catch()?);
-    Ok(Session::new(nodes, database, "weak", None))
+    Ok(ShellSession::new(nodes, database, "weak", None))
 }
 
 /// The user with a password.
@@ -205,7 +205,7 @@ impl Shell {
         let others: Vec<&str> = addresses.collect();
         others.iter().try_for_each(|other| client::check(other))?;
         let nodes = Nodes::new(Client::with(&asks)?, &others, interrupt);
-        let output = Output::stdout();
+        let output = ShellOutput::stdout();
         let mode = match &args.mode {
             Some(name) => Mode::find(name).map_err(|why| anyhow::anyhow!("--mode {name}: {why}"))?,
             None if args.csv => Mode::Csv,
@@ -215,10 +215,10 @@ impl Shell {
         };
         let level = args.level.as_deref().unwrap_or("weak");
         ensure!(LEVELS.contains(&level), "--level {level}: give one of {}", LEVELS.join(", "));
-        let past = args.at.as_deref().map(Past::new).transpose()?;
+        let past = args.at.as_deref().map(ShellMoment::new).transpose()?;
         Ok(Shell {
-            session: Session::new(nodes, &args.db, level, past),
-            look: Look {
+            session: ShellSession::new(nodes, &args.db, level, past),
+            look: Style {
                 mode,
                 headers: args.headers.then_some(true),
                 null: args.nullvalue.clone().unwrap_or_default(),
@@ -272,7 +272,7 @@ impl Shell {
                 Ok(None) => break,
                 Err(error) => {
                     let line = gatherer.lines + 1;
-                    return self.failed(&Error::said(format!("reading the input: {error}")), line, name);
+                    return self.failed(&ShellError::said(format!("reading the input: {error}")), line, name);
                 }
             };
             for piece in pieces {
@@ -289,26 +289,26 @@ impl Shell {
         gatherer.rest().map_or(Flow::Go, |piece| self.piece(&piece, name))
     }
 
-    fn piece(&mut self, piece: &Piece, input: Option<&str>) -> Flow {
+    fn piece(&mut self, piece: &InputItem, input: Option<&str>) -> Flow {
         let text = &piece.text;
         let done = if piece.is_dot { dot::run(self, text) } else { self.statement(text).map(Flow::from) };
-        let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(Error::Output));
+        let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output));
         done.unwrap_or_else(|error| self.failed(&error, piece.line, input))
     }
 
     /// Asks the user to type a word before an irreversible command.
-    fn confirm(&mut self, what: &str, word: &str) -> Result<(), Error> {
+    fn confirm(&mut self, what: &str, word: &str) -> Result<(), ShellError> {
         if !self.is_interactive || self.depth > 0 {
             return Ok(());
         }
         self.output.write(&format!("{what} Type {word} to go on: "))?;
         self.output.flush()?;
         let mut typed = String::new();
-        stdin().read_line(&mut typed).map_err(|error| Error::said(error.to_string()))?;
-        if typed.trim() == word { Ok(()) } else { Err(Error::said("nothing was done")) }
+        stdin().read_line(&mut typed).map_err(|error| ShellError::said(error.to_string()))?;
+        if typed.trim() == word { Ok(()) } else { Err(ShellError::said("nothing was done")) }
     }
 
-    fn failed(&mut self, error: &Error, line: u64, input: Option<&str>) -> Flow {
+    fn failed(&mut self, error: &ShellError, line: u64, input: Option<&str>) -> Flow {
         if error.is_closed_output() {
             return Flow::Quit(CLOSED_OUTPUT);
         }
@@ -322,24 +322,24 @@ impl Shell {
         self.has_failed = true;
         match error {
             _ if self.has_bail => Flow::Quit(1),
-            Error::Interrupted(_) => Flow::Stop,
+            ShellError::Interrupted(_) => Flow::Stop,
             _ => Flow::Go,
         }
     }
 
-    fn statement(&mut self, sql: &str) -> Result<(), Error> {
+    fn statement(&mut self, sql: &str) -> Result<(), ShellError> {
         let began = Instant::now();
         let mut printer = Printer::new(&self.look, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
         let ended = printer.end(ran.is_ok());
         let kind = kind(sql);
-        if matches!(kind, Kind::Schema | Kind::Rollback) {
+        if matches!(kind, StatementKind::Schema | StatementKind::Rollback) {
             self.names = None;
         }
         let summary = ran.map_err(|error| match error {
-            Error::Said(why) if self.is_interactive => {
+            ShellError::Said(why) if self.is_interactive => {
                 let place = mark::mark(sql, &why).map(|place| format!("\n{place}"));
-                Error::Said(why + &place.unwrap_or_default())
+                ShellError::Said(why + &place.unwrap_or_default())
             }
             error => error,
         })?;
@@ -349,7 +349,7 @@ impl Shell {
         {
             eprintln!("quire: {what} lasts as long as its statement, which has a connection to itself");
         }
-        if self.has_changes && kind == Kind::Write && summary.rows == 0 {
+        if self.has_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);
             self.output.line(&format!("changes: {changes}   last_insert_rowid: {id}"))?;
         }

@@ -1,9 +1,9 @@
 //! How results look. All modes but those of [`super::table`] print a row as soon as they have it.
 
 use super::cell::{Cell, hex, quote_json};
-use super::output::Output;
+use super::output::ShellOutput;
 use super::reply::Rows;
-use super::table::Table;
+use super::table::TextTable;
 use crate::sql::keywords::quoted;
 use crate::sql::request::blob_literal;
 use std::io;
@@ -68,7 +68,7 @@ impl Mode {
 
 /// Settings of the output.
 #[derive(Clone, Debug)]
-pub(super) struct Look {
+pub(super) struct Style {
     pub(super) mode: Mode,
     /// Whether headings are printed; `None`: as the mode has it.
     pub(super) headers: Option<bool>,
@@ -82,15 +82,15 @@ pub(super) struct Look {
 }
 
 pub(super) struct Printer<'a> {
-    look: &'a Look,
-    output: &'a mut Output,
+    look: &'a Style,
+    output: &'a mut ShellOutput,
     names: Vec<String>,
     rows: u64,
-    table: Option<Table>,
+    table: Option<TextTable>,
 }
 
 impl<'a> Printer<'a> {
-    pub(super) fn new(look: &'a Look, output: &'a mut Output) -> Printer<'a> {
+    pub(super) fn new(look: &'a Style, output: &'a mut ShellOutput) -> Printer<'a> {
         Printer { look, output, names: Vec::new(), rows: 0, table: None }
     }
 
@@ -120,7 +120,7 @@ impl Rows for Printer<'_> {
         let mode = self.look.mode;
         if matches!(mode, Mode::Column | Mode::Table | Mode::Box | Mode::Markdown) {
             let room = self.look.room.filter(|_| mode == Mode::Table && self.output.is_terminal());
-            self.table = Some(Table::new(mode, &self.names, headers, &self.look.null, room));
+            self.table = Some(TextTable::new(mode, &self.names, headers, &self.look.null, room));
         }
         if !headers {
             return Ok(());

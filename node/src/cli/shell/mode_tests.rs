@@ -3,9 +3,9 @@ use crate::cli::shell::reply;
 use std::fs;
 
 /// What is printed of an answer.
-fn printed(look: &Look, answer: &str) -> String {
+fn printed(look: &Style, answer: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let mut output = Output::file(file.path()).unwrap();
+    let mut output = ShellOutput::file(file.path()).unwrap();
     let mut printer = Printer::new(look, &mut output);
     let read = reply::read(answer.as_bytes(), &mut printer);
     printer.end(read.is_ok()).unwrap();
@@ -13,8 +13,8 @@ fn printed(look: &Look, answer: &str) -> String {
     fs::read_to_string(file.path()).unwrap()
 }
 
-fn look(mode: Mode) -> Look {
-    Look { mode, headers: None, null: String::new(), separator: "|".into(), table: "tab".into(), room: None }
+fn look(mode: Mode) -> Style {
+    Style { mode, headers: None, null: String::new(), separator: "|".into(), table: "tab".into(), room: None }
 }
 
 const ANSWER: &str = r#"{"results":[{"columns":["id","na\"me","data"],"types":["integer","text","blob"],"values":[
@@ -128,7 +128,7 @@ id    na"me           data
 
 #[test]
 fn headers_nothing_and_nothing_to_show() {
-    let with = |mode, headers| Look { headers, ..look(mode) };
+    let with = |mode, headers| Style { headers, ..look(mode) };
     let one = r#"{"results":[{"columns":["a","b c"],"types":["",""],"values":[[1,2]]}]}"#;
     assert_eq!(printed(&with(Mode::List, Some(true)), one), "a|b c\n1|2\n");
     assert_eq!(printed(&with(Mode::Csv, Some(true)), one), "a,b c\n1,2\n");

@@ -6,7 +6,7 @@
 //! are learnt from `/nodes`, and asked only over the same scheme as the first: a password that was given for
 //! HTTPS is sent to nobody in the clear.
 
-use super::error::Error;
+use super::error::ShellError;
 use super::interrupt::Interrupt;
 use crate::cli::client::{Client, wants_user};
 pub(super) use crate::cli::client::{said, told};
@@ -43,7 +43,7 @@ pub(super) struct Nodes {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ask<'a> {
+pub(super) struct NodeRequest<'a> {
     pub(super) path: &'a str,
     /// JSON for POST; `None` for GET.
     pub(super) body: Option<&'a str>,
@@ -68,8 +68,8 @@ impl Nodes {
     }
 
     /// The same, for another node if the last one no longer answers.
-    pub(super) fn client_that_answers(&mut self) -> Result<Client, Error> {
-        let ask = Ask { path: "/readyz?noleader", body: None, is_repeatable: true, patience: MEET };
+    pub(super) fn client_that_answers(&mut self) -> Result<Client, ShellError> {
+        let ask = NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, patience: MEET };
         match self.ask(ask) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
             // It answers, even if with a refusal.
@@ -89,7 +89,7 @@ impl Nodes {
         }
     }
 
-    pub(super) fn meet(&mut self) -> Result<&Server, Error> {
+    pub(super) fn meet(&mut self) -> Result<&Server, ShellError> {
         if self.server == Server::Unknown {
             self.client_that_answers()?;
         }
@@ -97,12 +97,12 @@ impl Nodes {
     }
 
     /// Finds a node that answers this.
-    pub(super) fn ask(&mut self, ask: Ask<'_>) -> Result<Response<Body>, Error> {
+    pub(super) fn ask(&mut self, ask: NodeRequest<'_>) -> Result<Response<Body>, ShellError> {
         let deadline = Instant::now() + PATIENCE;
         let (first, mut tries) = (self.at, 0);
         loop {
             if self.was_interrupted() {
-                return Err(Error::Interrupted(""));
+                return Err(ShellError::Interrupted(""));
             }
             let client = self.client();
             let why = match self.once(&client, ask) {
@@ -126,12 +126,12 @@ impl Nodes {
             // If no node has ever answered, the address is probably wrong.
             let is_hopeless = is_round && self.server == Server::Unknown;
             if is_hopeless {
-                return Err(Error::said(format!(
+                return Err(ShellError::said(format!(
                     "{why}; start the node, or name another: quire shell HOST:PORT"
                 )));
             }
             if Instant::now() + PAUSE >= deadline {
-                return Err(Error::said(why));
+                return Err(ShellError::said(why));
             }
             if tries == 1 {
                 eprintln!("quire: {why}; looking for another node for up to {} s", PATIENCE.as_secs());
@@ -149,7 +149,7 @@ impl Nodes {
         self.client = self.client.at(&self.known[self.at]);
     }
 
-    fn once(&mut self, client: &Client, ask: Ask<'_>) -> Result<Response<Body>, Refused> {
+    fn once(&mut self, client: &Client, ask: NodeRequest<'_>) -> Result<Response<Body>, Refused> {
         let sent = match ask.body {
             Some(body) => client.send(ask.path, body, ask.patience),
             None => client.fetch(ask.path, ask.patience),
@@ -162,28 +162,32 @@ impl Nodes {
                     503 => Err(Refused::Elsewhere(format!("{at}: {}", said(response)))),
                     401 => match ask.path.strip_prefix("/db/request").filter(|_| ask.is_repeatable) {
                         // Users who may only read use another path.
-                        Some(rest) => self.once(client, Ask { path: &format!("/db/query{rest}"), ..ask }),
-                        None => Err(Refused::Final(Error::said(wants_user(at)))),
+                        Some(rest) => {
+                            self.once(client, NodeRequest { path: &format!("/db/query{rest}"), ..ask })
+                        }
+                        None => Err(Refused::Final(ShellError::said(wants_user(at)))),
                     },
                     _ => Ok(response),
                 }
             }
             Err(_) if self.interrupt.was_pressed() => {
                 let doubt = if ask.is_repeatable { "" } else { "; it may or may not have been done" };
-                Err(Refused::Final(Error::Interrupted(doubt)))
+                Err(Refused::Final(ShellError::Interrupted(doubt)))
             }
             Err(error) if was_not_sent(&error) => {
                 Err(Refused::Elsewhere(format!("{at} does not answer ({})", told(&error))))
             }
-            Err(error) if is_of_tls(&error) => Err(Refused::Final(Error::said(format!("{at}: {error}")))),
+            Err(error) if is_of_tls(&error) => {
+                Err(Refused::Final(ShellError::said(format!("{at}: {error}"))))
+            }
             Err(ureq::Error::Timeout(_)) if ask.is_repeatable => {
-                Err(Refused::Silent(Error::said(format!("{at} took longer than {:?}", ask.patience))))
+                Err(Refused::Silent(ShellError::said(format!("{at} took longer than {:?}", ask.patience))))
             }
             Err(error) if ask.is_repeatable => {
                 Err(Refused::Elsewhere(format!("{at} does not answer ({})", told(&error))))
             }
             Err(error) => {
-                let why = Error::said(format!(
+                let why = ShellError::said(format!(
                     "outcome unknown: {at} did not answer ({}); the statement may or may not have been done. Look \
                      before you try again",
                     told(&error)
@@ -224,9 +228,9 @@ impl Nodes {
 enum Refused {
     /// The request had no effect, or can be repeated: the next node may get it.
     Elsewhere(String),
-    Final(Error),
+    Final(ShellError),
     /// The node took it, and did not answer in time.
-    Silent(Error),
+    Silent(ShellError),
 }
 
 /// Whether the request certainly didn't reach the node.
@@ -279,7 +283,7 @@ mod tests {
         let mut nodes = Nodes::new(Client::new(&first), &[&second], Arc::default());
         let patience = Duration::from_millis(500);
         for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {
-            let ask = Ask { path: "/db/request", body: Some("[]"), is_repeatable, patience };
+            let ask = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, patience };
             assert_eq!(nodes.client().address(), format!("http://{first}"));
             let said = nodes.ask(ask).unwrap_err().to_string();
             assert!(said.contains(why) && said.contains(&first), "{said}");

@@ -7,23 +7,23 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Write, stdout};
 use std::path::Path;
 
-pub(super) struct Output {
+pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
     is_terminal: bool,
 }
 
-impl Output {
-    fn to(to: impl Write + IsTerminal + 'static) -> Output {
-        Output { is_terminal: to.is_terminal(), to: BufWriter::new(Box::new(to)) }
+impl ShellOutput {
+    fn to(to: impl Write + IsTerminal + 'static) -> ShellOutput {
+        ShellOutput { is_terminal: to.is_terminal(), to: BufWriter::new(Box::new(to)) }
     }
 
-    pub(super) fn stdout() -> Output {
-        Output::to(stdout())
+    pub(super) fn stdout() -> ShellOutput {
+        ShellOutput::to(stdout())
     }
 
     /// A file, new or emptied.
-    pub(super) fn file(path: &Path) -> anyhow::Result<Output> {
-        Ok(Output::to(backup::create(path).with_context(|| path.display().to_string())?))
+    pub(super) fn file(path: &Path) -> anyhow::Result<ShellOutput> {
+        Ok(ShellOutput::to(backup::create(path).with_context(|| path.display().to_string())?))
     }
 
     pub(super) fn is_terminal(&self) -> bool {

@@ -5,7 +5,7 @@ use crate::archive::moment::Moment;
 use std::time::Instant;
 
 #[derive(Debug)]
-pub(super) struct Past {
+pub(super) struct ShellMoment {
     pub(super) given: String,
     /// Seconds before the start of the shell.
     ago: Option<u64>,
@@ -14,12 +14,12 @@ pub(super) struct Past {
     found: Option<(String, String)>,
 }
 
-impl Past {
+impl ShellMoment {
     /// From the value of `--at`.
-    pub(super) fn new(given: &str) -> anyhow::Result<Past> {
+    pub(super) fn new(given: &str) -> anyhow::Result<ShellMoment> {
         let moment = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
         let ago = if let Moment::Ago(millis) = moment { Some(millis / 1000) } else { None };
-        Ok(Past { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
+        Ok(ShellMoment { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
     }
 
     /// The parameter for a request that is sent now.
@@ -51,7 +51,7 @@ mod tests {
     /// Who looked around for ten minutes saved what was ten minutes younger.
     #[test]
     fn it_does_not_move_while_the_shell_runs() {
-        let mut past = Past::new("-10m").unwrap();
+        let mut past = ShellMoment::new("-10m").unwrap();
         assert_eq!((past.moment("app"), past.is_open("app")), ("-600s".into(), true));
         if let Some(began) = past.began.checked_sub(Duration::from_secs(90)) {
             past.began = began;
@@ -60,8 +60,8 @@ mod tests {
         past.is_found("app", "app@17.3");
         assert_eq!((past.moment("app"), past.is_open("app")), ("17".into(), false));
         assert!(past.is_open("other") && past.moment("other").starts_with('-'));
-        let past = Past::new("2026-05-01").unwrap();
+        let past = ShellMoment::new("2026-05-01").unwrap();
         assert_eq!((past.moment("app"), past.is_open("app")), ("2026-05-01".into(), false));
-        assert!(Past::new("yesterday").is_err());
+        assert!(ShellMoment::new("yesterday").is_err());
     }
 }

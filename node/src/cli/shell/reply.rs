@@ -22,7 +22,7 @@ pub(super) trait Rows {
 
 /// The fields of the answer beside its rows.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Summary {
+pub(super) struct ReplySummary {
     pub(super) last_insert_id: i64,
     pub(super) rows_affected: u64,
     /// Number of rows that were passed on.
@@ -35,7 +35,7 @@ pub(super) struct Summary {
 
 /// Error while reading an answer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum ReplyError {
     /// The receiver of the rows failed.
     #[error("{0}")]
     Sink(io::Error),
@@ -43,23 +43,23 @@ pub(super) enum ReadError {
     Answer(serde_json::Error),
 }
 
-pub(super) fn read(answer: impl Read, rows: &mut dyn Rows) -> Result<Summary, ReadError> {
+pub(super) fn read(answer: impl Read, rows: &mut dyn Rows) -> Result<ReplySummary, ReplyError> {
     let left = Rc::new(std::cell::Cell::new(MAX_ROW));
     let input = io::BufReader::with_capacity(64 << 10, Metered { input: answer, left: left.clone() });
-    let mut state = State { rows, left, summary: Summary::default(), failed: None, columns: 0 };
+    let mut state = State { rows, left, summary: ReplySummary::default(), failed: None, columns: 0 };
     let mut json = serde_json::Deserializer::from_reader(input);
     let read = Document(&mut state).deserialize(&mut json);
     if let Some(failed) = state.failed {
-        return Err(ReadError::Sink(failed));
+        return Err(ReplyError::Sink(failed));
     }
-    read.map_err(ReadError::Answer)?;
+    read.map_err(ReplyError::Answer)?;
     Ok(state.summary)
 }
 
 struct State<'a> {
     rows: &'a mut dyn Rows,
     left: Rc<std::cell::Cell<u64>>,
-    summary: Summary,
+    summary: ReplySummary,
     failed: Option<io::Error>,
     columns: usize,
 }
@@ -178,12 +178,12 @@ seed! { Values, "rows",
 
 /// Collects the rows of the shell's own queries.
 #[derive(Debug, Default)]
-pub(super) struct Kept(pub(super) Vec<Vec<Cell>>);
+pub(super) struct CollectedRows(pub(super) Vec<Vec<Cell>>);
 
 /// Most rows of the shell's own queries.
 pub(super) const MAX_KEPT: usize = 100_000;
 
-impl Rows for Kept {
+impl Rows for CollectedRows {
     fn row(&mut self, row: Vec<Cell>) -> io::Result<()> {
         if self.0.len() == MAX_KEPT {
             return Err(io::Error::other(format!("there are more than {MAX_KEPT}")));
@@ -199,17 +199,17 @@ mod tests {
 
     #[test]
     fn rows_and_what_stands_beside() {
-        let mut kept = Kept::default();
+        let mut kept = CollectedRows::default();
         let answer = r#"{"results":[{"columns":["a","b"],"types":["","blob"],"values":[[1,[0]],[9e999,null]],
             "time":0.5}],"time":1}"#;
         let summary = read(answer.as_bytes(), &mut kept).unwrap();
-        assert_eq!(summary, Summary { rows: 2, time: Some(0.5), ..Summary::default() });
+        assert_eq!(summary, ReplySummary { rows: 2, time: Some(0.5), ..ReplySummary::default() });
         let number = |text: &str| Cell::Number(text.into());
         assert_eq!(kept.0, [[number("1"), Cell::Blob(vec![0])], [number("9e999"), Cell::Null]]);
-        let mut kept = Kept::default();
+        let mut kept = CollectedRows::default();
         let answer = r#"{"results":[{"last_insert_id":-3,"rows_affected":1,"rows":null}],"raft_index":9}"#;
         let summary = read(answer.as_bytes(), &mut kept).unwrap();
-        assert_eq!(summary, Summary { last_insert_id: -3, rows_affected: 1, ..Summary::default() });
+        assert_eq!(summary, ReplySummary { last_insert_id: -3, rows_affected: 1, ..ReplySummary::default() });
         for (answer, error) in [
             (r#"{"results":[{"error":"no such table: t"}]}"#, "no such table: t"),
             (r#"{"results":[],"error":"stale read"}"#, "stale read"),
@@ -230,7 +230,10 @@ mod tests {
             r#"{"results":[{"columns":["a"],"values":[[1],"#,
             r#"{"results":[{"rows_affected":"x"}]}"#,
         ] {
-            assert!(matches!(read(bad.as_bytes(), &mut Kept::default()), Err(ReadError::Answer(_))), "{bad}");
+            assert!(
+                matches!(read(bad.as_bytes(), &mut CollectedRows::default()), Err(ReplyError::Answer(_))),
+                "{bad}"
+            );
         }
     }
 
@@ -247,6 +250,6 @@ mod tests {
         }
         let answer = r#"{"results":[{"columns":["a"],"values":[[1]]}]}"#;
         let read = read(answer.as_bytes(), &mut Closed);
-        assert!(matches!(read, Err(ReadError::Sink(error)) if error.kind() == io::ErrorKind::BrokenPipe));
+        assert!(matches!(read, Err(ReplyError::Sink(error)) if error.kind() == io::ErrorKind::BrokenPipe));
     }
 }

@@ -6,11 +6,11 @@
 //! ROLLBACK. Otherwise the rest of the transaction would be committed alone.
 
 use super::cell::Cell;
-use super::error::Error;
-use super::nodes::{Ask, Nodes, Server, said, told, was_not_sent};
-use super::past::Past;
-use super::reply::{self, Kept, ReadError, Rows, Summary};
-use super::statement::{Kind, kind};
+use super::error::ShellError;
+use super::nodes::{NodeRequest, Nodes, Server, said, told, was_not_sent};
+use super::past::ShellMoment;
+use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
+use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
 use crate::cli::client::Client;
 use serde_json::{Value, json};
@@ -38,12 +38,12 @@ enum Transaction {
 }
 
 #[derive(Debug)]
-pub(in crate::cli) struct Session {
+pub(in crate::cli) struct ShellSession {
     pub(super) nodes: Nodes,
     database: String,
     pub(super) level: String,
     /// Which past state is read.
-    past: Option<Past>,
+    past: Option<ShellMoment>,
     /// How long a statement may take.
     pub(super) timeout: Duration,
     /// Whether requests ask for the server's time.
@@ -51,9 +51,9 @@ pub(in crate::cli) struct Session {
     transaction: Transaction,
 }
 
-impl Session {
-    pub(super) fn new(nodes: Nodes, database: &str, level: &str, past: Option<Past>) -> Session {
-        Session {
+impl ShellSession {
+    pub(super) fn new(nodes: Nodes, database: &str, level: &str, past: Option<ShellMoment>) -> ShellSession {
+        ShellSession {
             nodes,
             database: database.to_owned(),
             level: level.to_owned(),
@@ -78,8 +78,8 @@ impl Session {
     }
 
     /// Goes on with another database.
-    pub(super) fn switch(&mut self, name: &str) -> Result<(), Error> {
-        crate::core::name::check(name).map_err(|why| Error::said(why.to_string()))?;
+    pub(super) fn switch(&mut self, name: &str) -> Result<(), ShellError> {
+        crate::core::name::check(name).map_err(|why| ShellError::said(why.to_string()))?;
         self.outside_transaction(".db")?;
         self.quire(".db")?;
         self.database = name.to_owned();
@@ -92,10 +92,10 @@ impl Session {
     }
 
     /// Refuses commands that would wait for the open transaction, while that waits for them.
-    pub(super) fn outside_transaction(&self, what: &str) -> Result<(), Error> {
+    pub(super) fn outside_transaction(&self, what: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(Error::said(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
+            _ => Err(ShellError::said(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
         }
     }
 
@@ -105,41 +105,48 @@ impl Session {
     }
 
     /// Refuses commands that need the present state.
-    pub(super) fn present(&self, what: &str) -> Result<(), Error> {
+    pub(super) fn present(&self, what: &str) -> Result<(), ShellError> {
         match self.past {
             None => Ok(()),
-            Some(_) => Err(Error::said(format!(
+            Some(_) => Err(ShellError::said(format!(
                 "{what}: this shell reads a past state, which can't be changed; start one without --at"
             ))),
         }
     }
 
     /// Refuses commands that only Quire's nodes support.
-    pub(super) fn quire(&mut self, what: &str) -> Result<(), Error> {
+    pub(super) fn quire(&mut self, what: &str) -> Result<(), ShellError> {
         match self.nodes.meet()? {
             Server::Other(server) => {
-                Err(Error::said(format!("{what}: only Quire's nodes can do that, and this is {server}")))
+                Err(ShellError::said(format!("{what}: only Quire's nodes can do that, and this is {server}")))
             }
             Server::Quire | Server::Unknown => Ok(()),
         }
     }
 
     /// Runs a statement, and passes its rows on as they arrive.
-    pub(super) fn run(&mut self, sql: &str, params: &[Value], rows: &mut dyn Rows) -> Result<Summary, Error> {
+    pub(super) fn run(
+        &mut self,
+        sql: &str,
+        params: &[Value],
+        rows: &mut dyn Rows,
+    ) -> Result<ReplySummary, ShellError> {
         let kind = kind(sql);
-        if kind != Kind::Empty {
+        if kind != StatementKind::Empty {
             self.find_past()?;
         }
         match (kind, &self.transaction) {
-            (Kind::Empty, _) => return Ok(Summary::default()),
-            (Kind::Begin, Transaction::None) => return self.begin().map(|()| Summary::default()),
-            (Kind::Begin, Transaction::Open { .. }) => {
-                return Err(Error::said("cannot start a transaction within a transaction"));
+            (StatementKind::Empty, _) => return Ok(ReplySummary::default()),
+            (StatementKind::Begin, Transaction::None) => {
+                return self.begin().map(|()| ReplySummary::default());
             }
-            (Kind::Commit, _) => return self.commit().map(|()| Summary::default()),
-            (Kind::Rollback, _) => return self.rollback().map(|()| Summary::default()),
+            (StatementKind::Begin, Transaction::Open { .. }) => {
+                return Err(ShellError::said("cannot start a transaction within a transaction"));
+            }
+            (StatementKind::Commit, _) => return self.commit().map(|()| ReplySummary::default()),
+            (StatementKind::Rollback, _) => return self.rollback().map(|()| ReplySummary::default()),
             (_, Transaction::Lost(_)) => {
-                return Err(Error::said(
+                return Err(ShellError::said(
                     "not run: the transaction that it belongs to is lost; ROLLBACK first",
                 ));
             }
@@ -158,7 +165,7 @@ impl Session {
                     self.quire(&format!("database {}", self.database))?;
                 }
                 let parameters = format!("{}&level={}", self.output(), self.level);
-                self.request(&parameters, &body, kind == Kind::Read)?
+                self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
         self.read(response, kind, rows)
@@ -170,11 +177,11 @@ impl Session {
         parameters: &str,
         body: &str,
         is_repeatable: bool,
-    ) -> Result<Response<Body>, Error> {
+    ) -> Result<Response<Body>, ShellError> {
         let (database, timeout) = (&self.database, self.timeout.as_millis());
         let path = format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at());
         let patience = self.timeout + GRACE;
-        self.nodes.ask(Ask { path: &path, body: Some(body), is_repeatable, patience })
+        self.nodes.ask(NodeRequest { path: &path, body: Some(body), is_repeatable, patience })
     }
 
     /// The parameter for a past state.
@@ -184,20 +191,20 @@ impl Session {
     }
 
     /// The parameters that name the database, and its state if that is a past one.
-    pub(super) fn state(&mut self) -> Result<String, Error> {
+    pub(super) fn state(&mut self) -> Result<String, ShellError> {
         self.find_past()?;
         Ok(format!("db={}{}", self.database, self.at()))
     }
 
     /// Has a node resolve a relative moment to an entry, which then stays the same.
-    fn find_past(&mut self) -> Result<(), Error> {
+    fn find_past(&mut self) -> Result<(), ShellError> {
         if self.past.as_ref().is_none_or(|past| !past.is_open(&self.database)) {
             return Ok(());
         }
         let body = json!(["SELECT file FROM pragma_database_list WHERE name = 'main'"]).to_string();
         let answer = self.request("blob_array", &body, true)?;
-        let mut kept = Kept::default();
-        self.read(answer, Kind::Read, &mut kept)?;
+        let mut kept = CollectedRows::default();
+        self.read(answer, StatementKind::Read, &mut kept)?;
         if let (Some(past), Some(Cell::Text(file))) = (&mut self.past, kept.0.iter().flatten().next()) {
             past.is_found(&self.database, file);
         }
@@ -209,32 +216,39 @@ impl Session {
         if self.has_timings { "blob_array&exact&timings" } else { "blob_array&exact" }
     }
 
-    fn read(&self, response: Response<Body>, kind: Kind, rows: &mut dyn Rows) -> Result<Summary, Error> {
+    fn read(
+        &self,
+        response: Response<Body>,
+        kind: StatementKind,
+        rows: &mut dyn Rows,
+    ) -> Result<ReplySummary, ShellError> {
         if !response.status().is_success() {
-            return Err(Error::Said(in_shell(said(response))));
+            return Err(ShellError::Said(in_shell(said(response))));
         }
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
-            Err(ReadError::Sink(error)) => return Err(Error::Output(error)),
-            Err(ReadError::Answer(_)) if self.nodes.was_interrupted() => return Err(Error::Interrupted("")),
-            Err(error) if kind == Kind::Read => return Err(Error::said(error.to_string())),
-            Err(error) => return Err(Error::said(format!("{error}; the statement may have been done"))),
+            Err(ReplyError::Sink(error)) => return Err(ShellError::Output(error)),
+            Err(ReplyError::Answer(_)) if self.nodes.was_interrupted() => {
+                return Err(ShellError::Interrupted(""));
+            }
+            Err(error) if kind == StatementKind::Read => return Err(ShellError::said(error.to_string())),
+            Err(error) => return Err(ShellError::said(format!("{error}; the statement may have been done"))),
         };
         match summary.error {
-            Some(error) => Err(Error::Said(in_shell(error))),
+            Some(error) => Err(ShellError::Said(in_shell(error))),
             None => Ok(summary),
         }
     }
 
     /// Runs a query of the shell itself, at the session's consistency level and in its open transaction.
-    pub(super) fn rows(&mut self, sql: &str, params: &[Value]) -> Result<Kept, Error> {
-        let mut kept = Kept::default();
+    pub(super) fn rows(&mut self, sql: &str, params: &[Value]) -> Result<CollectedRows, ShellError> {
+        let mut kept = CollectedRows::default();
         self.run(sql, params, &mut kept)?;
         Ok(kept)
     }
 
     /// The same for completion: with a short timeout, and without an error message.
-    pub(super) fn glance(&mut self, sql: &str) -> Option<Kept> {
+    pub(super) fn glance(&mut self, sql: &str) -> Option<CollectedRows> {
         let (client, path) = match &self.transaction {
             Transaction::Lost(_) => return None,
             Transaction::Open { id, address } => {
@@ -246,8 +260,8 @@ impl Session {
             ),
         };
         let response = client.send(&path, &json!([sql]).to_string(), GLANCE).ok()?;
-        let mut kept = Kept::default();
-        self.read(response, Kind::Read, &mut kept).ok().map(|_| kept)
+        let mut kept = CollectedRows::default();
+        self.read(response, StatementKind::Read, &mut kept).ok().map(|_| kept)
     }
 
     /// Whether Ctrl-C wasn't pressed.
@@ -259,8 +273,8 @@ impl Session {
     pub(super) fn all_or_nothing<T>(
         &mut self,
         what: &str,
-        work: impl FnOnce(&mut Session) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        work: impl FnOnce(&mut ShellSession) -> Result<T, ShellError>,
+    ) -> Result<T, ShellError> {
         self.outside_transaction(what)?;
         self.quire(what)?;
         self.begin()?;
@@ -271,7 +285,7 @@ impl Session {
             let _ = self.rollback();
         }
         done.map_err(|error| match error {
-            Error::Interrupted(_) => Error::Interrupted("; nothing was changed"),
+            ShellError::Interrupted(_) => ShellError::Interrupted("; nothing was changed"),
             error => error,
         })
     }
@@ -280,42 +294,44 @@ impl Session {
     pub(super) fn within_transaction(
         &mut self,
         statements: &[Value],
-    ) -> Result<Option<(usize, String)>, Error> {
+    ) -> Result<Option<(usize, String)>, ShellError> {
         let Transaction::Open { id, address } = &self.transaction else {
-            return Err(Error::said("no transaction is open"));
+            return Err(ShellError::said("no transaction is open"));
         };
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
-        let mut response = self.within(&client, &path, &json!(statements).to_string(), Kind::Write)?;
+        let mut response =
+            self.within(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
         if !response.status().is_success() {
-            return Err(Error::said(said(response)));
+            return Err(ShellError::said(said(response)));
         }
         let answer = response.body_mut().read_json::<Value>();
         let answer =
-            answer.map_err(|error| Error::said(format!("{}: {}", client.address(), told(&error))))?;
+            answer.map_err(|error| ShellError::said(format!("{}: {}", client.address(), told(&error))))?;
         let results = answer["results"].as_array().into_iter().flatten();
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
         Ok(failed.or_else(|| Some((0, answer["error"].as_str()?.to_owned()))))
     }
 
-    fn begin(&mut self) -> Result<(), Error> {
+    fn begin(&mut self) -> Result<(), ShellError> {
         self.present("BEGIN")?;
         if let Server::Other(server) = self.nodes.meet()? {
-            return Err(Error::said(format!(
+            return Err(ShellError::said(format!(
                 "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
             )));
         }
         let path = format!("/tx?db={}&{TRANSACTION}", self.database);
         // An unused transaction has changed nothing.
-        let ask = Ask { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };
+        let ask =
+            NodeRequest { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };
         let mut response = self.nodes.ask(ask)?;
         if !response.status().is_success() {
-            return Err(Error::said(format!("BEGIN: {}", said(response))));
+            return Err(ShellError::said(format!("BEGIN: {}", said(response))));
         }
         let answer = response.body_mut().read_json::<Value>();
         let id = answer.ok().and_then(|answer| Some(answer["id"].as_str()?.to_owned()));
         let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let id = id.ok_or_else(|| Error::said("BEGIN: the node gave the transaction no id"))?;
+        let id = id.ok_or_else(|| ShellError::said("BEGIN: the node gave the transaction no id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         Ok(())
     }
@@ -326,18 +342,18 @@ impl Session {
         client: &Client,
         path: &str,
         body: &str,
-        kind: Kind,
-    ) -> Result<Response<Body>, Error> {
+        kind: StatementKind,
+    ) -> Result<Response<Body>, ShellError> {
         let patience = self.timeout + GRACE;
         let why = match client.send(path, body, patience) {
             Ok(response) if !matches!(response.status().as_u16(), 404 | 409) => return Ok(response),
             Ok(response) => match said(response) {
-                why if is_at_work(&why) => return Err(Error::Said(why)),
+                why if is_at_work(&why) => return Err(ShellError::Said(why)),
                 why => why,
             },
             Err(_) if self.nodes.was_interrupted() => {
-                return Err(Error::Interrupted(match kind {
-                    Kind::Read => "; the transaction is still open",
+                return Err(ShellError::Interrupted(match kind {
+                    StatementKind::Read => "; the transaction is still open",
                     _ => "; the transaction may be over",
                 }));
             }
@@ -348,26 +364,28 @@ impl Session {
             ),
         };
         self.transaction = Transaction::Lost(why.clone());
-        Err(Error::Said(format!("the transaction is lost: {why}")))
+        Err(ShellError::Said(format!("the transaction is lost: {why}")))
     }
 
-    fn commit(&mut self) -> Result<(), Error> {
+    fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => return Err(Error::said("cannot commit - no transaction is active")),
+            Transaction::None => return Err(ShellError::said("cannot commit - no transaction is active")),
             Transaction::Lost(why) => {
-                return Err(Error::Said(format!("nothing was committed: the transaction was lost: {why}")));
+                return Err(ShellError::Said(format!(
+                    "nothing was committed: the transaction was lost: {why}"
+                )));
             }
             Transaction::Open { id, address } => (id, address),
         };
         match self.end(id, &address, "commit")? {
             Ok((200..300, _)) => Ok(()),
-            Ok((404, why)) => Err(Error::Said(format!("nothing was committed: {why}"))),
-            Ok((_, why)) => Err(Error::Said(why)),
-            Err(error) if was_not_sent(&error) => Err(Error::Said(format!(
+            Ok((404, why)) => Err(ShellError::Said(format!("nothing was committed: {why}"))),
+            Ok((_, why)) => Err(ShellError::Said(why)),
+            Err(error) if was_not_sent(&error) => Err(ShellError::Said(format!(
                 "nothing was committed: {address} does not answer ({})",
                 told(&error)
             ))),
-            Err(error) => Err(Error::Said(format!(
+            Err(error) => Err(ShellError::Said(format!(
                 "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Look before \
                  you try again",
                 told(&error)
@@ -375,9 +393,9 @@ impl Session {
         }
     }
 
-    fn rollback(&mut self) -> Result<(), Error> {
+    fn rollback(&mut self) -> Result<(), ShellError> {
         match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => Err(Error::said("cannot rollback - no transaction is active")),
+            Transaction::None => Err(ShellError::said("cannot rollback - no transaction is active")),
             Transaction::Lost(_) => Ok(()),
             // If the transaction or its node is gone, it is rolled back in any case.
             Transaction::Open { id, address } => self.end(id, &address, "rollback").map(drop),
@@ -390,7 +408,7 @@ impl Session {
         id: String,
         address: &str,
         how: &str,
-    ) -> Result<Result<(u16, String), ureq::Error>, Error> {
+    ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
         let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + GRACE);
         let answer = answer.map(|response| (response.status().as_u16(), said(response)));
@@ -398,7 +416,7 @@ impl Session {
             && is_at_work(why)
         {
             self.transaction = Transaction::Open { id, address: address.to_owned() };
-            return Err(Error::said(why.as_str()));
+            return Err(ShellError::said(why.as_str()));
         }
         Ok(answer)
     }

@@ -9,7 +9,7 @@ const MARK: char = '\u{feff}';
 
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum StatementKind {
     /// It is only space, comments and semicolons.
     Empty,
     Begin,
@@ -24,18 +24,20 @@ pub(super) enum Kind {
 }
 
 /// What a statement does, by its first words.
-pub(super) fn kind(sql: &str) -> Kind {
+pub(super) fn kind(sql: &str) -> StatementKind {
     let mut words = words(sql.trim_start_matches(MARK));
-    let Some(first) = words.next() else { return Kind::Empty };
+    let Some(first) = words.next() else { return StatementKind::Empty };
     let mut has = |known: &[&str]| words.any(|word| is_any(word, known));
     match first {
-        _ if is_any(first, &["begin"]) => Kind::Begin,
-        _ if is_any(first, &["commit", "end"]) => Kind::Commit,
-        _ if is_any(first, &["rollback"]) && !has(&["to"]) => Kind::Rollback,
-        _ if is_any(first, &["select", "values", "explain", "pragma"]) => Kind::Read,
-        _ if is_any(first, &["with"]) && !has(&["insert", "update", "delete", "replace"]) => Kind::Read,
-        _ if is_any(first, &["create", "drop", "alter"]) => Kind::Schema,
-        _ => Kind::Write,
+        _ if is_any(first, &["begin"]) => StatementKind::Begin,
+        _ if is_any(first, &["commit", "end"]) => StatementKind::Commit,
+        _ if is_any(first, &["rollback"]) && !has(&["to"]) => StatementKind::Rollback,
+        _ if is_any(first, &["select", "values", "explain", "pragma"]) => StatementKind::Read,
+        _ if is_any(first, &["with"]) && !has(&["insert", "update", "delete", "replace"]) => {
+            StatementKind::Read
+        }
+        _ if is_any(first, &["create", "drop", "alter"]) => StatementKind::Schema,
+        _ => StatementKind::Write,
     }
 }
 
@@ -65,26 +67,26 @@ mod tests {
     #[test]
     fn kinds() {
         for (sql, expected) in [
-            ("", Kind::Empty),
-            (" ; -- x", Kind::Empty),
-            ("/* a; */ -- b\n ;", Kind::Empty),
-            ("/* open", Kind::Empty),
-            ("BEGIN", Kind::Begin),
-            ("; /**/ begin immediate;", Kind::Begin),
-            ("END TRANSACTION;", Kind::Commit),
-            ("commit", Kind::Commit),
-            ("rollback;", Kind::Rollback),
-            ("ROLLBACK TO x", Kind::Write),
-            ("rollback transaction to savepoint x", Kind::Write),
-            ("SELECT 1", Kind::Read),
-            ("select* from t", Kind::Read),
-            ("EXPLAIN DELETE FROM t", Kind::Read),
-            ("WITH a AS (SELECT 'x; insert') SELECT * FROM a", Kind::Read),
-            ("WITH a AS (SELECT 1) INSERT INTO t SELECT * FROM a", Kind::Write),
-            ("Create Table t(a)", Kind::Schema),
-            ("begins", Kind::Write),
-            ("\u{e9}", Kind::Write),
-            ("'begin'", Kind::Write),
+            ("", StatementKind::Empty),
+            (" ; -- x", StatementKind::Empty),
+            ("/* a; */ -- b\n ;", StatementKind::Empty),
+            ("/* open", StatementKind::Empty),
+            ("BEGIN", StatementKind::Begin),
+            ("; /**/ begin immediate;", StatementKind::Begin),
+            ("END TRANSACTION;", StatementKind::Commit),
+            ("commit", StatementKind::Commit),
+            ("rollback;", StatementKind::Rollback),
+            ("ROLLBACK TO x", StatementKind::Write),
+            ("rollback transaction to savepoint x", StatementKind::Write),
+            ("SELECT 1", StatementKind::Read),
+            ("select* from t", StatementKind::Read),
+            ("EXPLAIN DELETE FROM t", StatementKind::Read),
+            ("WITH a AS (SELECT 'x; insert') SELECT * FROM a", StatementKind::Read),
+            ("WITH a AS (SELECT 1) INSERT INTO t SELECT * FROM a", StatementKind::Write),
+            ("Create Table t(a)", StatementKind::Schema),
+            ("begins", StatementKind::Write),
+            ("\u{e9}", StatementKind::Write),
+            ("'begin'", StatementKind::Write),
         ] {
             assert_eq!(kind(sql), expected, "{sql:?}");
         }

@@ -6,7 +6,7 @@
 
 use super::cell::{Cell, hex};
 use super::mode::Mode;
-use super::output::{Output, visible};
+use super::output::{ShellOutput, visible};
 use std::io;
 use unicode_width::UnicodeWidthStr;
 
@@ -22,7 +22,7 @@ struct Shown {
     is_number: bool,
 }
 
-pub(super) struct Table {
+pub(super) struct TextTable {
     mode: Mode,
     names: Vec<String>,
     has_headers: bool,
@@ -38,24 +38,24 @@ pub(super) struct Table {
     upright: Option<u64>,
 }
 
-impl Table {
+impl TextTable {
     pub(super) fn new(
         mode: Mode,
         names: &[String],
         has_headers: bool,
         null: &str,
         room: Option<usize>,
-    ) -> Table {
+    ) -> TextTable {
         let names: Vec<String> = names.iter().map(|name| flat(name)).collect();
         // A Markdown table needs headings.
         let has_headers = has_headers || mode == Mode::Markdown;
         let widths = names.iter().map(|name| if has_headers { name.width() } else { 0 }).collect();
         let null = null.to_owned();
         let (held, bytes, has_begun, upright) = (Vec::new(), 0, false, None);
-        Table { mode, names, has_headers, null, widths, held, bytes, has_begun, room, upright }
+        TextTable { mode, names, has_headers, null, widths, held, bytes, has_begun, room, upright }
     }
 
-    pub(super) fn row(&mut self, row: Vec<Cell>, output: &mut Output) -> io::Result<()> {
+    pub(super) fn row(&mut self, row: Vec<Cell>, output: &mut ShellOutput) -> io::Result<()> {
         let row: Vec<Shown> = row.iter().map(|cell| self.show(cell)).collect();
         if self.has_begun {
             return self.next(&row, output);
@@ -71,7 +71,7 @@ impl Table {
     }
 
     /// Prints what is left. A result without rows is not printed, as in SQLite's shell.
-    pub(super) fn end(&mut self, output: &mut Output) -> io::Result<()> {
+    pub(super) fn end(&mut self, output: &mut ShellOutput) -> io::Result<()> {
         if !self.has_begun {
             if self.held.is_empty() {
                 return Ok(());
@@ -81,7 +81,7 @@ impl Table {
         if self.upright.is_some() { Ok(()) } else { self.rule(["└", "─", "┴", "┘"], output) }
     }
 
-    fn begin(&mut self, output: &mut Output) -> io::Result<()> {
+    fn begin(&mut self, output: &mut ShellOutput) -> io::Result<()> {
         self.has_begun = true;
         let width = 1 + self.widths.iter().map(|width| width + 3).sum::<usize>();
         if self.room.is_some_and(|room| width > room) {
@@ -108,7 +108,7 @@ impl Table {
         Ok(())
     }
 
-    fn next(&mut self, row: &[Shown], output: &mut Output) -> io::Result<()> {
+    fn next(&mut self, row: &[Shown], output: &mut ShellOutput) -> io::Result<()> {
         let Some(rows) = &mut self.upright else { return self.print(row, output) };
         *rows += 1;
         output.line(&format!("-- row {rows}"))?;
@@ -138,7 +138,7 @@ impl Table {
         Shown { lines, is_number: cell.is_number() }
     }
 
-    fn print(&self, row: &[Shown], output: &mut Output) -> io::Result<()> {
+    fn print(&self, row: &[Shown], output: &mut ShellOutput) -> io::Result<()> {
         let (left, between, right) = match self.mode {
             Mode::Table | Mode::Markdown => ("| ", " | ", " |"),
             Mode::Box => ("│ ", " │ ", " │"),
@@ -169,7 +169,7 @@ impl Table {
     }
 
     /// Prints a line between rows, if the mode has them: in a box, of these characters.
-    fn rule(&self, of_box: [&str; 4], output: &mut Output) -> io::Result<()> {
+    fn rule(&self, of_box: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
         match self.mode {
             Mode::Table => self.line(["+", "-", "+", "+"], output),
             Mode::Box => self.line(of_box, output),
@@ -178,7 +178,7 @@ impl Table {
     }
 
     /// Prints a line of these characters: its left end, what fills it, what is between columns, and its right end.
-    fn line(&self, [left, fill, cross, right]: [&str; 4], output: &mut Output) -> io::Result<()> {
+    fn line(&self, [left, fill, cross, right]: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
         let parts: Vec<String> = self.widths.iter().map(|&width| fill.repeat(width + 2)).collect();
         output.line(&format!("{left}{}{right}", parts.join(cross)))
     }

@@ -26,7 +26,7 @@
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
 //! | Look | Sign. Refused: the session has no lease with this token |
 //!
-//! [`Request::since`] says since which version of the protocol nodes know a kind.
+//! [`LeaseRequest::since`] says since which version of the protocol nodes know a kind.
 //!
 //! The first byte tells the requests between nodes apart: these kinds are below 0x10, forwarded SQL has 0x10 to 0x12
 //! ([`crate::sql::forward`]), and everything else is JSON (`cluster/message.rs`).
@@ -43,7 +43,7 @@ const VERSION: u8 = 1;
 const HEAD: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum LeaseRequest {
     Acquire {
         database: DbId,
         session: SessionId,
@@ -81,7 +81,7 @@ pub(crate) enum Request {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum LeaseAnswer {
     Leased(Lease),
     Refused(Refusal),
     Done(u64),
@@ -94,12 +94,12 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
     bytes.get(at..)?.first_chunk::<8>().map(|chunk| u64::from_le_bytes(*chunk))
 }
 
-impl Request {
+impl LeaseRequest {
     /// Since which version of the protocol between nodes it is known.
     pub(super) fn since(&self) -> u8 {
         match self {
-            Request::Look { .. } => 3,
-            Request::Acquire { claim: Some(_), .. } | Request::Propose { ahead: Some(_), .. } => 2,
+            LeaseRequest::Look { .. } => 3,
+            LeaseRequest::Acquire { claim: Some(_), .. } | LeaseRequest::Propose { ahead: Some(_), .. } => 2,
             _ => 1,
         }
     }
@@ -112,32 +112,34 @@ impl Request {
     /// The bytes; of a Propose, those before its entry.
     pub(crate) fn encode(&self) -> Bytes {
         let (kind, flags, database, words) = match self {
-            Request::Acquire { database, session, ticket, life, wait_ms, attempts, claim } => {
+            LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim } => {
                 let both = u64::from(*wait_ms) | u64::from(*attempts) << 32;
                 let mut words = vec![*session, *ticket, *life, both];
                 words.extend(claim);
                 (if claim.is_some() { 5 } else { 1 }, 0, database, words)
             }
-            Request::Propose { database, token, ahead: None, .. } => (2, 0, database, vec![*token]),
-            Request::Propose { database, token, ahead: Some((session, ticket)), .. } => {
+            LeaseRequest::Propose { database, token, ahead: None, .. } => (2, 0, database, vec![*token]),
+            LeaseRequest::Propose { database, token, ahead: Some((session, ticket)), .. } => {
                 (6, 0, database, vec![*token, *session, *ticket])
             }
-            Request::Release { database, token, linger } => (3, u8::from(*linger), database, vec![*token]),
-            Request::Settle { database, token, life, .. } => (4, 0, database, vec![*token, *life]),
-            Request::Look { database, token, session } => (7, 0, database, vec![*token, *session]),
+            LeaseRequest::Release { database, token, linger } => {
+                (3, u8::from(*linger), database, vec![*token])
+            }
+            LeaseRequest::Settle { database, token, life, .. } => (4, 0, database, vec![*token, *life]),
+            LeaseRequest::Look { database, token, session } => (7, 0, database, vec![*token, *session]),
         };
         let mut out = BytesMut::with_capacity(64);
         out.put_slice(&[kind, VERSION, flags, 0, 0, 0, 0, 0]);
         out.put_u64_le(database.0);
         words.into_iter().for_each(|word| out.put_u64_le(word));
-        if let Request::Settle { id, .. } = self {
+        if let LeaseRequest::Settle { id, .. } = self {
             out.put_slice(&id.0);
         }
         out.freeze()
     }
 
     /// Reads one; the entry of a Propose stays where it is.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<Request> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<LeaseRequest> {
         let [kind, VERSION, flags @ (0 | 1), 0, 0, 0, 0, 0] = *bytes.first_chunk::<8>()? else { return None };
         let database = DbId(word(bytes, 8)?);
         let word = |n: usize| word(bytes, HEAD + 8 * n);
@@ -147,20 +149,20 @@ impl Request {
                 let (wait_ms, attempts) = (both as u32, (both >> 32) as u32);
                 let claim = if kind == 5 { Some(word(4)?) } else { None };
                 let len = if kind == 5 { 56 } else { 48 };
-                (Request::Acquire { database, session, ticket, life, wait_ms, attempts, claim }, len)
+                (LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim }, len)
             }
             2 | 6 => {
                 let ahead = if kind == 6 { Some((word(1)?, word(2)?)) } else { None };
                 let begin = HEAD + if kind == 6 { 24 } else { 8 };
                 let (token, command) = (word(0)?, bytes.slice(begin..));
-                (Request::Propose { database, token, ahead, command }, bytes.len())
+                (LeaseRequest::Propose { database, token, ahead, command }, bytes.len())
             }
-            3 => (Request::Release { database, token: word(0)?, linger: flags == 1 }, 24),
+            3 => (LeaseRequest::Release { database, token: word(0)?, linger: flags == 1 }, 24),
             4 => {
                 let id = TxnId(*bytes.get(32..)?.first_chunk()?);
-                (Request::Settle { database, token: word(0)?, life: word(1)?, id }, 48)
+                (LeaseRequest::Settle { database, token: word(0)?, life: word(1)?, id }, 48)
             }
-            7 => (Request::Look { database, token: word(0)?, session: word(1)? }, 32),
+            7 => (LeaseRequest::Look { database, token: word(0)?, session: word(1)? }, 32),
             _ => return None,
         };
         (bytes.len() == len && (flags == 0 || kind == 3)).then_some(request)
@@ -168,42 +170,42 @@ impl Request {
 
     pub(crate) fn database(&self) -> DbId {
         match self {
-            Request::Acquire { database, .. }
-            | Request::Propose { database, .. }
-            | Request::Release { database, .. }
-            | Request::Settle { database, .. }
-            | Request::Look { database, .. } => *database,
+            LeaseRequest::Acquire { database, .. }
+            | LeaseRequest::Propose { database, .. }
+            | LeaseRequest::Release { database, .. }
+            | LeaseRequest::Settle { database, .. }
+            | LeaseRequest::Look { database, .. } => *database,
         }
     }
 }
 
-impl Answer {
-    pub(crate) fn refused(why: impl Into<String>) -> Answer {
-        Answer::Refused(Refusal::new(RefusalCode::Unavailable, why))
+impl LeaseAnswer {
+    pub(crate) fn refused(why: impl Into<String>) -> LeaseAnswer {
+        LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why))
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         let mut head = |kind: u8, code: u8| out.put_slice(&[kind, code, 0, 0, 0, 0, 0, 0]);
         match self {
-            Answer::Leased(lease) => {
+            LeaseAnswer::Leased(lease) => {
                 head(1, 0);
                 [lease.token, lease.term, lease.head].into_iter().for_each(|word| out.put_u64_le(word));
             }
-            Answer::Refused(refusal) => {
+            LeaseAnswer::Refused(refusal) => {
                 head(2, refusal.code as u8);
                 out.put_slice(refusal.message.as_bytes());
             }
-            Answer::Done(index) => {
+            LeaseAnswer::Done(index) => {
                 head(3, 0);
                 out.put_u64_le(*index);
             }
-            Answer::Unknown(why) => {
+            LeaseAnswer::Unknown(why) => {
                 head(4, 0);
                 out.put_slice(why.as_bytes());
             }
-            Answer::NotLeader => head(5, 0),
-            Answer::Sign(Sign { pid, goes_on }) => {
+            LeaseAnswer::NotLeader => head(5, 0),
+            LeaseAnswer::Sign(Sign { pid, goes_on }) => {
                 head(6, u8::from(*goes_on));
                 out.put_u64_le((*pid).into());
             }
@@ -211,20 +213,20 @@ impl Answer {
         out.freeze()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Answer> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<LeaseAnswer> {
         let [kind, code, 0, 0, 0, 0, 0, 0] = *bytes.first_chunk::<8>()? else { return None };
         let text = || String::from_utf8_lossy(bytes.get(8..).unwrap_or_default()).into_owned();
         Some(match kind {
-            1 => Answer::Leased(Lease {
+            1 => LeaseAnswer::Leased(Lease {
                 token: word(bytes, 8)?,
                 term: word(bytes, 16)?,
                 head: word(bytes, 24)?,
             }),
-            2 => Answer::Refused(Refusal::new(RefusalCode::from_byte(code)?, text())),
-            3 => Answer::Done(word(bytes, 8)?),
-            4 => Answer::Unknown(text()),
-            5 => Answer::NotLeader,
-            6 => Answer::Sign(Sign { pid: word(bytes, 8)?.try_into().ok()?, goes_on: code == 1 }),
+            2 => LeaseAnswer::Refused(Refusal::new(RefusalCode::from_byte(code)?, text())),
+            3 => LeaseAnswer::Done(word(bytes, 8)?),
+            4 => LeaseAnswer::Unknown(text()),
+            5 => LeaseAnswer::NotLeader,
+            6 => LeaseAnswer::Sign(Sign { pid: word(bytes, 8)?.try_into().ok()?, goes_on: code == 1 }),
             _ => return None,
         })
     }
@@ -251,29 +253,29 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn request() -> impl Strategy<Value = Request> {
+    fn request() -> impl Strategy<Value = LeaseRequest> {
         prop_oneof![
             any::<(u64, u64, u64, u64, u32, u32, Option<u64>)>().prop_map(
                 |(db, session, ticket, life, wait_ms, attempts, claim)| {
                     let database = DbId(db);
-                    Request::Acquire { database, session, ticket, life, wait_ms, attempts, claim }
+                    LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim }
                 }
             ),
             any::<(u64, u64, Option<(u64, u64)>, Vec<u8>)>().prop_map(|(db, token, ahead, command)| {
-                Request::Propose { database: DbId(db), token, ahead, command: command.into() }
+                LeaseRequest::Propose { database: DbId(db), token, ahead, command: command.into() }
             }),
-            any::<(u64, u64, bool)>().prop_map(|(db, token, linger)| Request::Release {
+            any::<(u64, u64, bool)>().prop_map(|(db, token, linger)| LeaseRequest::Release {
                 database: DbId(db),
                 token,
                 linger
             }),
-            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, life, id)| Request::Settle {
+            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, life, id)| LeaseRequest::Settle {
                 database: DbId(db),
                 token,
                 life,
                 id: TxnId(id)
             }),
-            any::<(u64, u64, u64)>().prop_map(|(db, token, session)| Request::Look {
+            any::<(u64, u64, u64)>().prop_map(|(db, token, session)| LeaseRequest::Look {
                 database: DbId(db),
                 token,
                 session
@@ -281,20 +283,20 @@ mod tests {
         ]
     }
 
-    fn answer() -> impl Strategy<Value = Answer> {
+    fn answer() -> impl Strategy<Value = LeaseAnswer> {
         prop_oneof![
-            any::<(u64, u64, u64)>().prop_map(|(token, term, head)| Answer::Leased(Lease {
+            any::<(u64, u64, u64)>().prop_map(|(token, term, head)| LeaseAnswer::Leased(Lease {
                 token,
                 term,
                 head
             })),
             (0u8..7, "\\PC{0,40}").prop_map(|(code, why)| {
-                Answer::Refused(Refusal::new(RefusalCode::from_byte(code).unwrap(), why))
+                LeaseAnswer::Refused(Refusal::new(RefusalCode::from_byte(code).unwrap(), why))
             }),
-            any::<u64>().prop_map(Answer::Done),
-            "\\PC{0,40}".prop_map(Answer::Unknown),
-            Just(Answer::NotLeader),
-            any::<(u32, bool)>().prop_map(|(pid, goes_on)| Answer::Sign(Sign { pid, goes_on })),
+            any::<u64>().prop_map(LeaseAnswer::Done),
+            "\\PC{0,40}".prop_map(LeaseAnswer::Unknown),
+            Just(LeaseAnswer::NotLeader),
+            any::<(u32, bool)>().prop_map(|(pid, goes_on)| LeaseAnswer::Sign(Sign { pid, goes_on })),
         ]
     }
 
@@ -302,37 +304,37 @@ mod tests {
         #[test]
         fn requests_round_trip(request in request(), cut in any::<proptest::sample::Index>()) {
             let mut bytes = request.encode().to_vec();
-            if let Request::Propose { command, .. } = &request {
+            if let LeaseRequest::Propose { command, .. } = &request {
                 bytes.extend_from_slice(command);
             }
             prop_assert!(is_one(&bytes));
             let bytes = Bytes::from(bytes);
-            prop_assert_eq!(Request::decode(&bytes), Some(request.clone()));
-            if !matches!(request, Request::Propose { .. }) {
-                prop_assert_eq!(Request::decode(&bytes.slice(..cut.index(bytes.len()))), None);
+            prop_assert_eq!(LeaseRequest::decode(&bytes), Some(request.clone()));
+            if !matches!(request, LeaseRequest::Propose { .. }) {
+                prop_assert_eq!(LeaseRequest::decode(&bytes.slice(..cut.index(bytes.len()))), None);
             }
         }
 
         #[test]
         fn answers_round_trip(answer in answer()) {
-            prop_assert_eq!(Answer::decode(&answer.encode()), Some(answer));
+            prop_assert_eq!(LeaseAnswer::decode(&answer.encode()), Some(answer));
         }
 
         #[test]
         fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..80), kind in 0u8..9) {
-            let _ = Answer::decode(&bytes);
+            let _ = LeaseAnswer::decode(&bytes);
             let mut bytes = bytes;
             bytes.splice(0..0, [kind, 1, 0, 0, 0, 0, 0, 0]);
-            let _ = Answer::decode(&bytes);
-            let _ = Request::decode(&bytes.into());
+            let _ = LeaseAnswer::decode(&bytes);
+            let _ = LeaseRequest::decode(&bytes.into());
         }
     }
 
     #[test]
     fn another_version_is_told_what_is_spoken_here() {
-        let mut bytes = Request::Release { database: DbId(1), token: 2, linger: true }.encode().to_vec();
+        let mut bytes = LeaseRequest::Release { database: DbId(1), token: 2, linger: true }.encode().to_vec();
         bytes[1] = 2;
-        assert_eq!(Request::decode(&bytes.clone().into()), None);
+        assert_eq!(LeaseRequest::decode(&bytes.clone().into()), None);
         let why = why_not(&bytes);
         assert!(why.contains("version 2 ") && why.contains("but version 1;"), "{why}");
         assert!(!why_not(&[9, VERSION]).contains("version") && !why_not(&[1]).contains("version"));

@@ -41,12 +41,12 @@ const PAIRED: usize = 64 << 20;
 pub trait Pages {
     fn count(&self) -> u32;
     /// The bytes of a page; the first has the number 1.
-    fn read(&self, page: u32) -> Result<Bytes, Error>;
+    fn read(&self, page: u32) -> Result<Bytes, RowsError>;
 }
 
 /// Rows can't be compared.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum RowsError {
     #[error("page {0} is damaged")]
     Damaged(u32),
     #[error("the schema can't be read: {0}")]
@@ -67,7 +67,7 @@ pub enum Go {
 
 /// A state with its tables.
 #[derive(Clone, Copy)]
-pub struct State<'s> {
+pub struct TablesAt<'s> {
     pub side: &'s Side<'s>,
     /// The tables whose rows are compared.
     pub tables: &'s [Arc<Table>],
@@ -113,11 +113,11 @@ pub struct Comparison<'s> {
 impl<'s> Comparison<'s> {
     /// Compares two states that can only differ in these pages. `parents` knows the old one.
     pub fn new(
-        old: State<'s>,
+        old: TablesAt<'s>,
         new: &'s Side<'s>,
         changed: &[u32],
         parents: &mut Parents,
-    ) -> Result<Comparison<'s>, Error> {
+    ) -> Result<Comparison<'s>, RowsError> {
         let touched = parents.touched(old.side, new, changed, old.tables)?;
         Ok(Comparison { old: old.side, new, touched, paired: PAIRED })
     }
@@ -149,8 +149,8 @@ impl<'s> Comparison<'s> {
         &self,
         pair: &Pair,
         parents: &mut Parents,
-        mut take: impl FnMut(Change) -> Result<Go, Error>,
-    ) -> Result<Go, Error> {
+        mut take: impl FnMut(Change) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(Go::On) };
         let old = pair.old.as_deref();
         if old.is_none_or(|old| old.root != new.root) {
@@ -174,8 +174,8 @@ impl<'s> Comparison<'s> {
         &self,
         pair: &Pair,
         parents: &mut Parents,
-        mut take: impl FnMut(Change) -> Result<Go, Error>,
-    ) -> Result<Go, Error> {
+        mut take: impl FnMut(Change) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref() else { return Ok(Go::On) };
         let old = pair.old.as_deref();
         let is_real = |change: &Change| change.is_real(old, new);

@@ -25,12 +25,12 @@ pub(super) const LEAST_USABLE: usize = 480;
 /// The items of a page, in the order of their keys.
 pub(super) enum Item {
     Page(u32),
-    Row(Cell),
+    Row(PageCell),
 }
 
 /// A row, or the part of it that is on its page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cell {
+pub(super) struct PageCell {
     /// 0 in a table without rowids.
     pub(super) rowid: i64,
     pub(super) local: Bytes,
@@ -109,7 +109,7 @@ impl Page {
         u32_at(&self.bytes, if n == self.cells { self.start + 8 } else { self.cell(n)? })
     }
 
-    fn row(&self, at: usize) -> Option<Cell> {
+    fn row(&self, at: usize) -> Option<PageCell> {
         let is_table = self.kind == TABLE_LEAF;
         let (size, at) = varint(&self.bytes, at)?;
         // No record is larger than a value may be.
@@ -125,7 +125,7 @@ impl Page {
             (here, u32_at(&self.bytes, at + here).filter(|page| *page > 0)?)
         };
         let local = (at + here <= self.bytes.len()).then(|| self.bytes.slice(at..at + here))?;
-        Some(Cell { rowid: rowid as i64, local, size, overflow })
+        Some(PageCell { rowid: rowid as i64, local, size, overflow })
     }
 }
 

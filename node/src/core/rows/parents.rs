@@ -8,10 +8,10 @@
 //!
 //! It may also have pages that no table uses any more. They only make [`Touched`] larger than necessary.
 
-use super::page::{Cell, Item, u32_at};
+use super::page::{Item, PageCell, u32_at};
 use super::side::Side;
 use super::tree::height;
-use super::{Error, Table};
+use super::{RowsError, Table};
 use std::cell::LazyCell;
 use std::collections::HashSet;
 
@@ -47,14 +47,14 @@ pub struct Parents {
 
 impl Parents {
     /// Reads the inner pages of some tables.
-    pub fn look(side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<Parents, Error> {
+    pub fn look(side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<Parents, RowsError> {
         let mut parents = Parents::default();
         parents.read(side, tables)?;
         Ok(parents)
     }
 
     /// Reads the inner pages, and with `all` also the leaves and the overflow pages.
-    fn read(&mut self, side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<(), Error> {
+    fn read(&mut self, side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<(), RowsError> {
         side.begin();
         for table in tables {
             let root = table.as_ref().root;
@@ -65,10 +65,10 @@ impl Parents {
                 }
                 let page = side.page(number)?;
                 if page.is_leaf() != (height == 0) {
-                    return Err(Error::Damaged(number));
+                    return Err(RowsError::Damaged(number));
                 }
                 for n in 0..page.items() {
-                    match page.item(n).ok_or(Error::Damaged(number))? {
+                    match page.item(n).ok_or(RowsError::Damaged(number))? {
                         Item::Page(below) => {
                             self.link(below, number, side)?;
                             pages.push((below, height - 1));
@@ -86,13 +86,13 @@ impl Parents {
         Ok(())
     }
 
-    fn link(&mut self, page: u32, parent: u32, side: &Side<'_>) -> Result<(), Error> {
+    fn link(&mut self, page: u32, parent: u32, side: &Side<'_>) -> Result<(), RowsError> {
         if page == 0 {
             return Ok(());
         }
         // Checked before memory is allocated for it.
         if page > side.count() {
-            return Err(Error::Damaged(parent));
+            return Err(RowsError::Damaged(parent));
         }
         if self.above.len() <= page as usize {
             self.above.resize(side.count() as usize + 1, 0);
@@ -111,10 +111,10 @@ impl Parents {
     }
 
     /// Records the pages that a page of a table points to.
-    pub(super) fn enter(&mut self, side: &Side<'_>, number: u32) -> Result<(), Error> {
+    pub(super) fn enter(&mut self, side: &Side<'_>, number: u32) -> Result<(), RowsError> {
         let page = side.page(number)?;
         for n in 0..page.items() {
-            match page.item(n).ok_or(Error::Damaged(number))? {
+            match page.item(n).ok_or(RowsError::Damaged(number))? {
                 Item::Page(below) => self.link(below, number, side)?,
                 Item::Row(cell) => self.link(cell.overflow, number, side)?,
             }
@@ -123,7 +123,7 @@ impl Parents {
     }
 
     /// Records the overflow pages of a row, except for the first.
-    pub(super) fn follow(&mut self, side: &Side<'_>, cell: &Cell) -> Result<(), Error> {
+    pub(super) fn follow(&mut self, side: &Side<'_>, cell: &PageCell) -> Result<(), RowsError> {
         let mut last = 0;
         for part in side.overflow(cell) {
             let (page, _) = part?;
@@ -142,7 +142,7 @@ impl Parents {
         new: &Side<'_>,
         changed: &[u32],
         tables: &[impl AsRef<Table>],
-    ) -> Result<Touched, Error> {
+    ) -> Result<Touched, RowsError> {
         if !self.is_complete && !self.find_rows(old, new, changed, tables)? {
             self.is_complete = true;
             self.read(old, tables)?;
@@ -166,7 +166,7 @@ impl Parents {
         new: &Side<'_>,
         changed: &[u32],
         tables: &[impl AsRef<Table>],
-    ) -> Result<bool, Error> {
+    ) -> Result<bool, RowsError> {
         if old.count() >= CERTAIN {
             return Ok(false);
         }
@@ -199,7 +199,7 @@ impl Parents {
             }
             let Some(page) = old.tree_page(number)? else { continue };
             for n in 0..page.items() {
-                let Item::Row(cell) = page.item(n).ok_or(Error::Damaged(number))? else { continue };
+                let Item::Row(cell) = page.item(n).ok_or(RowsError::Damaged(number))? else { continue };
                 if cell.overflow != 0 {
                     self.link(cell.overflow, number, old)?;
                     self.follow(old, &cell)?;
@@ -215,6 +215,6 @@ impl Parents {
 
 /// An overflow page begins with the number of the next one. Other pages begin with greater numbers, unless
 /// the database has more than 2^24 pages.
-fn may_be_overflow(side: &Side<'_>, page: u32) -> Result<bool, Error> {
+fn may_be_overflow(side: &Side<'_>, page: u32) -> Result<bool, RowsError> {
     Ok(page <= side.count() && u32_at(&side.bytes(page)?, 0).is_some_and(|next| next <= side.count()))
 }

@@ -1,7 +1,7 @@
 //! Reads one state of a database from its pages, without SQL.
 
-use super::page::{self, Cell, Encoding, Item, LEAST_USABLE, Page, Value, u32_at};
-use super::{Error, Pages};
+use super::page::{self, Encoding, Item, LEAST_USABLE, Page, PageCell, Value, u32_at};
+use super::{Pages, RowsError};
 use bytes::Bytes;
 use std::cell::Cell as Counter;
 
@@ -36,16 +36,16 @@ pub struct Object {
 
 impl<'s> Side<'s> {
     /// Reads the first page.
-    pub fn new(pages: &'s dyn Pages) -> Result<Side<'s>, Error> {
+    pub fn new(pages: &'s dyn Pages) -> Result<Side<'s>, RowsError> {
         let side = Side { pages, usable: 0, encoding: Encoding::Utf8, left: Counter::new(0) };
         if pages.count() == 0 {
             return Ok(side);
         }
         let first = pages.read(1)?;
-        let reserved = usize::from(*first.get(20).ok_or(Error::Damaged(1))?);
+        let reserved = usize::from(*first.get(20).ok_or(RowsError::Damaged(1))?);
         let usable = first.len().checked_sub(reserved).filter(|usable| *usable >= LEAST_USABLE);
         let encoding = u32_at(&first, 56).and_then(Encoding::new);
-        let (usable, encoding) = usable.zip(encoding).ok_or(Error::Damaged(1))?;
+        let (usable, encoding) = usable.zip(encoding).ok_or(RowsError::Damaged(1))?;
         let side = Side { usable, encoding, ..side };
         side.begin();
         Ok(side)
@@ -60,30 +60,30 @@ impl<'s> Side<'s> {
         self.pages.count()
     }
 
-    pub(super) fn bytes(&self, page: u32) -> Result<Bytes, Error> {
-        let left = self.left.get().checked_sub(1).ok_or(Error::Damaged(page))?;
+    pub(super) fn bytes(&self, page: u32) -> Result<Bytes, RowsError> {
+        let left = self.left.get().checked_sub(1).ok_or(RowsError::Damaged(page))?;
         self.left.set(left);
         if page == 0 || page > self.count() {
-            return Err(Error::Damaged(page));
+            return Err(RowsError::Damaged(page));
         }
         self.pages.read(page).and_then(|bytes| match bytes.len() < self.usable {
-            true => Err(Error::Damaged(page)),
+            true => Err(RowsError::Damaged(page)),
             false => Ok(bytes),
         })
     }
 
-    pub(super) fn page(&self, page: u32) -> Result<Page, Error> {
-        Page::new(page, self.bytes(page)?, self.usable).ok_or(Error::Damaged(page))
+    pub(super) fn page(&self, page: u32) -> Result<Page, RowsError> {
+        Page::new(page, self.bytes(page)?, self.usable).ok_or(RowsError::Damaged(page))
     }
 
     /// Reads a page of a b-tree.
-    pub(super) fn tree_page(&self, page: u32) -> Result<Option<Page>, Error> {
+    pub(super) fn tree_page(&self, page: u32) -> Result<Option<Page>, RowsError> {
         Ok(Page::new(page, self.bytes(page)?, self.usable))
     }
 
     /// Whether another state certainly has the same schema. SQLite counts schema changes, but a file that has
     /// replaced this one may have the same count.
-    pub fn has_schema_of(&self, other: &Side<'_>) -> Result<bool, Error> {
+    pub fn has_schema_of(&self, other: &Side<'_>) -> Result<bool, RowsError> {
         if self.count().min(other.count()) == 0 {
             return Ok(self.count() == other.count());
         }
@@ -93,27 +93,27 @@ impl<'s> Side<'s> {
     }
 
     /// The free pages.
-    pub(super) fn free(&self, mut take: impl FnMut(u32)) -> Result<(), Error> {
-        let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(Error::Damaged(1));
+    pub(super) fn free(&self, mut take: impl FnMut(u32)) -> Result<(), RowsError> {
+        let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(RowsError::Damaged(1));
         let mut trunk = if self.count() == 0 { 0 } else { self.bytes(1).and_then(first)? };
         while trunk != 0 {
             let bytes = self.bytes(trunk)?;
             take(trunk);
-            let leaves = u32_at(&bytes, 4).ok_or(Error::Damaged(trunk))? as usize;
-            let leaves = bytes.get(8..8 + 4 * leaves.min(bytes.len())).ok_or(Error::Damaged(trunk))?;
+            let leaves = u32_at(&bytes, 4).ok_or(RowsError::Damaged(trunk))? as usize;
+            let leaves = bytes.get(8..8 + 4 * leaves.min(bytes.len())).ok_or(RowsError::Damaged(trunk))?;
             leaves.chunks_exact(4).filter_map(|leaf| u32_at(leaf, 0)).for_each(&mut take);
-            trunk = u32_at(&bytes, 0).ok_or(Error::Damaged(trunk))?;
+            trunk = u32_at(&bytes, 0).ok_or(RowsError::Damaged(trunk))?;
         }
         Ok(())
     }
 
     /// The overflow pages of a row: their numbers, and their part of it.
-    pub(super) fn overflow(&self, cell: &Cell) -> impl Iterator<Item = Result<(u32, Bytes), Error>> {
+    pub(super) fn overflow(&self, cell: &PageCell) -> impl Iterator<Item = Result<(u32, Bytes), RowsError>> {
         let (mut next, mut left) = (cell.overflow, cell.size - cell.local.len());
         std::iter::from_fn(move || {
             (left > 0).then(|| {
                 let (page, bytes) = (next, self.bytes(next)?);
-                next = u32_at(&bytes, 0).ok_or(Error::Damaged(page))?;
+                next = u32_at(&bytes, 0).ok_or(RowsError::Damaged(page))?;
                 let part = left.min(self.usable - 4);
                 left -= part;
                 Ok((page, bytes.slice(4..4 + part)))
@@ -122,26 +122,26 @@ impl<'s> Side<'s> {
     }
 
     /// The values of a row as they are stored.
-    pub(super) fn record(&self, cell: &Cell, of: u32) -> Result<Vec<Value>, Error> {
+    pub(super) fn record(&self, cell: &PageCell, of: u32) -> Result<Vec<Value>, RowsError> {
         if cell.overflow == 0 {
-            return page::record(&cell.local, self.encoding).ok_or(Error::Damaged(of));
+            return page::record(&cell.local, self.encoding).ok_or(RowsError::Damaged(of));
         }
         let mut bytes = cell.local.to_vec();
         for part in self.overflow(cell) {
             bytes.extend_from_slice(&part?.1);
         }
-        page::record(&bytes, self.encoding).ok_or(Error::Damaged(of))
+        page::record(&bytes, self.encoding).ok_or(RowsError::Damaged(of))
     }
 
     /// All items of the schema, by kind and name.
-    pub fn schema(&self) -> Result<Vec<Object>, Error> {
+    pub fn schema(&self) -> Result<Vec<Object>, RowsError> {
         self.begin();
         let mut pages = if self.count() == 0 { vec![] } else { vec![1] };
         let mut objects = Vec::new();
         while let Some(number) = pages.pop() {
             let page = self.page(number)?;
             for n in 0..page.items() {
-                match page.item(n).ok_or(Error::Damaged(number))? {
+                match page.item(n).ok_or(RowsError::Damaged(number))? {
                     Item::Page(below) => pages.push(below),
                     Item::Row(cell) => objects.extend(self.object(self.record(&cell, number)?)?),
                 }
@@ -151,7 +151,7 @@ impl<'s> Side<'s> {
         Ok(objects)
     }
 
-    fn object(&self, row: Vec<Value>) -> Result<Option<Object>, Error> {
+    fn object(&self, row: Vec<Value>) -> Result<Option<Object>, RowsError> {
         let text = |value: &Value| match value {
             Value::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
             _ => None,
@@ -159,7 +159,7 @@ impl<'s> Side<'s> {
         let [kind, name, _, root, sql, ..] = row.as_slice() else { return Ok(None) };
         let Some((kind, name)) = text(kind).zip(text(name)) else { return Ok(None) };
         let root = match root {
-            Value::Integer(root) => u32::try_from(*root).map_err(|_| Error::Damaged(1))?,
+            Value::Integer(root) => u32::try_from(*root).map_err(|_| RowsError::Damaged(1))?,
             _ => 0,
         };
         let is_index = kind == "table" && root != 0 && self.page(root)?.is_of_index();

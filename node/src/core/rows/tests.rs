@@ -58,8 +58,8 @@ impl Pages for Image {
         self.0.len() as u32
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, Error> {
-        self.0.get(page as usize - 1).cloned().ok_or(Error::Damaged(page))
+    fn read(&self, page: u32) -> Result<Bytes, RowsError> {
+        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Damaged(page))
     }
 }
 
@@ -166,7 +166,11 @@ fn expected(old: &Tables, new: &Tables) -> Differences {
 }
 
 /// What the pages say.
-fn found(comparison: &Comparison<'_>, pairs: &[Pair], parents: &mut Parents) -> Result<Differences, Error> {
+fn found(
+    comparison: &Comparison<'_>,
+    pairs: &[Pair],
+    parents: &mut Parents,
+) -> Result<Differences, RowsError> {
     let mut all = Differences::new();
     for pair in pairs {
         let Some(new) = &pair.new else { continue };
@@ -341,7 +345,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
             true => tables.clone(),
             false => schema::tables(&new.schema().unwrap()).unwrap(),
         };
-        let of = State { side: &old, tables: &tables };
+        let of = TablesAt { side: &old, tables: &tables };
         let comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
         let all = found(&comparison, &pairs(&tables, &new_tables), &mut parents);
         let all = all.unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -364,7 +368,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
 }
 
 /// What differs between two states of which nothing is known but the changed pages, as `quire db diff` finds it.
-fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Differences, Error> {
+fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Differences, RowsError> {
     let (old, new) = (Side::new(old)?, Side::new(new)?);
     let (old_tables, new_tables) = (schema::tables(&old.schema()?)?, schema::tables(&new.schema()?)?);
     let by_name = |new: &Arc<Table>| Pair {
@@ -375,7 +379,7 @@ fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Diff
     let mut parents = Parents::look(&old, &old_tables)?;
     let comparison = match changed {
         Some(changed) => {
-            let of = State { side: &old, tables: &old_tables };
+            let of = TablesAt { side: &old, tables: &old_tables };
             Comparison::new(of, &new, changed, &mut parents)?
         }
         None => Comparison::of_all(&old, &new),
@@ -426,7 +430,7 @@ fn rows_that_are_too_many_to_be_paired_go_before_others_come() {
     let (old, new) = (Side::new(&old).unwrap(), Side::new(&watched.image).unwrap());
     let tables = schema::tables(&old.schema().unwrap()).unwrap();
     let mut parents = Parents::look(&old, &tables).unwrap();
-    let of = State { side: &old, tables: &tables };
+    let of = TablesAt { side: &old, tables: &tables };
     let mut comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
     comparison.paired = 5000;
     let table = tables.iter().find(|table| table.name == "k").unwrap();

@@ -4,11 +4,11 @@
 //! neither that page nor one below it was written, they skip it with all its rows. That leaves the rows on
 //! changed pages and their neighbours, most of which are equal, too.
 
-use super::page::{Cell, Item, Page, Value};
+use super::page::{Item, Page, PageCell, Value};
 use super::parents::{Parents, Touched};
 use super::side::Side;
 use super::table::{Change, Row, Table};
-use super::{Error, Go};
+use super::{Go, RowsError};
 use std::cmp::Ordering;
 
 /// SQLite has no deeper trees.
@@ -32,7 +32,7 @@ struct Cursor<'s> {
 }
 
 /// Counts the levels below a page.
-pub(super) fn height(side: &Side<'_>, root: u32) -> Result<usize, Error> {
+pub(super) fn height(side: &Side<'_>, root: u32) -> Result<usize, RowsError> {
     let (mut number, mut height) = (root, 0);
     loop {
         let page = side.page(number)?;
@@ -41,13 +41,13 @@ pub(super) fn height(side: &Side<'_>, root: u32) -> Result<usize, Error> {
         }
         match page.item(0) {
             Some(Item::Page(below)) if height < DEEPEST => (number, height) = (below, height + 1),
-            _ => return Err(Error::Damaged(number)),
+            _ => return Err(RowsError::Damaged(number)),
         }
     }
 }
 
 impl<'s> Cursor<'s> {
-    fn new(side: &'s Side<'s>, root: Option<u32>) -> Result<Cursor<'s>, Error> {
+    fn new(side: &'s Side<'s>, root: Option<u32>) -> Result<Cursor<'s>, RowsError> {
         let mut cursor = Cursor { side, path: Vec::new(), values: None };
         if let Some(root) = root {
             side.begin();
@@ -56,20 +56,20 @@ impl<'s> Cursor<'s> {
         Ok(cursor)
     }
 
-    fn push(&mut self, number: u32, height: usize) -> Result<(), Error> {
+    fn push(&mut self, number: u32, height: usize) -> Result<(), RowsError> {
         let page = self.side.page(number)?;
         if page.is_leaf() != (height == 0) {
-            return Err(Error::Damaged(number));
+            return Err(RowsError::Damaged(number));
         }
         self.path.push(Place { number, page, next: 0, height });
         Ok(())
     }
 
     /// The next item. `None`: there are no more.
-    fn peek(&mut self) -> Result<Option<Item>, Error> {
+    fn peek(&mut self) -> Result<Option<Item>, RowsError> {
         while let Some(place) = self.path.last() {
             if place.next < place.page.items() {
-                return place.page.item(place.next).map(Some).ok_or(Error::Damaged(place.number));
+                return place.page.item(place.next).map(Some).ok_or(RowsError::Damaged(place.number));
             }
             self.path.pop();
         }
@@ -86,14 +86,14 @@ impl<'s> Cursor<'s> {
     }
 
     /// Descends to the next page.
-    fn enter(&mut self, page: u32) -> Result<(), Error> {
-        let height = self.height().checked_sub(1).ok_or(Error::Damaged(page))?;
+    fn enter(&mut self, page: u32) -> Result<(), RowsError> {
+        let height = self.height().checked_sub(1).ok_or(RowsError::Damaged(page))?;
         self.skip();
         self.push(page, height)
     }
 
     /// The values of the next row, as stored.
-    fn values(&mut self, cell: &Cell) -> Result<&mut Vec<Value>, Error> {
+    fn values(&mut self, cell: &PageCell) -> Result<&mut Vec<Value>, RowsError> {
         if self.values.is_none() {
             let page = self.path.last().map_or(0, |place| place.number);
             self.values = Some(self.side.record(cell, page)?);
@@ -102,7 +102,7 @@ impl<'s> Cursor<'s> {
     }
 
     /// The next row.
-    fn take(&mut self, table: &Table, cell: &Cell) -> Result<Row, Error> {
+    fn take(&mut self, table: &Table, cell: &PageCell) -> Result<Row, RowsError> {
         let values = std::mem::take(self.values(cell)?);
         self.skip();
         Ok(table.row(cell.rowid, values))
@@ -128,8 +128,8 @@ pub(super) fn compare(
     (new, new_table): (&Side<'_>, &Table),
     touched: &Touched,
     parents: &mut Parents,
-    mut take: impl FnMut(Change) -> Result<Go, Error>,
-) -> Result<Go, Error> {
+    mut take: impl FnMut(Change) -> Result<Go, RowsError>,
+) -> Result<Go, RowsError> {
     let mut before = Cursor::new(old, old_table.map(|table| table.root))?;
     let mut after = Cursor::new(new, Some(new_table.root))?;
     let old_table = old_table.unwrap_or(new_table);
@@ -190,8 +190,8 @@ pub(super) fn compare(
 pub(super) fn all(
     side: &Side<'_>,
     table: &Table,
-    mut take: impl FnMut(Row) -> Result<Go, Error>,
-) -> Result<Go, Error> {
+    mut take: impl FnMut(Row) -> Result<Go, RowsError>,
+) -> Result<Go, RowsError> {
     let mut cursor = Cursor::new(side, Some(table.root))?;
     while let Some(item) = cursor.peek()? {
         match item {

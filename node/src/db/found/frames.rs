@@ -18,7 +18,7 @@ use tracing::info;
 const BLOCK: usize = 1 << 20;
 
 /// The transactions in a WAL, up to the last one that is complete.
-pub(super) struct Frames {
+pub(super) struct WalCommits {
     path: PathBuf,
     file: File,
     header: WalHeader,
@@ -64,9 +64,9 @@ pub(super) fn ends_on_record(
     })
 }
 
-impl Frames {
+impl WalCommits {
     /// `None`: the WAL has no transaction.
-    pub(super) fn of(database: &Path, size: PageSize) -> Result<Option<Frames>, DbError> {
+    pub(super) fn of(database: &Path, size: PageSize) -> Result<Option<WalCommits>, DbError> {
         let path = wal_path(database);
         let io = |what| DbError::io(&path, what);
         let Some((file, header, mut sum)) = open(&path, size)? else { return Ok(None) };
@@ -88,7 +88,7 @@ impl Frames {
                 open.drain(..).for_each(|(page, hash)| written.entry(page).or_default().push(hash));
             }
         }
-        Ok((last.0 > 0).then_some(Frames { path: path.clone(), file, header, last, pages, written }))
+        Ok((last.0 > 0).then_some(WalCommits { path: path.clone(), file, header, last, pages, written }))
     }
 
     /// Whether the last transaction is this publication, or one before it.

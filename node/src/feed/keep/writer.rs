@@ -3,7 +3,7 @@
 use super::{Feeds, Kept, MISSING, Segment, path, segment};
 use crate::core::files::sync_dir;
 use crate::core::lock::lock;
-use crate::feed::segment::{HEADER, Record, header};
+use crate::feed::segment::{FeedRecord, HEADER, header};
 use std::fs::{File, Metadata, create_dir_all, metadata};
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 const BLOCK: usize = 1 << 20;
 
 #[derive(Debug)]
-pub(in crate::feed) struct Writer {
+pub(in crate::feed) struct FeedWriter {
     kept: Arc<Kept>,
     feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
@@ -32,9 +32,9 @@ pub(in crate::feed) struct Writer {
     is_new: bool,
 }
 
-impl Writer {
-    pub(in crate::feed) fn new(kept: Arc<Kept>, feeds: &Arc<Feeds>) -> Writer {
-        Writer {
+impl FeedWriter {
+    pub(in crate::feed) fn new(kept: Arc<Kept>, feeds: &Arc<Feeds>) -> FeedWriter {
+        FeedWriter {
             kept,
             feeds: feeds.clone(),
             file: None,
@@ -49,7 +49,7 @@ impl Writer {
     }
 
     /// Adds a part of a transaction.
-    pub(in crate::feed) fn add(&mut self, record: &Record) -> io::Result<()> {
+    pub(in crate::feed) fn add(&mut self, record: &FeedRecord) -> io::Result<()> {
         record.encode(&mut self.buffer)?;
         if self.buffer.len() >= self.block { self.flush() } else { Ok(()) }
     }

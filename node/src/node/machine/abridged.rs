@@ -5,7 +5,7 @@
 //! the digest of the completed append, and the leader sends the whole append if it differs.
 
 use super::Machine;
-use crate::core::abridged::{self, Pages};
+use crate::core::abridged::{self, PageSource};
 use crate::core::command::Command;
 use crate::db::database::Database;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// How many pages are compared to find a database that may have most of them.
 const SAMPLE: usize = 16;
 
-impl Pages for Arc<Database> {
+impl PageSource for Arc<Database> {
     fn page_size(&self) -> usize {
         self.page_size.bytes()
     }

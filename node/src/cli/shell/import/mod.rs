@@ -4,37 +4,40 @@
 mod tests;
 
 use super::cell::Cell;
-use super::error::Error;
-use super::session::Session;
-use crate::backup::import::{Column, ImportError, Plan, Target};
+use super::error::ShellError;
+use super::session::ShellSession;
+use crate::backup::import::{ImportColumn, ImportError, ImportTarget, Plan};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long the node may take for some rows, and to commit all of them.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-impl From<ImportError> for Error {
-    fn from(error: ImportError) -> Error {
+impl From<ImportError> for ShellError {
+    fn from(error: ImportError) -> ShellError {
         match error {
-            ImportError::Said(why) => Error::Said(why),
-            ImportError::Interrupted => Error::Interrupted("; nothing was changed"),
+            ImportError::Said(why) => ShellError::Said(why),
+            ImportError::Interrupted => ShellError::Interrupted("; nothing was changed"),
         }
     }
 }
 
-impl Target for Session {
-    type Error = Error;
+impl ImportTarget for ShellSession {
+    type Error = ShellError;
 
-    fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, Error> {
+    fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, ShellError> {
         self.within_transaction(statements)
     }
 }
 
 /// The columns of a table that rows can be put into; none if there is no such table.
-pub(in crate::cli) fn columns(session: &mut Session, table: &str) -> Result<Vec<Column>, Error> {
+pub(in crate::cli) fn columns(
+    session: &mut ShellSession,
+    table: &str,
+) -> Result<Vec<ImportColumn>, ShellError> {
     let found = session.rows("SELECT name, type FROM pragma_table_info(?)", &[json!(table)])?.0;
     let column = |row: &Vec<Cell>| match &row[..] {
-        [name, kind] => Some(Column { name: name.text(""), kind: kind.text(""), commas: None }),
+        [name, kind] => Some(ImportColumn { name: name.text(""), kind: kind.text(""), commas: None }),
         _ => None,
     };
     Ok(found.iter().filter_map(column).collect())
@@ -44,9 +47,9 @@ pub(in crate::cli) fn columns(session: &mut Session, table: &str) -> Result<Vec<
 pub(in crate::cli) fn run(
     plan: &Plan<'_>,
     what: &str,
-    session: &mut Session,
+    session: &mut ShellSession,
     progress: &dyn Fn(u64),
-) -> Result<u64, Error> {
+) -> Result<u64, ShellError> {
     let timeout = session.timeout;
     let done = session.all_or_nothing(what, |session| {
         session.timeout = PATIENCE;

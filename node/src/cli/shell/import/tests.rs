@@ -1,8 +1,8 @@
-use crate::backup::import::{Column, ImportError, Options, Plan, Target};
+use crate::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::input::Input;
-use crate::cli::shell::input::{Gatherer, Piece, read_line};
-use crate::cli::shell::mode::{Look, Mode, Printer};
-use crate::cli::shell::output::Output;
+use crate::cli::shell::input::{Gatherer, InputItem, read_line};
+use crate::cli::shell::mode::{Mode, Printer, Style};
+use crate::cli::shell::output::ShellOutput;
 use crate::cli::shell::reply;
 use crate::sql::json::Json;
 use crate::sql::request::{Param, parse_json};
@@ -103,7 +103,7 @@ fn stored(connection: &Connection, table: &str) -> Vec<Vec<Stored>> {
 }
 
 /// What the shell prints of rows, as a node sends them.
-fn exported(rows: &[Vec<Stored>], look: &Look, file: &Path) {
+fn exported(rows: &[Vec<Stored>], look: &Style, file: &Path) {
     let mut json = Json::default();
     json.begin_array();
     for row in rows {
@@ -115,7 +115,7 @@ fn exported(rows: &[Vec<Stored>], look: &Look, file: &Path) {
     let values = String::from_utf8(json.out).unwrap();
     let answer =
         format!(r#"{{"results":[{{"columns":["i","r","t","b","d","x"],"types":[],"values":{values}}}]}}"#);
-    let mut output = Output::file(file).unwrap();
+    let mut output = ShellOutput::file(file).unwrap();
     let mut printer = Printer::new(look, &mut output);
     reply::read(answer.as_bytes(), &mut printer).unwrap();
     printer.end(true).unwrap();
@@ -125,7 +125,7 @@ fn exported(rows: &[Vec<Stored>], look: &Look, file: &Path) {
 /// A node's connection.
 struct Local<'a>(&'a Connection);
 
-impl Target for Local<'_> {
+impl ImportTarget for Local<'_> {
     type Error = ImportError;
 
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, ImportError> {
@@ -140,17 +140,17 @@ impl Target for Local<'_> {
 
 fn import(connection: &Connection, null: &str, file: &Path) {
     let input = Input::open(file).unwrap();
-    let options = Options {
+    let options = ImportOptions {
         table: "again".into(),
         separator: Some(b','),
         null: null.into(),
         is_literal: true,
-        ..Options::default()
+        ..ImportOptions::default()
     };
-    let known: Vec<Column> = ["i INTEGER", "r REAL", "t TEXT", "b BLOB", "d DATETIME", "x "]
+    let known: Vec<ImportColumn> = ["i INTEGER", "r REAL", "t TEXT", "b BLOB", "d DATETIME", "x "]
         .iter()
         .filter_map(|column| column.split_once(' '))
-        .map(|(name, kind)| Column { name: name.into(), kind: kind.into(), commas: None })
+        .map(|(name, kind)| ImportColumn { name: name.into(), kind: kind.into(), commas: None })
         .collect();
     let plan = Plan::new(&|| true, &input, &options, &known).unwrap();
     plan.load(&mut Local(connection), &|_| ()).unwrap();
@@ -195,7 +195,7 @@ proptest! {
         // In memory, as each case would wait for the disk.
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let file = dir.path().join("export");
-        let look = |mode| Look { mode, headers: Some(headers), null: null.into(), separator: "|".into(), table: "again".into(), room: None };
+        let look = |mode| Style { mode, headers: Some(headers), null: null.into(), separator: "|".into(), table: "again".into(), room: None };
         for mode in [Mode::Csv, Mode::Insert, Mode::Quote, Mode::Json] {
             connection.execute("DELETE FROM again", []).unwrap();
             exported(&rows, &look(mode), &file);
@@ -205,12 +205,12 @@ proptest! {
                 Mode::Insert => run(&connection, text.as_bytes()),
                 Mode::Quote => {
                     // Each row is a list of literals.
-                    exported(&rows, &Look { headers: Some(false), ..look(mode) }, &file);
+                    exported(&rows, &Style { headers: Some(false), ..look(mode) }, &file);
                     let lists = std::fs::read_to_string(&file).unwrap();
                     let mut rest = &*lists;
                     for row in &rows {
                         let one = dir.path().join("one");
-                        exported(std::slice::from_ref(row), &Look { headers: Some(false), ..look(mode) }, &one);
+                        exported(std::slice::from_ref(row), &Style { headers: Some(false), ..look(mode) }, &one);
                         let list = std::fs::read_to_string(&one).unwrap();
                         rest = rest.strip_prefix(&*list).unwrap();
                         run(&connection, format!("INSERT INTO again VALUES({});\n", list.trim_end_matches('\n')).as_bytes());
