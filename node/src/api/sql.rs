@@ -40,7 +40,7 @@ pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) ->
     let path = parts.uri.path().to_owned();
     let call = Call { kind, query, text, body };
     let query = call.query.clone();
-    let Served { reply, by } = api.sql.serve(&api.node, call).await;
+    let Served { reply, by, .. } = api.sql.serve(&api.node, call).await;
     let mut response = respond(reply, api.node.config().http_scheme(), &path, &query);
     if let Some(by) = by.and_then(|by| HeaderValue::from_str(&by).ok()) {
         response.headers_mut().insert("x-rqlite-served-by", by);

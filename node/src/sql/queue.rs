@@ -148,6 +148,7 @@ impl From<Reply> for Wrote {
             Reply::Stream(..) | Reply::Redirect(_) => return Wrote::Unknown("no results".into()),
         };
         match serde_json::from_slice::<OfRequest>(&bytes) {
+            // A leader of protocol 1 reports an unknown outcome only by this text.
             Ok(OfRequest { error: Some(why), .. }) if why.starts_with(WriteError::UNKNOWN) => {
                 Wrote::Unknown(why)
             }
@@ -199,7 +200,8 @@ async fn attempt(service: &Arc<Service>, node: &Arc<Node>, database: &str, reque
     let request = Arc::new(Request { kind: Kind::Execute, statements, transaction, output, db_timeout });
     let deadline = Instant::now() + ATTEMPT;
     let asked = Serving { node, call: &call, options: &options, request: &request, deadline };
-    service.write(asked).await.reply.into()
+    let served = service.write(asked).await;
+    served.in_doubt.map_or_else(|| served.reply.into(), Wrote::Unknown)
 }
 
 /// Writes the queue of a database.

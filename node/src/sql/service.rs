@@ -116,11 +116,19 @@ pub struct Served {
     pub reply: Reply,
     /// The HTTP address of the node that gave it, if it was another.
     pub by: Option<String>,
+    /// The error of a request that is committed, or may be, and so must not run again.
+    pub(super) in_doubt: Option<String>,
+}
+
+impl Served {
+    fn in_doubt(options: &Options, why: String) -> Served {
+        Served { reply: Reply::not_done(options, &why), by: None, in_doubt: Some(why) }
+    }
 }
 
 impl From<Reply> for Served {
     fn from(reply: Reply) -> Served {
-        Served { reply, by: None }
+        Served { reply, by: None, in_doubt: None }
     }
 }
 
@@ -406,11 +414,11 @@ impl Service {
             why = match (answer, waiting) {
                 (None, _) => why,
                 (Some(ForwardAnswer::Response { status, retry, body }), _) => {
-                    return Served { reply: Reply::of(status, retry, body), by };
+                    return Served { reply: Reply::of(status, retry, body), by, in_doubt: None };
                 }
                 (Some(ForwardAnswer::NotLeader(reason)), _) => reason,
                 (Some(ForwardAnswer::Unknown(reason)), None) => {
-                    return Reply::not_done(options, &WriteError::Unknown(reason).to_string()).into();
+                    return Served::in_doubt(options, WriteError::Unknown(reason).to_string());
                 }
                 // The answer doesn't have the outcome, so the log decides.
                 (Some(ForwardAnswer::Unknown(reason)), Some(waiting)) => {
@@ -431,7 +439,7 @@ impl Service {
                         RequestFate::NotDone => None,
                     };
                     if let Some(said) = said {
-                        return Reply::not_done(options, &said).into();
+                        return Served::in_doubt(options, said);
                     }
                     debug!("a request was not done, and is tried again: {reason}");
                     reason

@@ -2,7 +2,7 @@
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{DATABASE, Scene, have_app};
 use quire_tests::http::{Answer, ok, post, request};
 use quire_tests::{PATIENCE, step, was_killed};
 use serde_json::{Value, json};
@@ -54,6 +54,43 @@ fn leaders_end_with_requests_in_flight() {
         let address = scene.test.node(scene.leader()).http.clone();
         write_through(&mut scene, "handed", |_| drop(ok(&address, "/leader?wait", "")));
     });
+}
+
+/// Queued writes that shared a transaction ran again, one by one, if their results were lost with the leader.
+#[test]
+fn queued_writes_whose_results_are_lost_are_written_once() {
+    if !have_app() {
+        return;
+    }
+    let mut scene = Scene::on(TestCluster::steady(3, &[]));
+    let leader = scene.leader();
+    let mut app = scene.app(leader);
+    app.rows("CREATE TABLE queued(n)").unwrap();
+    app.quit();
+    scene.restart_with(leader, "commit.decided:2");
+    scene.test.make_leader(leader);
+    let address = scene.test.node(scene.followers()[0]).http.clone();
+    let queue = |flags: &str, statements: usize| {
+        let body = json!(vec!["INSERT INTO queued VALUES (1)"; statements]).to_string();
+        ok(&address, &format!("/db/execute?db={DATABASE}&queue{flags}"), &body);
+    };
+    // The first request runs alone, and waits for the app. The next two then run together.
+    let mut app = scene.app(leader);
+    app.rows("BEGIN IMMEDIATE").unwrap();
+    queue("&transaction", 1);
+    let waits = || scene.test.node(leader).database_status(DATABASE)["waiting"] == 1;
+    scene.test.wait("the first request to wait", waits);
+    queue("", 200);
+    queue("", 200);
+    app.rows("ROLLBACK").unwrap();
+    scene.test.dies(leader);
+    queue("&wait&timeout=120s", 1);
+    let count = post(
+        &address,
+        &format!("/db/query?db={DATABASE}&level=strong"),
+        r#"["SELECT count(*) FROM queued"]"#,
+    );
+    assert_eq!(count.json()["results"][0]["values"][0][0], 402);
 }
 
 fn leads_another(cluster: &LocalCluster, old: u64) -> bool {
