@@ -58,7 +58,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     match lines {
         Ok(lines) if encode(&lines) == text => Ok(lines),
         Ok(_) => Err(Fault::damaged(0, "crc32 does not match")),
-        Err(line) => Err(Fault::damaged(0, format!("a line makes no sense: {line:?}"))),
+        Err(line) => Err(Fault::damaged(0, format!("malformed line: {line:?}"))),
     }
 }
 

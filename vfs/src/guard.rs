@@ -292,7 +292,7 @@ mod tests {
         // SAFETY: mapped above.
         assert_eq!(unsafe { ours.as_ref() }[9].load(Ordering::Relaxed), 0);
         assert!(guarded.is_lost() && again.is_lost() && any_lost());
-        // One that shares the mapping is still there.
+        // Another user of the mapping still exists.
         drop(guarded);
         assert!(matches!(reads(ours), WaitStatus::Exited(_, 0)));
     }

@@ -62,7 +62,7 @@ pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
 /// Deadline for the next piece.
 fn deadline(began: Instant, now: Instant, grace: Duration, sent: u64) -> Instant {
     let average = began + grace + Duration::from_secs(sent / MIN_RATE);
-    // No piece may take longer than the time of grace.
+    // No piece may take longer than the grace period.
     average.min(now + grace).min(began + LONGEST)
 }
 

@@ -39,7 +39,7 @@ impl Backlog {
         let bytes = |database: Arc<Database>| {
             let state = database.state();
             // The worker doesn't take these out of the queue by itself.
-            if state.fenced.is_some() || state.stands_still() { 0 } else { state.queue.bytes() }
+            if state.fenced.is_some() || state.has_stalled_app() { 0 } else { state.queue.bytes() }
         };
         long.iter().filter_map(Weak::upgrade).map(bytes).sum()
     }
@@ -195,7 +195,7 @@ mod tests {
         timeout(LONG, context.room()).await.unwrap();
         let last = hand_over(context, busy, next, next - 1, LONG).await;
         assert_eq!(last, next + MANY, "an app that stands still holds up the log");
-        assert!(busy.fenced().is_some_and(|why| why.contains("stands still")));
+        assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
         other.take(Entry::Transaction(Logged { position: at(last), head, body }));
         timeout(LONG, other.settled()).await.unwrap();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_app_that_stands_still_does_not_keep_the_log_from_being_read() {
+    async fn an_app_that_has_stalled_app_does_not_keep_the_log_from_being_read() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, context, busy, other) = two(dir.path()).await;
         let app = GateLock::open(busy.path(), false).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     /// An app was told that it is committed, and stopped before it published: no worker waits for it, as there is nothing
     /// that one could do. What others wrote was kept without a bound.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_app_that_stands_still_before_it_publishes_costs_a_bounded_lag() {
+    async fn an_app_that_has_stalled_app_before_it_publishes_costs_a_bounded_lag() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, context, busy, other) = two(dir.path()).await;
         let (session, token) = (5, 7);

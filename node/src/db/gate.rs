@@ -253,7 +253,7 @@ impl Database {
         waiting.is_asked = false;
         if waiting.is_parked {
             let what = match stalled {
-                Some(app) => format!("an app on this node stands still in a transaction: {app}"),
+                Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
                 None => "this node's copy lags".into(),
             };
             waiting.why =

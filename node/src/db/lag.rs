@@ -59,8 +59,8 @@ pub(super) fn forget(database: &Path) {
 impl State {
     /// Describes a stalled app that keeps this node from applying entries.
     pub(super) fn lagging(&self) -> Option<String> {
-        let since = self.standstill()?.as_secs();
-        Some(format!("an app on this node has stood still in a transaction for {since} s"))
+        let since = self.stalled_for()?.as_secs();
+        Some(format!("an app on this node stopped in the middle of a transaction {since} s ago"))
     }
 
     /// Since when an app keeps the worker from publishing: it holds the gate lock, or hasn't published its
@@ -71,13 +71,13 @@ impl State {
     }
 
     /// How long an app has been stalled, if one is.
-    fn standstill(&self) -> Option<Duration> {
+    fn stalled_for(&self) -> Option<Duration> {
         self.stuck_since().map(clock::since).filter(|since| *since > PATIENCE)
     }
 
     /// Whether an app is stalled.
-    pub(super) fn stands_still(&self) -> bool {
-        self.standstill().is_some()
+    pub(super) fn has_stalled_app(&self) -> bool {
+        self.stalled_for().is_some()
     }
 
     fn skip(&mut self, index: Option<u64>) {
@@ -95,9 +95,9 @@ impl Database {
         let bytes = work.held_bytes();
         let is_full = state.queue.bytes() + bytes > self.context.settings.queue_bytes;
         // Without a stalled app, the worker makes room, for which the node waits (`super::backlog`).
-        if state.stands_still() && (is_full || state.behind.is_some()) {
+        if state.has_stalled_app() && (is_full || state.behind.is_some()) {
             if state.behind.is_none() {
-                let why = "an app on this node stands still in a transaction, and what others write meanwhile is no longer \
+                let why = "an app on this node has stopped in the middle of a transaction, and later commits are no longer \
                            kept; its state comes from another node when the app goes on, or is ended";
                 self.fall_behind(state, why.into());
                 let database = self.clone();
@@ -164,7 +164,7 @@ impl Database {
     }
 
     /// Whether an app has kept the worker from publishing for longer than a moment.
-    pub(crate) fn stands_still(&self) -> bool {
-        self.state().stands_still()
+    pub(crate) fn has_stalled_app(&self) -> bool {
+        self.state().has_stalled_app()
     }
 }

@@ -306,7 +306,7 @@ impl Database {
     pub(super) fn lease_ended(&self) -> String {
         let LeaseTimeouts { silence, progress } = self.context.settings.lease_timeout;
         let why = match progress {
-            Some(most) => format!("the transaction stood open for longer than {most:?} (--lease-timeout-ms)"),
+            Some(most) => format!("the transaction was open for longer than {most:?} (--lease-timeout-ms)"),
             None => format!("the app was stopped for {silence:?}"),
         };
         format!("the lease has expired: {why} while others waited, or its node was out of the leader's reach")

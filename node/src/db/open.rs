@@ -141,8 +141,7 @@ impl Database {
             WalPlan::Resume { published } => published,
         };
         if is_behind {
-            let why =
-                "entries were not kept for it while an app stood still; its state comes from another node";
+            let why = "it missed commits while an app was stopped; its state comes from another node";
             fenced = fenced.or(Some(why.into()));
         }
         info!(

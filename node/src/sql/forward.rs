@@ -87,7 +87,7 @@ impl Forward {
         out.freeze()
     }
 
-    /// From bytes; `None` if they make no sense.
+    /// Decodes it; `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<Forward> {
         let (head, rest) = bytes.split_at_checked(11)?;
         let (its_number, start) = match head[0] {
@@ -129,7 +129,7 @@ impl ForwardAnswer {
         out.freeze()
     }
 
-    /// From bytes; `None` if they make no sense.
+    /// Decodes it; `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<ForwardAnswer> {
         let head = bytes.first_chunk::<3>()?;
         let status = u16::from_le_bytes([head[0], head[1]]);
@@ -165,7 +165,7 @@ impl ConsentRequest {
         out.freeze()
     }
 
-    /// From bytes; `None` if they make no sense.
+    /// Decodes it; `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<ConsentRequest> {
         let mut rest = bytes.clone();
         let [QUESTION, id @ ..] = *rest.first_chunk::<17>()? else { return None };
@@ -192,7 +192,7 @@ pub(crate) fn encode_consent(without: &[u64]) -> Bytes {
     out.freeze()
 }
 
-/// From bytes; `None` if they make no sense.
+/// Decodes it; `None` if the bytes are malformed.
 pub(crate) fn decode_consent(bytes: &[u8]) -> Option<Vec<u64>> {
     let (&QUESTION, numbers) = bytes.split_first()? else { return None };
     let (numbers, []) = numbers.as_chunks::<8>() else { return None };

@@ -42,13 +42,13 @@ fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
 
     // Its copy lags, and says why; what is written is kept for it.
     scene.must_write(&mut writer);
-    let lags = || says(&status(&scene, node)["lagging"], "has stood still");
+    let lags = || says(&status(&scene, node)["lagging"], "stopped in the middle");
     scene.test.wait("the node to say that it lags", lags);
     assert_eq!(status(&scene, node)["fenced"], Value::Null);
 
     // More than it keeps.
     write_mib(&mut writer, 3);
-    let fenced = || says(&status(&scene, node)["fenced"], "stands still");
+    let fenced = || says(&status(&scene, node)["fenced"], "has stopped in the middle");
     scene.test.wait("the node to give up", fenced);
     let log_bytes = || scene.test.node(node).store()["log_bytes"].as_u64().unwrap();
     // Neither its other databases nor its log wait for the app.
@@ -65,7 +65,7 @@ fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
     // A node that is started again knows what it lacks.
     scene.test.kill(node);
     scene.restart(node);
-    let fenced = || says(&status(&scene, node)["fenced"], "stood still");
+    let fenced = || says(&status(&scene, node)["fenced"], "an app was stopped");
     scene.test.wait("the restarted node to know", fenced);
 
     asleep.signal(Signal::SIGCONT);

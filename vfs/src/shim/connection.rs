@@ -76,7 +76,7 @@ pub struct Connection {
     waited_in_vain: Option<Instant>,
     /// Computes how long a writer waits for its turn.
     patience: Patience,
-    /// Whether this process can only read the files, which is in the log then.
+    /// Whether this process can only read the files; that is logged once.
     only_reads: bool,
     /// The last refusal, so that a busy handler's retries don't fill the log.
     refused: String,

@@ -92,7 +92,7 @@ impl Habits {
         }
     }
 
-    /// Notes one that waited for its turn in vain.
+    /// Notes a transaction that waited for its turn and didn't get it.
     pub(super) fn was_kept_waiting(&mut self, opening: Opening) {
         self.0.remove(&opening);
     }

@@ -192,7 +192,7 @@ impl Keeper {
         Ok(self.claim.is_some())
     }
 
-    /// Starts the node. It says how it is by the protocol of systemd.
+    /// Starts the node. The node reports its state by systemd's protocol.
     fn spawn(&mut self) -> anyhow::Result<()> {
         let (name, states) = manager::listen("node")?;
         let mut command = Command::new("/proc/self/exe");

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stands_still_is_asked_once() {
+    fn a_node_that_has_stalled_app_is_asked_once() {
         // A connection to it is taken, as the kernel does it for a process that is stopped.
         let still = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

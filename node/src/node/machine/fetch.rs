@@ -164,8 +164,8 @@ impl Machine {
                 }
                 () = tokio::time::sleep(LOOK) => {}
             }
-            if database.stands_still() {
-                let why = "an app on this node stands still in a transaction; its state comes from another node when the \
+            if database.has_stalled_app() {
+                let why = "an app on this node has stopped in the middle of a transaction; its state comes from another node when the \
                            app goes on, or is ended";
                 let left = database.leave_behind(at_least, why.into()).await;
                 return left.map(|()| at_least).map_err(|error| FetchError::Failed(error.to_string()));
