@@ -139,7 +139,7 @@ impl Writing {
     }
 }
 
-/// Removes files that `object_store` was writing, and that were last written to before a time: their names end with `#1` and so on.
+/// Removes the temporary files of `object_store` (`NAME#1` and so on) that were last modified before a time.
 fn remove_unfinished(folder: &Path, before: SystemTime) {
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         let (name, path) = (entry.file_name(), entry.path());

@@ -1,7 +1,7 @@
 //! Keeps the claims of apps that run on one node at a time: the leader's table ([`crate::core::claim`]), and
 //! the connections of apps that run here.
 
-use crate::core::claim::{Claims as Table, EXPIRY};
+use crate::core::claim::{ClaimTable, EXPIRY};
 use crate::core::clock;
 use crate::core::lease::SessionId;
 use crate::core::lock::lock;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
-    table: Mutex<Table>,
+    table: Mutex<ClaimTable>,
     here: Mutex<Here>,
 }
 
@@ -31,7 +31,7 @@ impl Claims {
     }
 
     /// The leader's table, in the term in which this node leads.
-    pub(crate) fn table(&self, term: u64) -> MutexGuard<'_, Table> {
+    pub(crate) fn table(&self, term: u64) -> MutexGuard<'_, ClaimTable> {
         let mut table = lock(&self.table);
         table.begin(term, clock::now() + EXPIRY);
         table
