@@ -35,4 +35,5 @@ pub use crate::api::PERMISSIONS;
 pub use crate::archive::moment::{now, rfc3339};
 pub use crate::backup::dump::dump;
 pub use crate::config::args::{Cli, ClientArgs};
+pub use crate::core::allocator::Allocator;
 pub use crate::core::files::beside;

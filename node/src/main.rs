@@ -1,12 +1,11 @@
 //! The `quire` program.
 
 use clap::Parser;
-use quire_node::Cli;
+use quire_node::{Allocator, Cli};
 use std::process::ExitCode;
 
-/// Faster than the allocator of glibc; that of musl has one lock for all threads.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     match quire_node::cli::run(Cli::parse()) {

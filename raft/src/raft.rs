@@ -487,6 +487,11 @@ impl Raft {
         self.inner.endpoint.sent().bytes()
     }
 
+    /// UDP packets that this node has sent to others since the start.
+    pub fn sent_packets(&self) -> u64 {
+        self.inner.endpoint.sent().packets()
+    }
+
     /// Bytes of log on this node's disk: the records of all segments that are still held, that is from the one with
     /// the first live entry (or the last purge mark, if that is older) to the end. Segment headers and unused ends
     /// don't count, nor do entries that aren't durable yet. From memory.

@@ -2,6 +2,7 @@
 
 use super::common::{Api, ApiState};
 use super::{Params, body};
+use crate::core::allocator::allocations;
 use crate::db::database::DatabaseStatus;
 use crate::feed::keep::{FeedStatus, Feeds};
 use crate::node::{Node, leader};
@@ -42,6 +43,7 @@ pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
         };
         all.insert(name.to_owned(), value);
     }
+    all.extend(allocations().map(|count| ("allocations".into(), json!(count))));
     // Variables of Go's runtime, which rqlite's tools read.
     let counts = super::counts::all().map(|(_, name, count)| (name.to_owned(), json!(count)));
     all.insert("http".into(), Value::Object(counts.collect()));
@@ -181,6 +183,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "quire_raft_log_syncs_total",
             "Syncs of the log; entries that come together share one.",
             node.raft().log_syncs() as f64,
+        ),
+        counter(
+            "quire_raft_sent_packets_total",
+            "UDP packets sent to other nodes.",
+            node.raft().sent_packets() as f64,
         ),
         counter(
             "quire_raft_sent_bytes_total",

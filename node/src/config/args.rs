@@ -11,8 +11,8 @@ use clap::{Parser, Subcommand};
 use std::ffi::OsString;
 
 pub use bench::{
-    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat, BenchWritersArgs,
-    DemoArgs, HostArgs,
+    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat,
+    BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{ClientArgs, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
 pub use data::{BackupArgs, ChangesArgs, Db, DiffArgs, ImportArgs, Inspect, RestoreArgs};

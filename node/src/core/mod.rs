@@ -12,6 +12,7 @@
 //! | [`rows`] | which rows differ between two states of a database |
 
 pub mod abridged;
+pub mod allocator;
 pub(crate) mod blocking;
 pub mod boot;
 pub mod claim;

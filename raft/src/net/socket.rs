@@ -14,12 +14,17 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
     bytes: AtomicU64,
+    packets: AtomicU64,
 }
 
 impl Sent {
     /// Bytes in UDP packets, without the headers of UDP and IP.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn packets(&self) -> u64 {
+        self.packets.load(Ordering::Relaxed)
     }
 }
 
@@ -37,7 +42,10 @@ impl AsyncUdpSocket for Counting {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.socket.try_send(transmit)?;
-        self.sent.bytes.fetch_add(transmit.contents.len() as u64, Ordering::Relaxed);
+        let bytes = transmit.contents.len();
+        let packets = transmit.segment_size.map_or(1, |size| bytes.div_ceil(size));
+        self.sent.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.sent.packets.fetch_add(packets as u64, Ordering::Relaxed);
         Ok(())
     }
 

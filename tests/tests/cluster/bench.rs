@@ -22,10 +22,13 @@ fn bench_measures_everything_in_one_run() {
     for (part, keys) in [
         ("commits", &["median_ratio", "median_ratio_to_floor"][..]),
         ("writers", &["follower_to_leader", "many_to_one"]),
+        ("large", &["insert", "update", "vacuum"]),
         ("recovery", &["failover_ms", "restart_ms", "catch_up_ms"]),
     ] {
         assert!(keys.iter().all(|key| is_positive(&report[part], key)), "{part}: {}", report[part]);
     }
+    let counts = &report["commits"]["details"][0]["all_nodes_per_commit"];
+    assert!(["syncs", "packets", "sent_bytes"].iter().all(|key| is_positive(counts, key)), "{counts}");
     let runs = |part: &str| report[part]["runs"].as_array().unwrap().clone();
     let reads: Vec<_> =
         runs("reads").iter().map(|run| run["pages_in"].as_str().unwrap().to_owned()).collect();

@@ -1,9 +1,10 @@
 //! Everything, one after the other: `quire bench all`.
 
 use super::postgres::Postgres;
-use super::{commits, http, reads, recovery, tell, writers};
+use super::{commits, http, large, reads, recovery, tell, writers};
 use crate::config::args::{
-    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWritersArgs,
+    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
+    BenchWritersArgs,
 };
 use serde_json::{Value, json};
 
@@ -12,12 +13,14 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
     let (app, json) = (|| args.app.clone(), args.app.json);
 
     tell!(json, "\nCommits through the VFS");
-    let (follower, trace) = (false, false);
+    let (follower, trace, calls) = (false, false, false);
     let beside = args.beside.clone().filter(|url| Postgres::is_named_by(url));
-    let wanted = BenchArgs { what: None, nodes, seconds, follower, trace, turns, beside, app: app() };
+    let wanted = BenchArgs { what: None, nodes, seconds, follower, trace, calls, turns, beside, app: app() };
     let commits = commits::measure(&wanted)?;
     tell!(json, "\nWriters");
     let writers = writers::measure(&BenchWritersArgs { nodes, databases: 8, seconds, turns, app: app() })?;
+    tell!(json, "\nLarge transactions");
+    let large = large::measure(&BenchLargeArgs { nodes, megabytes: 10, turns, app: app() })?;
     tell!(json, "\nAn app's reads");
     let reads = reads::measure(&BenchReadsArgs { nodes, rows: 100_000, seconds, turns, app: app() })?;
     tell!(json, "\nHTTP");
@@ -37,5 +40,6 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
     let http = http::measure(&wanted, &[None, Some("none"), Some("weak"), Some("linearizable")])?;
     tell!(json, "\nRecovery");
     let recovery = recovery::measure(&BenchRecoveryArgs { nodes, megabytes: 20, turns, app: app() })?;
-    Ok(json!({ "commits": commits, "writers": writers, "reads": reads, "http": http, "recovery": recovery }))
+    Ok(json!({ "commits": commits, "writers": writers, "large": large, "reads": reads,
+        "http": http, "recovery": recovery }))
 }

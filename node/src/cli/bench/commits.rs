@@ -5,11 +5,13 @@ use super::floor::Floor;
 use super::postgres::Postgres;
 use super::processor::Spent;
 use super::trace::{self, TracedStep};
-use super::{CREATE, Scene, Turn, WARM_UP, commit, commits, middle, plain, say, sorted, tell};
+use super::{CREATE, Scene, Turn, WARM_UP, calls, commit, commits, middle, plain, say, sorted, tell};
 use crate::config::args::BenchArgs;
+use crate::core::allocator::COUNT_VARIABLE;
 use anyhow::Context as _;
 use rusqlite::Connection;
 use serde_json::{Value, json};
+use std::array::from_fn;
 use std::time::Duration;
 
 /// One turn of each.
@@ -18,34 +20,48 @@ struct Row {
     floor: f64,
     quire: Turn,
     cost: Cost,
+    /// System calls of each commit, if they were counted.
+    calls: Option<f64>,
     /// Commits per second of the server that is named.
     other: Option<f64>,
 }
 
 /// What commits cost, in total or each.
 struct Cost {
-    /// Syncs of the leader's log.
-    syncs: f64,
-    /// Bytes that the leader sent to the others.
-    bytes: f64,
+    /// The leader's [`COUNTERS`].
+    leader: [f64; 4],
+    /// Those of all nodes together.
+    all: [f64; 4],
     spent: Spent,
 }
 
+/// Counters in `/debug/vars`. Nodes have the last one only with `--calls`.
+const COUNTERS: [&str; 4] = [
+    "quire_raft_log_syncs_total",
+    "quire_raft_sent_packets_total",
+    "quire_raft_sent_bytes_total",
+    "allocations",
+];
+
 impl Cost {
     fn so_far(scene: &Scene) -> anyhow::Result<Cost> {
-        let vars = scene.cluster.node(scene.leader)?.client().get("/debug/vars")?;
-        let counter =
-            |name: &str| vars[name].as_f64().with_context(|| format!("the node doesn't count {name}"));
-        let (syncs, bytes) =
-            (counter("quire_raft_log_syncs_total")?, counter("quire_raft_sent_bytes_total")?);
-        Ok(Cost { syncs, bytes, spent: Spent::so_far(scene)? })
+        let (mut leader, mut all) = ([0.0; 4], [0.0; 4]);
+        for node in &scene.cluster.nodes {
+            let vars = node.client().get("/debug/vars")?;
+            let counts = COUNTERS.map(|name| vars[name].as_f64().unwrap_or_default());
+            all = from_fn(|n| all[n] + counts[n]);
+            if node.id == scene.leader {
+                leader = counts;
+            }
+        }
+        Ok(Cost { leader, all, spent: Spent::so_far(scene)? })
     }
 
     /// The cost of each commit since then.
     fn since(&self, before: &Cost, commits: f64) -> Cost {
         Cost {
-            syncs: (self.syncs - before.syncs) / commits,
-            bytes: (self.bytes - before.bytes) / commits,
+            leader: from_fn(|n| (self.leader[n] - before.leader[n]) / commits),
+            all: from_fn(|n| (self.all[n] - before.all[n]) / commits),
             spent: self.spent.since(before.spent, commits),
         }
     }
@@ -53,7 +69,11 @@ impl Cost {
 
 pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
     let other = args.beside.as_deref().map(Postgres::connect).transpose()?;
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let scene = Scene::start(
+        args.app.extension.as_deref(),
+        args.nodes,
+        args.calls.then_some((COUNT_VARIABLE, "1")).as_slice(),
+    )?;
     let node = if args.follower { scene.follower() } else { Some(scene.leader) };
     let quire = scene.open(node.context("--follower needs more than one node")?, "bench")?;
     prepare(&quire)?;
@@ -67,10 +87,15 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
         let plain = commits(&plain, length)?.per_second;
         let floor = Turn::take(length, || floor.commit())?.per_second;
         let before = Cost::so_far(&scene)?;
-        let quire = commits(&quire, length)?;
-        let cost = Cost::so_far(&scene)?.since(&before, quire.latencies.len() as f64);
+        let turn = || commits(&quire, length);
+        let (quire, calls) = match args.calls {
+            true => calls::during(&scene, turn).map(|(turn, calls)| (turn, Some(calls)))?,
+            false => (turn()?, None),
+        };
+        let count = quire.latencies.len() as f64;
+        let (cost, calls) = (Cost::so_far(&scene)?.since(&before, count), calls.map(|calls| calls / count));
         let other = other.as_ref().map(|other| other.ask(false, 1, length)).transpose()?;
-        let row = Row { plain, floor, quire, cost, other };
+        let row = Row { plain, floor, quire, cost, calls, other };
         if !args.app.json {
             row.tell(args.nodes)?;
         }
@@ -95,7 +120,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
 
 impl Row {
     fn tell(&self, nodes: u32) -> std::io::Result<()> {
-        let Row { plain, floor, quire, cost, other } = self;
+        let Row { plain, floor, quire, cost, calls, other } = self;
         let beside = other.map_or(String::new(), |other| format!("   PostgreSQL {other:>6.0}/s"));
         say!(
             "plain FULL {plain:>6.0}/s   floor {floor:>6.0}/s{beside}   quire on {nodes} nodes {:>6.0}/s: \
@@ -108,28 +133,35 @@ impl Row {
             quire.at(0.999),
         );
         let (milliseconds, switches) = cost.spent.total();
+        let [syncs, packets, bytes, allocations] = cost.all;
+        let calls = calls
+            .map(|calls| format!(", {calls:.0} system calls, {allocations:.0} allocations in the nodes"));
         say!(
-            "    each commit: {milliseconds:.2} ms of processor time and {switches:.0} switches, of app and nodes; \
-             {:.1} syncs and {:.0} bytes sent by the leader",
-            cost.syncs,
-            cost.bytes,
+            "    each commit, app and nodes together: {milliseconds:.2} ms of processor time, {switches:.0} switches, \
+             {syncs:.1} syncs, {packets:.1} packets with {bytes:.0} bytes{}",
+            calls.unwrap_or_default()
         );
         Ok(())
     }
 
     fn json(&self) -> Value {
-        let Row { plain, floor, quire, cost, other } = self;
+        let Row { plain, floor, quire, cost, calls, other } = self;
+        let ([leader_syncs, _, leader_bytes, _], [syncs, packets, bytes, allocations]) =
+            (cost.leader, cost.all);
         json!({ "plain_per_second": plain, "floor_per_second": floor, "quire_per_second": quire.per_second,
             "beside_per_second": other,
             "p50_us": quire.micros(0.5), "p99_us": quire.micros(0.99), "p99_9_us": quire.micros(0.999),
-            "syncs_per_commit": cost.syncs, "sent_bytes_per_commit": cost.bytes,
+            "syncs_per_commit": leader_syncs, "sent_bytes_per_commit": leader_bytes,
+            "all_nodes_per_commit": { "syncs": syncs, "packets": packets, "sent_bytes": bytes,
+                "allocations": calls.and(Some(allocations)) },
+            "system_calls_per_commit": calls,
             "processor_per_commit": cost.spent })
     }
 }
 
 /// Shows when the steps of a commit happen.
 pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &["--log", trace::LOG])?;
+    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[("QUIRE_LOG", trace::LOG)])?;
     let quire = scene.open(scene.leader, "bench")?;
     prepare(&quire)?;
     let mut times = Vec::new();

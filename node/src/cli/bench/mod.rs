@@ -2,9 +2,11 @@
 //! starts its own temporary cluster, tells its figures as they come, and returns them as JSON.
 
 mod all;
+mod calls;
 mod commits;
 mod floor;
 mod http;
+mod large;
 mod postgres;
 mod processor;
 mod reads;
@@ -48,6 +50,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
         Some(BenchWhat::Http(args)) => (http::measure(args, &[args.read.as_deref()])?, args.json),
         Some(BenchWhat::Writers(args)) => (writers::measure(args)?, args.app.json),
         Some(BenchWhat::Reads(args)) => (reads::measure(args)?, args.app.json),
+        Some(BenchWhat::Large(args)) => (large::measure(args)?, args.app.json),
         Some(BenchWhat::Recovery(args)) => (recovery::measure(args)?, args.app.json),
         Some(BenchWhat::All(args)) => (all::measure(args)?, args.app.json),
     };
@@ -67,12 +70,12 @@ struct Scene {
 }
 
 impl Scene {
-    /// Starts so many nodes with further flags.
-    fn start(extension: Option<&Path>, nodes: u32, flags: &[&str]) -> anyhow::Result<Scene> {
+    /// Starts so many nodes with further environment variables.
+    fn start(extension: Option<&Path>, nodes: u32, env: &[(&str, &str)]) -> anyhow::Result<Scene> {
         let dir = directory()?;
         let mut cluster = LocalCluster::new(&std::env::current_exe()?, dir.path(), nodes.into())?;
         for node in &mut cluster.nodes {
-            node.flags.extend(flags.iter().copied().map(String::from));
+            node.env.extend(env.iter().map(|&(name, value)| (name.into(), value.into())));
         }
         cluster.start()?;
         let leader = cluster.wait_leader()?;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Neither side checkpoints by itself.
-const NO_CHECKPOINT: [&str; 2] = ["--checkpoint-mib", "16384"];
+const NO_CHECKPOINT: [(&str, &str); 1] = [("QUIRE_CHECKPOINT_MIB", "16384")];
 const CHECKPOINT: Duration = Duration::from_secs(60);
 
 /// The reads: a name, the statement, and how many rows after the first it returns.

@@ -35,6 +35,9 @@ pub struct BenchArgs {
     /// Show when each step of a commit on the leader happens, instead of measuring.
     #[arg(long, conflicts_with = "follower")]
     pub trace: bool,
+    /// Also count system calls and allocations, which slows the commits. Needs `perf`, and usually root.
+    #[arg(long, conflicts_with = "trace")]
+    pub calls: bool,
     /// Turns of each.
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub turns: u32,
@@ -64,6 +67,8 @@ pub enum BenchWhat {
     Writers(BenchWritersArgs),
     /// Measure an app's reads, of single rows and of many, from the write-ahead log and from the file.
     Reads(BenchReadsArgs),
+    /// Measure large transactions: an INSERT of many rows, an UPDATE of all of them, and VACUUM.
+    Large(BenchLargeArgs),
     /// Kill the leader, and measure how soon an app can write again, and the node is back.
     Recovery(BenchRecoveryArgs),
     /// Measure all of this in one run.
@@ -82,6 +87,22 @@ pub struct BenchReadsArgs {
     /// Seconds per measurement; plain SQLite and Quire take turns.
     #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
+    /// Turns of each.
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub turns: u32,
+    #[command(flatten)]
+    pub app: BenchAppArgs,
+}
+
+/// Flags of `quire bench large`.
+#[derive(Clone, Debug, Args)]
+pub struct BenchLargeArgs {
+    /// Number of nodes.
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
+    pub nodes: u32,
+    /// Size of the table, whose rows have 100 bytes.
+    #[arg(long, default_value_t = 100, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub megabytes: u32,
     /// Turns of each.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,

@@ -1,0 +1,65 @@
+//! `quire bench large`: how long transactions of many megabytes take, beside plain SQLite with `synchronous=FULL`.
+//!
+//! Both times end when the statement returns. Plain SQLite has checkpointed by then; nodes do that afterwards, and the next
+//! measurement waits until they are done.
+
+use super::{CREATE, Scene, middle, plain, tell};
+use crate::cli::local::{LocalNode, PATIENCE};
+use crate::config::args::BenchLargeArgs;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+use std::time::Instant;
+
+const DATABASE: &str = "bench";
+/// Rows of 100 bytes in a megabyte of pages.
+const ROWS: u32 = 9000;
+
+pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
+    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let (quire, plain) = (scene.open(scene.leader, DATABASE)?, plain(scene.dir.path())?);
+    let insert = format!(
+        "INSERT INTO t(body) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {}) \
+         SELECT hex(randomblob(50)) FROM n",
+        args.megabytes * ROWS
+    );
+    let statements =
+        [("insert", &*insert), ("update", "UPDATE t SET body = hex(randomblob(50))"), ("vacuum", "VACUUM")];
+    let mut ratios = statements.map(|_| Vec::new());
+    for _ in 0..args.turns {
+        for app in [&quire, &plain] {
+            app.execute_batch(&format!("DROP TABLE IF EXISTS t; VACUUM; {CREATE}"))?;
+        }
+        for ((name, sql), ratios) in statements.iter().zip(&mut ratios) {
+            await_checkpoints(&scene)?;
+            let (plain, quire) = (seconds(&plain, sql)?, seconds(&quire, sql)?);
+            let ratio = quire / plain;
+            tell!(args.app.json, "{name}   plain SQLite {plain:.2} s   quire {quire:.2} s: {ratio:.2} times");
+            ratios.push(ratio);
+        }
+    }
+    let [insert, update, vacuum] = ratios.map(|ratios| middle(ratios.into_iter()));
+    tell!(
+        args.app.json,
+        "medians of {} turns, times plain SQLite: insert {insert:.2}, update {update:.2}, vacuum {vacuum:.2}",
+        args.turns
+    );
+    Ok(
+        json!({ "nodes": args.nodes, "megabytes": args.megabytes, "insert": insert, "update": update, "vacuum": vacuum }),
+    )
+}
+
+fn seconds(app: &Connection, sql: &str) -> anyhow::Result<f64> {
+    let began = Instant::now();
+    app.execute_batch(sql)?;
+    Ok(began.elapsed().as_secs_f64())
+}
+
+fn await_checkpoints(scene: &Scene) -> anyhow::Result<()> {
+    let last = scene.cluster.node(scene.leader)?.database_status(DATABASE)["index"].as_u64();
+    let is_done = |node: &LocalNode| {
+        // A checkpoint that purges nothing. It is refused while another one runs.
+        let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
+        node.database_status(DATABASE)["durable_index"].as_u64() >= last
+    };
+    scene.cluster.wait("the checkpoints", 10 * PATIENCE, |cluster| cluster.nodes.iter().all(is_done))
+}
