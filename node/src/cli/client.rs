@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use ureq::config::ConfigBuilder;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::typestate::AgentScope;
@@ -106,6 +106,18 @@ impl Client {
     /// POST without a body, as JSON.
     pub fn post(&self, path: &str) -> anyhow::Result<Value> {
         self.read(self.request(Agent::post, path).send_empty())
+    }
+
+    /// The same, repeated until the deadline while the cluster is unavailable.
+    pub(super) fn post_until(&self, path: &str, deadline: Instant) -> anyhow::Result<Value> {
+        loop {
+            match self.request(Agent::post, path).send_empty() {
+                Ok(response) if response.status() == 503 && Instant::now() < deadline => {
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                response => return self.read(response),
+            }
+        }
     }
 
     /// POST with a JSON body, for a change that may take a while.
@@ -334,6 +346,26 @@ fn base(address: &str) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    /// `quire verify` gave up when the leader took over 10 s, whatever its `--timeout` was.
+    #[test]
+    fn a_request_is_repeated_while_the_cluster_is_unavailable() {
+        use std::io::{BufRead as _, BufReader, Write as _};
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Client::new(&listener.local_addr().unwrap().to_string());
+        let node = std::thread::spawn(move || {
+            [503, 503, 200].map(|status| {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: 1\r\n\r\n7")
+                    .unwrap();
+                stream
+            })
+        });
+        assert!(client.post_until("/verify", Instant::now()).is_err());
+        assert_eq!(client.post_until("/verify", Instant::now() + Duration::from_secs(120)).unwrap(), 7);
+        node.join().unwrap();
+    }
 
     #[test]
     fn an_address_needs_no_port() {

@@ -23,7 +23,7 @@ pub struct Report {
     pub databases: BTreeMap<String, Vec<Value>>,
 }
 
-/// Prints the verification. Fails unless all nodes hold the same.
+/// Prints the verification. Fails unless all replicas are identical.
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
@@ -42,12 +42,13 @@ pub fn verify(address: &str, files: bool, scrub: bool, timeout: Duration) -> any
 
 fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
     let nodes = client.get("/nodes?nonvoters&ver=2")?;
-    let started = client.post(match (files, scrub) {
+    let path = match (files, scrub) {
         (false, false) => "/verify",
         (true, false) => "/verify?files",
         (false, true) => "/verify?scrub",
         (true, true) => "/verify?files&scrub",
-    })?;
+    };
+    let started = client.post_until(path, Instant::now() + timeout)?;
     let index = started["index"].as_u64().context("the node did not name an index")?;
     let deadline = Instant::now() + timeout;
     let mut report = Report { index, identical: true, faults: Vec::new(), databases: BTreeMap::new() };
