@@ -95,9 +95,14 @@ impl Majority {
             *count = self.begin(&at).map(|count| (count, membership));
         }
         let Some((count, _)) = &mut *count else { return };
+        let was_spare = count.spare.contains(&member);
         let is_committed = count.has(member, at, self.log.durable());
         // A member with a waiting client gets each entry at once anyway, so that another one can be spare.
         count.spare.retain(|id| !self.links.haste.of(*id).is_on());
+        if was_spare && !count.spare.contains(&member) {
+            // Another member may become spare now, and the next commit would wait for the batches of both.
+            self.links.haste.of(member).wake();
+        }
         if is_committed {
             self.machine.hand_over_early(&self.log, at);
             self.links.haste.committed(at);

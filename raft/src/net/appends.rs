@@ -8,7 +8,7 @@
 //!
 //! - A *spare* member, without which the others are a majority ([`Majority`]), gets an append every [`BATCH`], and syncs
 //!   its log once for all entries in it. If another member falls silent, one commit waits for that batch.
-//! - Every member learns of commits every [`NEWS`], and applies them together. openraft sends a request without entries
+//! - Every member learns of commits every [`BATCH`], and applies them together. openraft sends a request without entries
 //!   for each commit; most of these are merged with the next append.
 //!
 //! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and is told by a request
@@ -35,9 +35,9 @@ use crate::majority::Majority;
 use crate::read::Told;
 use crate::types::{C, LogId, Vote, log_id};
 
-/// The time between two appends to a spare member.
-const BATCH: Duration = Duration::from_millis(4);
-/// How long news of a commit waits for the next append, and for further commits.
+/// The time between two appends to a spare member, and between two appends with news of commits.
+const BATCH: Duration = Duration::from_millis(10);
+/// How long news of a commit waits for the next append.
 const NEWS: Duration = Duration::from_millis(3);
 /// The same for news that the member already has.
 const OLD_NEWS: Duration = Duration::from_millis(20);
@@ -157,7 +157,7 @@ impl Sent {
     /// Takes the news of commits out of an append, if the member had news a moment ago. Returns the news.
     fn withhold(&self, req: &mut AppendEntriesRequest<C>, now: Instant) -> Option<LogId> {
         let is_early =
-            !req.entries.is_empty() && req.leader_commit > self.committed && now < self.told_at + NEWS;
+            !req.entries.is_empty() && req.leader_commit > self.committed && now < self.told_at + BATCH;
         is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
@@ -198,7 +198,7 @@ where
         // The next append takes withheld news along. This deadline is for when none comes.
         let overdue = async {
             let (sent, upto) = sent.as_ref().zip(withheld)?;
-            tokio::time::sleep_until((sent.told_at + 2 * NEWS).into()).await;
+            tokio::time::sleep_until((sent.told_at + BATCH + NEWS).into()).await;
             sent.news(upto)
         };
         let (mut req, mut asked) = tokio::select! {
@@ -375,9 +375,9 @@ mod tests {
             let mut req = request(5, entries, 5);
             (sent.withhold(&mut req, sent.told_at + later), req.leader_commit)
         };
-        assert_eq!(withhold(6..7, NEWS / 2), (at(5), at(4)));
-        assert_eq!(withhold(6..7, NEWS), (None, at(5)));
-        assert_eq!(withhold(0..0, NEWS / 2), (None, at(5)), "a request that is only news");
+        assert_eq!(withhold(6..7, BATCH / 2), (at(5), at(4)));
+        assert_eq!(withhold(6..7, BATCH), (None, at(5)));
+        assert_eq!(withhold(0..0, BATCH / 2), (None, at(5)), "a request that is only news");
         assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).told_at, sent.told_at);
     }
 

@@ -35,7 +35,7 @@ impl Haste {
         let hurry = self.of(member);
         let until = hurry.start.elapsed() + WHILE;
         hurry.until.fetch_max(until.as_millis() as u64, Ordering::Relaxed);
-        hurry.begun.notify_waiters();
+        hurry.wake();
     }
 
     /// Everything up to there is committed.
@@ -71,6 +71,11 @@ impl Default for Hurry {
 impl Hurry {
     pub(crate) fn is_on(&self) -> bool {
         (self.start.elapsed().as_millis() as u64) < self.until.load(Ordering::Relaxed)
+    }
+
+    /// Ends the present wait in [`Hurry::unless`].
+    pub(crate) fn wake(&self) {
+        self.begun.notify_waiters();
     }
 
     /// What is committed, whenever that is to be told at once.
