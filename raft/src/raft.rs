@@ -545,7 +545,7 @@ impl Raft {
         Bulk::open(&self.inner.links.to(Some(to), &addr, Lane::Bulk)).await
     }
 
-    /// For a while, tells a member of each commit at once instead of with the next append, as a client there
+    /// For a while, sends a member each entry and each commit at once instead of in batches, as a client there
     /// waits for it. Has an effect on the leader only.
     pub fn hurry(&self, member: NodeId) {
         self.inner.links.haste.hurry(member);

@@ -63,7 +63,7 @@ pub(super) fn explain(error: &io::Error) -> String {
         Some(libc::EINVAL | libc::ENOSYS) => {
             let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
             format!(
-                "this kernel ({}) can't pass a program's writes to the node; that takes Linux 5.9",
+                "this kernel ({}) can't pass a program's writes to the node; that takes Linux 5.9, outside gVisor",
                 release.trim()
             )
         }

@@ -290,3 +290,30 @@ async fn bulk_streams_go_both_ways() {
         n.raft.shutdown().await;
     }
 }
+
+/// One of the two is spare, and the other one has completed each majority so far.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_of_commits_goes_on_without_either_follower() {
+    for away in [1, 2] {
+        let tmp = tempfile::tempdir().unwrap();
+        let mut nodes = steady_cluster(tmp.path()).await;
+        let at = leader(&nodes).await;
+        let (raft, mut last) = ([nodes[at].raft.clone()], 0);
+        let gone = nodes.remove((at + away) % 3);
+        let burst = async {
+            for n in 0..100u8 {
+                last = propose(&raft, vec![n].into()).await.index;
+            }
+        };
+        let halfway = async {
+            until("half of the commits", || gone.machine.commands().len() >= 50).await;
+            gone.raft.shutdown().await;
+        };
+        tokio::join!(burst, halfway);
+        converge(&nodes, last).await;
+        for node in &nodes {
+            assert_eq!(node.machine.commands().len(), 100);
+            node.raft.shutdown().await;
+        }
+    }
+}

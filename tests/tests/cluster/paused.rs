@@ -3,8 +3,14 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
+use quire_tests::cluster::NodeState as _;
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use serde_json::Value;
+
+const FLAGS: &[&str] = &[
+    "--queue-mib 1 --lease-timeout-ms 1000 --checkpoint-mib 1 --log-retain-mib 0",
+    "--heartbeat-ms 150 --election-timeout-ms 3000",
+];
 
 /// What `/status` says of the database on a node.
 fn status(scene: &Scene, node: u64) -> Value {
@@ -13,6 +19,10 @@ fn status(scene: &Scene, node: u64) -> Value {
 
 fn says(value: &Value, what: &str) -> bool {
     value.as_str().is_some_and(|text| text.contains(what))
+}
+
+fn is_healed(status: &Value) -> bool {
+    status["name"] == DATABASE && status["fenced"].is_null() && status["lagging"].is_null()
 }
 
 fn write_mib(app: &mut App, mib: usize) {
@@ -27,10 +37,7 @@ fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[
-        "--queue-mib 1 --lease-timeout-ms 1000 --checkpoint-mib 1 --log-retain-mib 0",
-        "--heartbeat-ms 150 --election-timeout-ms 3000",
-    ]);
+    let mut scene = Scene::start(FLAGS);
     let leader = scene.leader();
     let node = scene.followers()[0];
     let mut writer = scene.app(leader);
@@ -74,15 +81,39 @@ fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
     let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
     let is_none = ["refused", "unknown"].iter().any(|what| verdict.starts_with(&format!("{what} {held} ")));
     assert!(is_none, "{verdict}");
-    let healed = || {
-        let status = status(&scene, node);
-        status["name"] == DATABASE && status["fenced"].is_null() && status["lagging"].is_null()
-    };
-    scene.test.wait("the state from another node", healed);
+    scene.test.wait("the state from another node", || is_healed(&status(&scene, node)));
     scene.must_write(&mut asleep);
     scene.must_write(&mut writer);
     scene.check();
     let gone = || !scene.test.node(node).dir.join("db/main.db-behind").exists();
     scene.test.wait("nothing to be missing any more", gone);
     [asleep, writer].into_iter().for_each(App::quit);
+}
+
+/// The worker waits for the app with a large transaction in hand, whose pages only the log has.
+#[test]
+fn a_large_transaction_whose_parts_were_purged_comes_from_another_node() {
+    if !have_app() {
+        return;
+    }
+    let scene = Scene::start(FLAGS);
+    let node = scene.followers()[0];
+    let mut writer = scene.app(scene.leader());
+    writer.rows("CREATE TABLE big(body BLOB)").unwrap();
+    let mut asleep = scene.app(node);
+    asleep.ask(&format!("hold {}", scene.number()), &["held"]);
+    asleep.signal(Signal::SIGSTOP);
+    writer.rows("CREATE TABLE large AS SELECT randomblob(3000000)").unwrap();
+    let large = status(&scene, scene.leader())["index"].as_u64();
+    scene.test.wait("the node to lag", || status(&scene, node)["lagging"].is_string());
+    scene.test.wait("the parts to be purged", || {
+        write_mib(&mut writer, 1);
+        scene.test.node(node).raft()["purged_index"].as_u64() > large
+    });
+
+    asleep.kill();
+    scene.test.wait("the state from another node", || is_healed(&status(&scene, node)));
+    scene.must_write(&mut writer);
+    scene.check();
+    writer.quit();
 }
