@@ -141,7 +141,7 @@ impl LtxEncoder {
         self.out.extend_from_slice(bytes);
     }
 
-    /// Adds a page; they must ascend. One past the database's end is left out.
+    /// Adds a page; they must ascend. A page beyond the database's end is left out.
     pub fn page(&mut self, page: PageNo, image: &[u8]) {
         debug_assert!(page.0 > self.last && image.len() == self.header.page_size.bytes());
         if page.0 > self.header.pages || page == lock_page(self.header.page_size) {

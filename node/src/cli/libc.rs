@@ -76,7 +76,7 @@ pub(super) mod tests {
         };
         assert_eq!(libc(&program("/lib/ld-musl-aarch64.so.1")), Some(Libc::Musl));
         assert_eq!(libc(&program("/lib64/ld-linux-x86-64.so.2")), Some(Libc::Gnu));
-        // Static, no program, cut short, and with a size beyond all bounds.
+        // A static program, a file that is no program, a truncated one, and one with an impossible size.
         let whole = program("/lib/ld-musl-aarch64.so.1");
         let mut endless = whole.clone();
         endless[64 + 56 + 39] = 0xff;

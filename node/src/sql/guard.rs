@@ -367,7 +367,7 @@ const TUNING: [&str; 17] = [
     "wal_autocheckpoint",
 ];
 
-/// Whether a pragma sets a value that is always set.
+/// Whether a pragma asks for a value that every connection has already.
 fn is_given(name: &str, value: &str) -> bool {
     // The encoding can only be set before the first table.
     matches!(

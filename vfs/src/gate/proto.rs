@@ -270,7 +270,7 @@ pub enum Request {
 /// The state of a [`Request::Claim`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimState {
-    /// Another node runs the app, or may.
+    /// Another node runs the app, or has the right to.
     StandsBy {
         /// Which, where known.
         node: Option<u64>,

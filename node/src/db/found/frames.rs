@@ -103,7 +103,7 @@ impl WalCommits {
         })
     }
 
-    /// The hashes after these transactions, from those before.
+    /// Applies these transactions to the page hashes.
     pub(super) fn on_top_of(&self, hashes: &PageHashes) -> PageHashes {
         let newest = self.written.range(..=PageNo(self.pages));
         let newest = newest.filter_map(|(page, all)| Some((*page, *all.last()?))).collect();
