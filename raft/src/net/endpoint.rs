@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
-use super::socket::{Counting, Sent};
+use super::socket::{Counting, MAX_PACKET, Sent};
 use super::tls::Tls;
 use crate::{RaftConfig, StartError};
 
@@ -31,8 +31,6 @@ pub(crate) fn idle_timeout(config: &RaftConfig) -> Duration {
     (config.election_max * 2).clamp(Duration::from_secs(4), Duration::from_secs(30))
 }
 
-/// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
-const MAX_PACKET: u16 = 8952;
 /// Packets that a peer may leave unacknowledged, and for how long.
 const ACK_THRESHOLD: u32 = 64;
 const ACK_DELAY: Duration = Duration::from_millis(5);
