@@ -6,7 +6,7 @@ use super::Visit;
 use super::judge::{Attempt, Judge};
 use super::ledger::{self, PAGE};
 use super::world::{COMMIT_DEADLINE, World, note};
-use crate::cluster::outcome::{self, Absent, Outcome as Found};
+use crate::cluster::outcome::{self, Absent, TxnOutcome as Found};
 use crate::core::clock;
 use crate::db::sql;
 use quire_vfs::format::append::Appender;
