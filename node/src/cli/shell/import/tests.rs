@@ -1,6 +1,6 @@
 use crate::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::input::Input;
-use crate::cli::shell::input::{Gatherer, InputItem, read_line};
+use crate::cli::shell::input::{Gatherer, read_line};
 use crate::cli::shell::mode::{Mode, Printer, Style};
 use crate::cli::shell::output::ShellOutput;
 use crate::cli::shell::reply;
