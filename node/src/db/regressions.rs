@@ -199,7 +199,7 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
         let database = Arc::new(open(&path).unwrap());
         assert_eq!(database.durable().0, at(10), "the state is completed");
         let why = database.fenced().unwrap_or_default();
-        assert!(why.contains("entries were not kept for it"), "start {start}: {why}");
+        assert!(why.contains("missed commits"), "start {start}: {why}");
         let ours = database.clone();
         tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap();
         assert!(behind_path(&path).exists(), "start {start}");
