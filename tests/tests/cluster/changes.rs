@@ -282,14 +282,28 @@ fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
     let mut live = feed(&here, "from=0");
     assert_eq!(live.next_change().unwrap()["index"].as_u64(), Some(first));
     test.node(still).signal(Signal::SIGSTOP).unwrap();
-    let written: Vec<u64> =
-        (0..20).map(|_| write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))")).collect();
-    purge(&test, &there, written[19]);
+    // The first round may reach it from socket and stream buffers. The leader purges only once it has given up that
+    // stream, so the node certainly lacks the second one.
+    let mut written = Vec::new();
+    for _ in 0..2 {
+        written.extend((0..10).map(|_| write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))")));
+        purge(&test, &there, written[written.len() - 1]);
+    }
     test.node(still).signal(Signal::SIGCONT).unwrap();
-    let is_over =
-        |line: &Value| line["error"].is_string() || line["index"].as_u64() >= written.first().copied();
-    let end = std::iter::from_fn(|| live.next_line().ok()).find(is_over).unwrap();
-    assert!(end["error"].is_string(), "it was told that there was nothing: {end}");
+    let mut due = written.iter().copied().peekable();
+    loop {
+        let line = live.next_line().unwrap();
+        if line["error"].is_string() {
+            break;
+        }
+        let (index, next) = (line["index"].as_u64().unwrap(), *due.peek().expect("a gap"));
+        if line["events"].is_null() {
+            assert!(index < next, "it was told that there was nothing up to {next}: {line}");
+        } else {
+            assert_eq!(index, next, "a transaction was skipped");
+            due.next_if(|_| line["more"] != true);
+        }
+    }
     let mut again = feed(&here, &format!("from={first}"));
     let told: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
     assert_eq!(told, written.into_iter().map(Some).collect::<Vec<_>>());
