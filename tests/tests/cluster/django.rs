@@ -3,10 +3,13 @@
 
 use crate::run::{Machine, printed};
 use anyhow::ensure;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use quire_tests::hosts::Program;
 use quire_tests::http::get;
 use quire_tests::{Owned, retry};
 use std::fs::File;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,7 +18,15 @@ const PROJECT: &str = "shop";
 /// A machine that serves the project.
 struct Served {
     machine: Machine,
-    _process: Owned,
+    /// Leads a process group.
+    process: Owned,
+}
+
+impl Drop for Served {
+    /// Ends the whole machine. `runserver` serves from a child, which outlives a `quire run` that is killed.
+    fn drop(&mut self) {
+        let _ = killpg(Pid::from_raw(self.process.0.id() as i32), Signal::SIGKILL);
+    }
 }
 
 fn python() -> PathBuf {
@@ -35,8 +46,8 @@ impl Served {
         let mut command = machine.quire(&place, &["run", "--db", "db.sqlite3"]);
         command.args(join).arg("--").arg(python()).args(["manage.py", "runserver", &site]);
         let log = File::create(machine.log()).unwrap();
-        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Served { machine, _process: Owned(child) }
+        let child = command.process_group(0).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        Served { machine, process: Owned(child) }
     }
 
     /// Adds a group on the admin site, as soon as there is one, and returns all groups.
