@@ -58,6 +58,8 @@ pub struct Context {
     pub fed: OnceLock<Fed>,
     /// The leases of other nodes, once this one has started.
     pub leases: OnceLock<Weak<dyn Leases>>,
+    /// When the node started: in microseconds on the wall clock, and on the monotonic one.
+    pub(crate) started: (u64, Instant),
     #[cfg(test)]
     pub(crate) sim: crate::sim::Hooks,
 }
@@ -111,10 +113,17 @@ impl Context {
             flushed: OnceLock::new(),
             fed: OnceLock::new(),
             leases: OnceLock::new(),
+            started: (clock::unix_micros(), clock::now()),
             #[cfg(test)]
             sim: Default::default(),
         };
         (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
+    }
+
+    /// Where a new sequence of tokens, tickets or session numbers begins: above all that the node has used, as it uses
+    /// fewer than one in a microsecond. Only the start of a process depends on the wall clock, which may step back.
+    pub(crate) fn first_token(&self) -> u64 {
+        self.started.0 + clock::since(self.started.1).as_micros() as u64
     }
 
     /// Starts a task of the node.
@@ -183,9 +192,4 @@ impl Context {
         }
         self.runtime.block_on(fed.wait(index, patience))
     }
-}
-
-/// The first token or session number of a process. The ranges of different processes don't overlap.
-pub(crate) fn first_token() -> u64 {
-    clock::unix_micros()
 }

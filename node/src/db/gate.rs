@@ -13,7 +13,6 @@
 pub mod ahead;
 
 use super::alive::Apps;
-use super::context::first_token;
 use super::database::{Database, State, Work};
 use super::lessor::Bid;
 use super::parts;
@@ -105,9 +104,9 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    pub(super) fn new() -> Writers {
+    pub(super) fn new(first_ticket: u64) -> Writers {
         Writers {
-            next_ticket: first_token(),
+            next_ticket: first_ticket,
             grants: BTreeMap::new(),
             arrived: None,
             held: None,

@@ -9,7 +9,6 @@
 //! A lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
 use super::alive::LeaseHolder;
-use super::context::first_token;
 use super::database::{Database, State};
 use super::entry::Logged;
 use super::gate::Arrived;
@@ -63,8 +62,8 @@ pub(super) struct Lessor {
 }
 
 impl Lessor {
-    pub(super) fn new(patience: LeaseTimeouts) -> Lessor {
-        Lessor { lease: LeaseTable::new(first_token(), patience), ..Lessor::default() }
+    pub(super) fn new(first_token: u64, patience: LeaseTimeouts) -> Lessor {
+        Lessor { lease: LeaseTable::new(first_token, patience), ..Lessor::default() }
     }
 
     /// Whether nobody has the lease or waits for it.

@@ -17,7 +17,7 @@ use crate::core::leadership::Leadership;
 use crate::core::lease::SessionId;
 use crate::core::lock::lock;
 use crate::core::text::hex;
-use crate::db::context::{Context, first_token};
+use crate::db::context::Context;
 use crate::db::registry::Registry;
 use crate::node::access::Access;
 use crate::node::archived::ArchiveState;
@@ -88,7 +88,7 @@ impl Node {
         let Config { raft_adv_addr, http_adv_addr, .. } = &parts.config;
         let archive =
             ArchiveState::new(parts.config.node_id, &parts.config.data_dir, parts.config.archive.as_deref());
-        let life = first_token();
+        let life = parts.context.first_token();
         parts.machine.attach(Arc::downgrade(&parts.consensus));
         Arc::new(Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },

@@ -188,6 +188,12 @@ fn a_node_that_is_back_is_not_started_again() {
     assert_eq!(tell(800_833, Some(7), &[], false).failure, None);
 }
 
+/// The leader opens an idle database again after the wall clock has stepped back. Its tokens began lower than before.
+#[test]
+fn tokens_rise_although_the_clock_steps_back() {
+    assert_eq!(tell(42, None, &[], false).failure, None);
+}
+
 /// Demands that one of some seeds fails without these rules; says which, and how. `known` did when this was written, and is
 /// tried first: whatever changes the simulation may make it pass, and then the search takes longer until the seed that is
 /// found takes its place.
