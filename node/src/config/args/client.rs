@@ -138,7 +138,7 @@ pub struct VerifyArgs {
     /// Also have every node read all its pages, and repair what is damaged.
     #[arg(long)]
     pub scrub: bool,
-    /// Seconds to wait for the nodes.
+    /// Seconds to wait for a quorum, and then as long for the nodes.
     #[arg(long, default_value_t = 30, value_name = "S")]
     pub timeout: u64,
 }
