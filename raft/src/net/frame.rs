@@ -1,6 +1,7 @@
 //! Length-prefixed frames on a QUIC stream.
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use quinn::{RecvStream, SendStream};
 
 use super::buffer::{Buffer, EAGER};
@@ -82,6 +83,14 @@ impl FrameReader {
     }
 }
 
+impl Drop for FrameReader {
+    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC asks the peer to stop sending, by a
+    /// packet of its own for each request.
+    fn drop(&mut self) {
+        let _ = self.stream.read_chunk(1, true).now_or_never();
+    }
+}
+
 /// The chunks of a frame: its length, then its body.
 pub(crate) fn framed(mut body: Vec<Bytes>) -> Vec<Bytes> {
     let len: usize = body.iter().map(Bytes::len).sum();
@@ -93,4 +102,40 @@ pub(crate) fn framed(mut body: Vec<Bytes>) -> Vec<Bytes> {
 pub(crate) async fn write(stream: &mut SendStream, body: Vec<Bytes>) -> Result<(), FrameError> {
     let mut chunks = framed(body);
     stream.write_all_chunks(&mut chunks).await.map_err(|e| FrameError::Gone(e.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::endpoint::bind;
+    use crate::net::tls::node_name;
+    use crate::{ClusterKey, Peer, RaftConfig};
+
+    /// Both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
+    #[tokio::test]
+    async fn a_request_and_its_answer_need_no_further_packet() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = ClusterKey::generate(dir.path().join("key")).unwrap();
+        let peer = Peer { raft_addr: String::new(), http_addr: String::new() };
+        let config = RaftConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into(), peer, key);
+        let endpoint = bind(&config).await.unwrap();
+        let both = endpoint.get().unwrap();
+        let connecting = both.connect(endpoint.local_addr(), &node_name(1)).unwrap();
+        let server = both.accept().await.unwrap().await.unwrap();
+        let client = connecting.await.unwrap();
+        let say = async |mut stream: SendStream| {
+            write(&mut stream, vec![Bytes::from_static(b"word")]).await.unwrap();
+            stream.finish().unwrap();
+        };
+        let hear = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
+        for _ in 0..3 {
+            let (question, answer) = client.open_bi().await.unwrap();
+            say(question).await;
+            let (reply, request) = server.accept_bi().await.unwrap();
+            hear(request).await;
+            say(reply).await;
+            hear(answer).await;
+        }
+        assert_eq!([client, server].map(|end| end.stats().frame_tx.stop_sending), [0, 0]);
+    }
 }
