@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
-use super::socket::{Counting, MAX_PACKET, Sent};
+use super::socket::{MAX_PACKET, Sent, Socket};
 use super::tls::Tls;
 use crate::{RaftConfig, StartError};
 
@@ -138,9 +138,8 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &config.key.reset_key(config.node_id));
     let mut endpoint_config = quinn::EndpointConfig::new(Arc::new(reset_key));
     endpoint_config.max_udp_payload_size(MAX_PACKET).map_err(|e| network("packet size", &e))?;
-    let wrapped = runtime.wrap_udp_socket(socket).map_err(|e| network("socket", &e))?;
-    let sent = Arc::<Sent>::default();
-    let socket = Arc::new(Counting { socket: wrapped, sent: sent.clone() });
+    let socket = Arc::new(Socket::new(socket).map_err(|e| network("socket", &e))?);
+    let sent = socket.sent.clone();
     let endpoint = quinn::Endpoint::new_with_abstract_socket(endpoint_config, Some(server), socket, runtime);
     let mut endpoint = endpoint.map_err(|e| network(&config.listen.to_string(), &e))?;
     endpoint.set_default_client_config(client);

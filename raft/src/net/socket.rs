@@ -1,14 +1,19 @@
-//! The UDP socket, which counts what it sends.
+//! The UDP socket, with fewer system calls than quinn's own, and counts of what it sends.
+//!
+//! It is registered with epoll for reading only, as the kernel reports room to write after each packet that has left.
+//! A sender that finds it full has a second registration until there is room.
 
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 
-use quinn::udp::{RecvMeta, Transmit};
+use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
 pub(super) const MAX_PACKET: u16 = 8952;
@@ -33,20 +38,65 @@ impl Sent {
     }
 }
 
-/// A socket that counts.
+/// The socket of an endpoint.
 #[derive(Debug)]
-pub(crate) struct Counting {
-    pub(crate) socket: Arc<dyn AsyncUdpSocket>,
+pub(crate) struct Socket {
+    fd: AsyncFd<UdpSocket>,
+    state: UdpSocketState,
+    /// Whether the last packet found no room.
+    is_full: AtomicBool,
     pub(crate) sent: Arc<Sent>,
 }
 
-impl AsyncUdpSocket for Counting {
+fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
+    // SAFETY: a `UdpSocket` has one open descriptor for as long as it lives, and the result has it to itself.
+    Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
+}
+
+impl Socket {
+    /// Takes a bound socket, on the current runtime.
+    pub(crate) fn new(socket: UdpSocket) -> io::Result<Socket> {
+        let state = UdpSocketState::new((&socket).into())?;
+        let fd = register(socket, Interest::READABLE)?;
+        Ok(Socket { fd, state, is_full: AtomicBool::new(false), sent: Arc::default() })
+    }
+}
+
+/// Lets one connection wait for room in the socket.
+#[derive(Debug)]
+struct Sender {
+    socket: Arc<Socket>,
+    waiting: Option<AsyncFd<UdpSocket>>,
+}
+
+impl UdpPoller for Sender {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Sender { socket, waiting } = &mut *self;
+        if socket.is_full.load(Ordering::Relaxed) {
+            if waiting.is_none() {
+                // Without a free descriptor, quinn tries again at once. An error would end the connection.
+                let second = socket.fd.get_ref().try_clone();
+                *waiting = second.and_then(|second| register(second, Interest::WRITABLE)).ok();
+            }
+            if let Some(waiting) = waiting {
+                drop(ready!(waiting.poll_write_ready(cx))?);
+            }
+            socket.is_full.store(false, Ordering::Relaxed);
+        }
+        *waiting = None;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.socket.clone().create_io_poller()
+        Box::pin(Sender { socket: self, waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.socket.try_send(transmit)?;
+        // It fails only for want of room, and treats other errors as lost packets.
+        let sent = self.state.send(self.fd.get_ref().into(), transmit);
+        sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))?;
         let bytes = transmit.contents.len();
         let packets = transmit.segment_size.map_or(1, |size| bytes.div_ceil(size));
         self.sent.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -60,44 +110,55 @@ impl AsyncUdpSocket for Counting {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.socket.poll_recv(cx, bufs, meta)
+        loop {
+            let mut ready = ready!(self.fd.poll_read_ready(cx))?;
+            match self.state.recv(self.fd.get_ref().into(), bufs, meta) {
+                Ok(count) => {
+                    // A short batch means that the socket is empty, which saves another call.
+                    if count < bufs.len().min(BATCH_SIZE) {
+                        ready.clear_ready();
+                    }
+                    return Poll::Ready(Ok(count));
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
+                // An error of an earlier packet is reported once, and would end the endpoint.
+                Err(error) => tracing::debug!(%error, "receiving a packet"),
+            }
+        }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.fd.get_ref().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
         // quinn treats packets that the kernel refuses as lost: it slows down, and falls back to packets of 1200 bytes.
-        self.socket.max_transmit_segments().min(MAX_CALL / usize::from(MAX_PACKET))
+        self.state.max_gso_segments().min(MAX_CALL / usize::from(MAX_PACKET))
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.socket.max_receive_segments()
+        self.state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.socket.may_fragment()
+        self.state.may_fragment()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quinn::Runtime as _;
-    use std::net::UdpSocket;
+    use futures_util::FutureExt as _;
+    use std::future::poll_fn;
     use std::time::Duration;
 
     /// Eight or more jumbo packets in one call were lost.
     #[tokio::test]
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
-        let socket = quinn::TokioRuntime.wrap_udp_socket(from).unwrap();
-        let socket = Arc::new(Counting { socket, sent: Arc::default() });
+        let socket = Socket::new(from).unwrap();
         let (packets, size) = (socket.max_transmit_segments(), usize::from(MAX_PACKET));
         let (destination, contents) = (to.local_addr().unwrap(), &vec![7; packets * size]);
-        let mut poller = socket.clone().create_io_poller();
-        std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
         socket
             .try_send(&Transmit { destination, ecn: None, contents, segment_size: Some(size), src_ip: None })
             .unwrap();
@@ -106,5 +167,38 @@ mod tests {
             assert_eq!(to.recv(&mut vec![0; 2 * size]).unwrap(), size);
         }
         assert_eq!(socket.sent.packets(), packets as u64);
+    }
+
+    #[tokio::test]
+    async fn packets_arrive_after_full_batches_and_after_short_ones() {
+        let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        from.connect(to.local_addr().unwrap()).unwrap();
+        let socket = Socket::new(to).unwrap();
+        let (mut room, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
+        for packets in [5, 1, 2, 1] {
+            (0..packets).for_each(|_| _ = from.send(b"packet").unwrap());
+            let mut got = 0;
+            while got < packets {
+                let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
+                let batch = poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta));
+                got += tokio::time::timeout(Duration::from_secs(60), batch).await.unwrap().unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn each_sender_that_found_no_room_is_woken_when_there_is_some() {
+        let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
+        let mut senders = [(); 2].map(|()| socket.clone().create_io_poller());
+        // Loopback is never full.
+        socket.is_full.store(true, Ordering::Relaxed);
+        for sender in &mut senders {
+            assert!(poll_fn(|cx| sender.as_mut().poll_writable(cx)).now_or_never().is_none());
+        }
+        for sender in &mut senders {
+            let room = poll_fn(|cx| sender.as_mut().poll_writable(cx));
+            tokio::time::timeout(Duration::from_secs(60), room).await.unwrap().unwrap();
+        }
+        assert!(!socket.is_full.load(Ordering::Relaxed));
     }
 }
