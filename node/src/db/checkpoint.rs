@@ -73,7 +73,7 @@ impl Database {
 
     /// The same, with other patience for the change feed.
     pub(super) fn checkpoint_if_fed(self: &Arc<Self>, patience: Duration) -> Result<bool, DbError> {
-        self.state().growth.checkpoint_asked = false;
+        self.state().growth.checkpoint_begins();
         if !self.durable().1 {
             return Ok(true);
         }

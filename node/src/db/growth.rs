@@ -18,11 +18,20 @@ const LONG_WAL: u64 = 2;
 /// Earlier steps against a long WAL.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
-    pub(super) checkpoint_asked: bool,
+    checkpoint_asked: bool,
+    /// Frames that merging has saved since the last checkpoint. They count towards the next one, as the log keeps them
+    /// until then.
+    pub(super) merged: u64,
     /// When the worker last copied all of the WAL.
     closed_at: Option<Instant>,
     /// Bytes of the WAL when the log last named a reader.
     reported: u64,
+}
+
+impl Growth {
+    pub(super) fn checkpoint_begins(&mut self) {
+        (self.checkpoint_asked, self.merged) = (false, 0);
+    }
 }
 
 impl Database {
@@ -34,13 +43,13 @@ impl Database {
         let Ok(region0) = self.holder.region(0) else { return };
         let Some(header) = wal_index::read_header(region0) else { return };
         let lacking = header.max_frame.0.saturating_sub(wal_index::backfilled(region0).0);
-        let bytes = |frames: u32| u64::from(frames) * u64::from(self.page_size.get());
-        if bytes(lacking) >= self.context.settings.checkpoint_bytes {
+        let bytes = |frames: u64| frames * u64::from(self.page_size.get());
+        if bytes(u64::from(lacking) + state.growth.merged) >= self.context.settings.checkpoint_bytes {
             if !state.growth.checkpoint_asked {
                 state.growth.checkpoint_asked = self.context.checkpoints.send(self.id).is_ok();
             }
         } else if lacking > 0
-            && bytes(header.max_frame.0) >= self.wal_limit()
+            && bytes(header.max_frame.0.into()) >= self.wal_limit()
             && state.growth.closed_at.is_none_or(|at| clock::since(at) >= CLOSE_EVERY)
         {
             state.growth.closed_at = Some(clock::now());

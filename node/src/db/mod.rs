@@ -22,6 +22,7 @@
 //! | [`entry`] | an entry of the log that is one database's |
 //! | `queue`, [`worker`] | what is yet to be done, and the thread that does it |
 //! | [`publish`] | judges a transaction and makes it visible, by its app or by the applier |
+//! | `merged` | publishes transactions of other nodes that wait together as one |
 //! | [`applier`] | writes a transaction into the WAL beside its readers |
 //! | [`parts`] | keeps track of the parts of large transactions, and reads them back from the log |
 //! | `applied` | the state after the last entry, and how much of it the files have |
@@ -67,6 +68,7 @@ pub(crate) mod lag;
 pub mod lessor;
 pub mod memory;
 mod mending;
+mod merged;
 mod open;
 pub mod own_writer;
 pub mod parts;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the app that wrote it | it waits for the outcome: it is told, writes its own commit frame, and SQLite publishes |
 //! | the worker, through the applier | no app of this node waits for it, or the app died between being told and publishing |
+//! | the worker, with others as one ([`super::merged`]) | several transactions of other nodes wait |
 //!
 //! Before that, a transaction is judged by the commit rule, and must make the checksum that the log names. The gate lock
 //! keeps the two from publishing at the same time: an app has it until it has published, and the kernel releases it if
@@ -30,8 +31,9 @@ use bytes::Bytes;
 use quire_vfs::fault;
 use quire_vfs::format::FormatError;
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tracing::{debug, info, warn};
 
@@ -49,6 +51,9 @@ pub struct Unpublished {
     /// The parts before the last one.
     pub(super) before: Vec<Arc<PartPages>>,
 }
+
+/// What is to be published of a transaction that was judged: nothing if it has no effect, or is in the files already.
+pub(super) type Advanced = Result<Option<Unpublished>, DbError>;
 
 /// How often a worker tries to get the gate lock.
 const LOCK_POLL: Duration = Duration::from_millis(2);
@@ -86,7 +91,10 @@ impl Database {
     }
 
     /// Handles a committed transaction, on the worker.
-    pub(super) fn transaction(&self, logged: &Logged) {
+    pub(super) fn transaction(self: &Arc<Self>, logged: &Logged) {
+        if self.publish_merged(logged) {
+            return;
+        }
         let admitted = self.admit(&mut self.state(), logged);
         if let Some(entry) = admitted {
             self.publish(&entry);
@@ -106,9 +114,7 @@ impl Database {
         }
         let result = self.apply(entry);
         self.unlock_gate();
-        let mut state = self.state();
-        let result = result.map(|record| remember(&mut state.recent, record));
-        self.settle(&mut state, entry.index, result);
+        self.settle_applied(&mut self.state(), entry.index, result);
     }
 
     /// Publishes a transaction whose app has ended, unless the app did, on the worker.
@@ -148,15 +154,21 @@ impl Database {
 
     /// Judges a transaction and makes it part of the database's state. Returns what is to be published.
     fn admit(&self, state: &mut State, logged: &Logged) -> Option<Unpublished> {
-        match self.advance_by(state, logged) {
+        let advanced = self.advance_by(state, logged);
+        self.admitted(state, logged.position.index, advanced)
+    }
+
+    /// Ends the work on an entry, unless it is to be published.
+    pub(super) fn admitted(&self, state: &mut State, index: u64, advanced: Advanced) -> Option<Unpublished> {
+        match advanced {
             Ok(Some(entry)) => return Some(entry),
-            Ok(None) => self.has_dealt_with(state, logged.position.index),
-            Err(error) => self.fail(state, logged.position.index, &error),
+            Ok(None) => self.has_dealt_with(state, index),
+            Err(error) => self.fail(state, index, &error),
         }
         None
     }
 
-    fn advance_by(&self, state: &mut State, logged: &Logged) -> Result<Option<Unpublished>, DbError> {
+    pub(super) fn advance_by(&self, state: &mut State, logged: &Logged) -> Advanced {
         let Logged { position, head, body } = logged;
         if state.fenced.is_some() {
             if let Ok(txn) = self.decode(body) {
@@ -212,7 +224,7 @@ impl Database {
         Ok(is_new.then(|| Unpublished { id, index, base, old_size, body: body.clone(), before }))
     }
 
-    fn decode<'a>(&self, body: &'a Bytes) -> Result<Transaction<'a>, DbError> {
+    pub(super) fn decode<'a>(&self, body: &'a Bytes) -> Result<Transaction<'a>, DbError> {
         let damaged = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
         let txn = Transaction::decode(body).map_err(damaged)?;
         if txn.page_size() != self.page_size {
@@ -323,6 +335,16 @@ impl Database {
             true => files.wal.prepare(&self.holder, txn.pages(), txn.db_size())?,
             false => self.prepare_large(&mut files.wal, entry, &txn)?,
         };
+        self.show(files, entry, prepared)
+    }
+
+    /// With the gate lock: records and publishes prepared frames, which end with this transaction.
+    pub(super) fn show(
+        &self,
+        mut files: MutexGuard<'_, Files>,
+        entry: &Unpublished,
+        prepared: IndexHeader,
+    ) -> Result<Record, DbError> {
         let record = entry.record(WalTarget { salts: prepared.salts, frame: prepared.max_frame });
         files.side.record(&record)?;
         files.wal.publish(&self.holder, prepared)?;
@@ -339,6 +361,12 @@ impl Database {
     pub(super) fn show_wal(&self) -> Result<(), DbError> {
         let was_hidden = self.files().wal.show()?;
         if was_hidden { self.distrust_file() } else { Ok(()) }
+    }
+
+    /// Notes the result of publishing an entry by the applier.
+    pub(super) fn settle_applied(&self, state: &mut State, index: u64, result: Result<Record, DbError>) {
+        let result = result.map(|record| remember(&mut state.recent, record));
+        self.settle(state, index, result);
     }
 
     /// Notes the result of publishing an entry.

@@ -26,7 +26,7 @@ use tokio::sync::{oneshot, watch};
 
 const SIZE: PageSize = PageSize::DEFAULT;
 
-fn at(index: u64) -> LogPosition {
+pub(super) fn at(index: u64) -> LogPosition {
     LogPosition { term: 1, leader: 1, index }
 }
 
@@ -42,7 +42,7 @@ pub(super) fn pages(path: &Path, version: u8) -> [(PageNo, Vec<u8>); 2] {
     [(PageNo(1), head), (PageNo(2), vec![version; SIZE.bytes()])]
 }
 
-fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
+pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
     let mut hashes = PageHashes::new(SIZE);
     hashes.apply(&PageHashes::delta(
         pages.len() as u32,
