@@ -109,7 +109,7 @@ async fn answer_sql(
         );
         return ForwardAnswer::Response { status: 500, retry: false, body: body.into() };
     };
-    let work = sql.runtime().clone().spawn(async move { sql.serve_node(&node, from, request).await });
+    let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
     // The request is cancelled with this future.
     let _end = EndWithMe(work.abort_handle());
     work.await.unwrap_or_else(|error| {

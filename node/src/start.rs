@@ -50,7 +50,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{error, info, warn};
@@ -94,6 +93,10 @@ pub enum NodeError {
     Raft(StartError),
     #[error("{flag} {address} ({protocol}) {}", unlistenable(error))]
     Address { flag: &'static str, address: SocketAddr, protocol: &'static str, error: io::Error },
+    #[error(
+        "can't start the threads for HTTP: {0}; lower --http-threads, or raise the limits of this process"
+    )]
+    Threads(io::Error),
     #[error(transparent)]
     Socket(#[from] SocketError),
     #[error("can't become part of a cluster: {0}")]
@@ -130,8 +133,6 @@ fn unlistenable(error: &io::Error) -> String {
 /// How HTTP is served.
 #[derive(Debug)]
 pub struct Http {
-    /// The runtime for requests. Raft has another one, so that many requests don't delay a heartbeat.
-    pub runtime: Handle,
     pub auth: Option<Arc<Auth>>,
     pub tls: Option<Arc<Tls>>,
 }
@@ -163,20 +164,21 @@ fn serve_http(
     feeds: Option<Arc<Feeds>>,
     http: Http,
 ) -> Result<(), NodeError> {
-    let Http { runtime, auth, tls } = http;
+    let Http { auth, tls } = http;
     let address = node.config().http_addr;
-    let _guard = runtime.enter();
     let failed = |error| NodeError::Address { flag: "--http-addr", address, protocol: "TCP", error };
     let bound = std::net::TcpListener::bind(address).map_err(failed)?;
     bound.set_nonblocking(true).map_err(failed)?;
-    let sql = Service::start(node, node.config().foreign_keys).map_err(failed)?;
+    let sql = Service::start(node).map_err(NodeError::Threads)?;
+    let runtime = sql.runtime();
+    let _guard = runtime.enter();
     let listener = TcpListener::from_std(bound).map_err(failed)?;
     peers.attach_sql(sql.clone());
     if auth.is_none() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: whoever reaches it can read and write; see --auth");
     }
-    let door = Door::new(node.clone(), sql, feeds, auth.clone());
-    runtime.spawn(api::server::serve(listener, Arc::new(door), tls.clone()));
+    let door = Door::new(node.clone(), sql.clone(), feeds, auth.clone());
+    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(door), tls.clone()));
     runtime.spawn(api::server::watch(auth, tls));
     Ok(())
 }

@@ -80,7 +80,7 @@ impl Api {
 
     /// Permits a load, unless too many are running.
     pub(super) fn place_to_load(&self) -> Result<LoadPermit, Refused> {
-        Ok(LoadPermit::new(place(&self.loads, "loads")?, self.node.socket_path()))
+        Ok(LoadPermit::new(place(&self.loads, "loads")?, self.node.clone()))
     }
 }
 

@@ -121,12 +121,11 @@ async fn take(
     let _asker = stop.asker();
     let bytes = staged.bytes;
     info!(database = name, bytes, ?kind, "received what is to be loaded");
-    let socket = node.socket_path();
     // A failed script must not leave an empty database.
     let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
         let database = catalog::open(node, name, false, None).await?;
-        let path = database.path().to_owned();
-        let written = place.blocking(move || load::add(&staged, (&path, &socket), &stop)).await??;
+        let at = place.target(&database);
+        let written = place.blocking(move || load::add(&staged, &at, &stop)).await??;
         (database, Some(written))
     } else {
         let page_size = found.as_ref().map(|database| database.page_size);
@@ -142,9 +141,9 @@ async fn take(
         if (found.is_none() || params.flag("noreplace")) && database.pages() > 1 {
             return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
         }
-        let path = database.path().to_owned();
+        let at = place.target(&database);
         let written = ready.written;
-        let replaced = place.blocking(move || load::replace(&ready, (&path, &socket), &stop)).await?;
+        let replaced = place.blocking(move || load::replace(&ready, &at, &stop)).await?;
         replaced.map_err(|error| match (&error, &found) {
             (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
             // Not dropped: an app may have opened it by now, and be writing.

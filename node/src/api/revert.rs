@@ -54,12 +54,12 @@ async fn put_back(State(api): ApiState, params: &Params, tables: Vec<String>) ->
         )));
     }
     let from = past.clone();
-    let revert = move |at: (&_, &_), stop: &_| {
+    let revert = move |at: &_, stop: &_| {
         if !tables.is_empty() {
             return tables::revert(&from, &tables, force, at, stop);
         }
         let from = from.connect().map_err(load::sqlite("opening the past state"))?;
-        load::copy(&from, at, stop).map(|()| Vec::new())
+        load::copy(&from, at.connect()?, stop).map(|()| Vec::new())
     };
     let (reverted, status) = place.write(&database, patience, revert).await?;
     info!(database = target, index = status.index, of = name, at = past.index, "a past state is back");

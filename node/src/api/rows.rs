@@ -34,7 +34,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
         return Err("this is a SQLite database, and no text with rows: POST it to /db/load".into());
     }
     let table = work.options.table.clone();
-    let import = move |at: (&_, &_), stop: &_| import::import(&staged, &work, at, stop);
+    let import = move |at: &_, stop: &_| import::import(&staged, &work, at, stop);
     let (done, status) = place.write(&database, patience, import).await?;
     let index = status.index;
     if !is_preview {

@@ -5,6 +5,7 @@
 use super::auth::Auth;
 use super::door::Door;
 use crate::core::lock::lock;
+use crate::sql::service::Service;
 use anyhow::{Context as _, anyhow};
 use axum::body::Body;
 use hyper::service::service_fn;
@@ -18,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
@@ -101,7 +102,7 @@ fn connection_limit() -> usize {
 }
 
 /// Serves until the runtime ends.
-pub async fn serve(listener: TcpListener, door: Arc<Door>, tls: Option<Arc<Tls>>) {
+pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tls: Option<Arc<Tls>>) {
     let limit = connection_limit();
     let places = Arc::new(Semaphore::new(limit));
     loop {
@@ -119,7 +120,13 @@ pub async fn serve(listener: TcpListener, door: Arc<Door>, tls: Option<Arc<Tls>>
         };
         let _ = stream.set_nodelay(true);
         let (door, acceptor) = (door.clone(), tls.as_ref().map(|tls| tls.acceptor()));
-        tokio::spawn(async move {
+        // It moves to the runtime of its thread.
+        let Ok(stream) = stream.into_std() else { continue };
+        sql.threads.spawn(async move {
+            let stream = match TcpStream::from_std(stream) {
+                Ok(stream) => stream,
+                Err(error) => return warn!("HTTP: {error}"),
+            };
             match acceptor {
                 None => connection(stream, from, door).await,
                 Some(acceptor) => match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {

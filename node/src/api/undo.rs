@@ -29,7 +29,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     }
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
-    let undo = move |at: (&_, &_), stop: &_| undo::undo(&diff, &wanted, how, at, stop);
+    let undo = move |at: &_, stop: &_| undo::undo(&diff, &wanted, how, at, stop);
     let (undone, status) = place.write(&database, patience, undo).await?;
     if !how.is_preview {
         info!(database = name, index = status.index, "changes are undone");

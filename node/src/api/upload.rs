@@ -5,12 +5,13 @@ use super::refused::Refused;
 use crate::backup::load::{self, LoadError, Staged};
 use crate::backup::stop::Stop;
 use crate::db::database::{Database, DatabaseStatus};
+use crate::gate::own::WriteTarget;
+use crate::node::Node;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use bytes::{Buf as _, Bytes};
 use futures_util::StreamExt as _;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -31,13 +32,16 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// The place of a load on this node, until the last of its threads has ended, even if the client is gone.
 pub(super) struct LoadPermit {
     permit: Arc<OwnedSemaphorePermit>,
-    /// Where the node lets apps write.
-    socket: PathBuf,
+    node: Arc<Node>,
 }
 
 impl LoadPermit {
-    pub(super) fn new(permit: OwnedSemaphorePermit, socket: PathBuf) -> LoadPermit {
-        LoadPermit { permit: Arc::new(permit), socket }
+    pub(super) fn new(permit: OwnedSemaphorePermit, node: Arc<Node>) -> LoadPermit {
+        LoadPermit { permit: Arc::new(permit), node }
+    }
+
+    pub(super) fn target(&self, database: &Arc<Database>) -> WriteTarget {
+        WriteTarget { node: self.node.clone(), database: database.clone() }
     }
 
     pub(super) fn blocking<T: Send + 'static>(
@@ -52,18 +56,18 @@ impl LoadPermit {
         })
     }
 
-    /// Changes a database by work that gets its path and the socket, and ends when `patience` is over or the client leaves. Returns the
-    /// database's state after that, too.
+    /// Changes a database by work that ends when `patience` is over or the client leaves. Returns the database's
+    /// state after that, too.
     pub(super) async fn write<T: Send + 'static>(
         &self,
         database: &Arc<Database>,
         patience: Duration,
-        work: impl FnOnce((&Path, &Path), &Stop) -> Result<T, LoadError> + Send + 'static,
+        work: impl FnOnce(&WriteTarget, &Stop) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<(T, DatabaseStatus), Refused> {
         let stop = Stop::after(patience);
         let _asker = stop.asker();
-        let (path, socket) = (database.path().to_owned(), self.socket.clone());
-        let done = self.blocking(move || work((&path, &socket), &stop)).await??;
+        let at = self.target(database);
+        let done = self.blocking(move || work(&at, &stop)).await??;
         database.settled().await;
         Ok((done, database.status()))
     }

@@ -16,9 +16,10 @@ use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};
 use crate::backup::stop::Stop;
 use crate::core::text;
+use crate::db::DbError;
 use crate::db::export::{JournalMode, VERSIONS, set_journal};
-use crate::db::own_writer::Answers;
-use crate::db::{DbError, sql};
+use crate::db::own_writer::{Answers, GateLog};
+use crate::gate::own::WriteTarget;
 pub use crate::node::limits::free;
 use flate2::read::MultiGzDecoder;
 use quire_vfs::format::PageSize;
@@ -402,13 +403,16 @@ fn run_aside(
 }
 
 /// Makes the file the database's content, in one transaction.
-pub fn replace(ready: &Ready, at: (&Path, &Path), stop: &Stop) -> Result<(), LoadError> {
-    copy(&aside(&ready.path)?, at, stop)
+pub fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<(), LoadError> {
+    copy(&aside(&ready.path)?, at.connect()?, stop)
 }
 
 /// Copies what a connection reads into the database, in one transaction. Both have the same page size.
-pub fn copy(from: &Connection, (database, socket): (&Path, &Path), stop: &Stop) -> Result<(), LoadError> {
-    let (mut to, gate_log) = sql::writer(database, socket)?;
+pub fn copy(
+    from: &Connection,
+    (mut to, gate_log): (Connection, GateLog),
+    stop: &Stop,
+) -> Result<(), LoadError> {
     let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -429,12 +433,8 @@ pub fn copy(from: &Connection, (database, socket): (&Path, &Path), stop: &Stop) 
 }
 
 /// Runs the script on the present database, in one transaction.
-pub fn add(
-    staged: &Staged,
-    (database, socket): (&Path, &Path),
-    stop: &Stop,
-) -> Result<ScriptResult, LoadError> {
-    let (mut to, gate_log) = sql::writer(database, socket)?;
+pub fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<ScriptResult, LoadError> {
+    let (mut to, gate_log) = at.connect()?;
     to.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
     let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
     script::run(&mut to, script, stop).map_err(|error| match error {

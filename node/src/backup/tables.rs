@@ -9,14 +9,13 @@ use super::stop::Stop;
 use crate::archive::past::Past;
 use crate::core::rows;
 use crate::db::own_writer::GateLog;
-use crate::db::sql;
+use crate::gate::own::WriteTarget;
 use crate::sql::ffi::execute;
 use crate::sql::keywords::identifier;
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::{Connection, OptionalExtension as _};
 use std::collections::HashSet;
 use std::ffi::CString;
-use std::path::Path;
 
 /// Most broken references that are compared one by one.
 const MOST_STRAYS: u32 = 1_000_000;
@@ -45,7 +44,7 @@ pub fn revert(
     past: &Past,
     tables: &[String],
     force: bool,
-    at: (&Path, &Path),
+    at: &WriteTarget,
     stop: &Stop,
 ) -> Result<Vec<Reverted>, LoadError> {
     write(past, at, stop, true, |to| all(to, tables, force))
@@ -54,12 +53,12 @@ pub fn revert(
 /// Runs `work` in a transaction, with the past state as the schema `was`. `is_kept`: unless it is undone at once.
 pub(super) fn write<T>(
     past: &Past,
-    (database, socket): (&Path, &Path),
+    at: &WriteTarget,
     stop: &Stop,
     is_kept: bool,
     work: impl FnOnce(&Connection) -> Result<T, TableError>,
 ) -> Result<T, LoadError> {
-    let (mut to, gate_log) = sql::writer(database, socket)?;
+    let (mut to, gate_log) = at.connect()?;
     past.attach_to(&to).map_err(sqlite("opening the past state"))?;
     to.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
     // Its rows were valid then, and the checks may need the app's functions.

@@ -21,13 +21,13 @@ use crate::archive::diff::{Diff, MayGoOn};
 use crate::archive::paired::{key_of, name};
 use crate::core::rows::{self, Change, Go, Pair, Row, Table};
 use crate::db::schema::value_ref;
+use crate::gate::own::WriteTarget;
 use crate::sql::keywords::identifier;
 use rusqlite::config::DbConfig;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, OptionalExtension as _, ffi, params_from_iter};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
-use std::path::Path;
 
 /// The result for a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub fn undo(
     diff: &Diff,
     wanted: &Wanted,
     how: How,
-    at: (&Path, &Path),
+    at: &WriteTarget,
     stop: &Stop,
 ) -> Result<BTreeMap<String, Undone>, LoadError> {
     let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));

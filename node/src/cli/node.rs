@@ -89,24 +89,19 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     return_large_blocks();
     let config = configure(args)?;
     die_of_panics();
-    // Two runtimes, so that no flood of HTTP requests can keep a heartbeat waiting. Raft and the gate have one
-    // thread: what a commit hands from task to task then needs no wake-up (docs/decisions/0010).
+    // Raft and the gate have one thread: what a commit hands from task to task then needs no wake-up
+    // (docs/decisions/0010). HTTP has others, so that no flood of requests can keep a heartbeat waiting.
     let raft = Builder::new_current_thread().enable_all().build()?;
-    let http = Builder::new_multi_thread()
-        .worker_threads(config.http_threads)
-        .thread_name(HTTP_THREAD)
-        .enable_all()
-        .build()?;
     let auth = config.auth.as_deref().map(Auth::load).transpose()?.map(Arc::new);
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
     let code = raft.block_on(async {
-        let node = start::start(config, Http { runtime: http.handle().clone(), auth, tls }).await?;
+        let node = start::start(config, Http { auth, tls }).await?;
         remember(node.config())?;
         info!(node = node.id(), http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
         serve(node).await
     });
-    http.shutdown_background();
-    raft.shutdown_background();
+    // It ends with the process. Writers on other threads may still wait on its timers, which would panic if it shut down.
+    std::mem::forget(raft);
     code
 }
 

@@ -1,6 +1,5 @@
 //! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the
-//! caller hands in. A connection without one is the checkpointer's, which alone may write a database file. A
-//! [`writer`] works like an app's connection: its gate is the node's socket.
+//! caller hands in. A connection without one is the checkpointer's, which alone may write a database file.
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
@@ -9,11 +8,9 @@ use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode, WalTarget};
 use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
 use quire_vfs::shim::ffi::Api;
-use quire_vfs::shim::reads::ReadLevel;
 use quire_vfs::shim::vfs::{self, RegisterError};
 use rusqlite::{Connection, OpenFlags, ffi};
 use std::cell::RefCell;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
@@ -97,21 +94,9 @@ pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
     Connection::open_with_flags_and_vfs(database, flags, c"quire").map_err(error(database, "opening it"))
 }
 
-/// Opens a connection that writes as an app does, through the node's socket. For threads that may block. The
-/// [`GateLog`] has the node's answers.
-pub fn writer(database: &Path, socket: &Path) -> Result<(Connection, GateLog), DbError> {
-    let request = vfs::OpenRequest {
-        path: database.to_owned(),
-        node: Some(socket.to_owned()),
-        page_size: None,
-        create: false,
-        read_only: false,
-        reads: ReadLevel::default(),
-        session: 0,
-        at: None,
-    };
-    let gate = vfs::socket_opener()(&request).map_err(io::Error::other);
-    let gate = gate.map_err(DbError::io(database, "opening it"))?;
+/// Opens a connection that writes through this gate. For threads that may block. The [`GateLog`] has the gate's
+/// answers.
+pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {
     let (gate, gate_log) = WatchedGate::to(gate);
     Ok((open(database, OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?, gate_log))
 }

@@ -3,6 +3,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`server`] | the socket: who may connect, and how many |
+//! | [`own`] | the node's own writers, which need no socket |
 //! | `parts` | large transactions in a session |
 //! | `past` | a database as it was |
 //! | [`reads`] | reads that are to find what is committed elsewhere |
@@ -10,6 +11,7 @@
 //! | `takeover` | what was done to a database file while no node ran becomes a transaction |
 //! | `wire` | the socket of one connection |
 
+pub mod own;
 mod parts;
 mod past;
 pub mod reads;

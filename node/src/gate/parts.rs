@@ -77,7 +77,7 @@ impl Session {
     pub(super) fn forget_unfinished(&mut self, database: &Arc<Database>) {
         let Some(Unfinished { id: transaction, .. }) = self.unfinished.take() else { return };
         let (node, database) = (self.node.clone(), database.clone());
-        tokio::spawn(async move {
+        self.node.spawn(async move {
             let request = PeerRequest::Void { database: database.id.0, transaction: transaction.0 };
             if let Err(error) = cluster::ask_leader(&node, request, FORGET).await {
                 debug!(database = database.name, %transaction, "its end was not logged: {error}");

@@ -23,7 +23,7 @@ use quire_vfs::gate::proto::{
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, SimplexStream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, trace, warn};
@@ -131,10 +131,37 @@ impl Session {
         }
     }
 
-    /// A session of the node's own. It receives nothing while the other end exists, and drops what is sent.
-    pub(super) fn of_node(node: Arc<Node>) -> (Session, DuplexStream) {
-        let (stream, other_end) = tokio::io::duplex(1);
-        (Session::new(node.new_session(), node, stream, tokio::io::sink()), other_end)
+    /// A session of the node's own, whose methods are called directly: it receives no message, and drops what is sent.
+    pub(super) fn of_node(node: Arc<Node>) -> Session {
+        Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink())
+    }
+
+    /// Takes a lease back.
+    pub(super) fn release(&mut self, database: &Arc<Database>, token: u64, linger: bool) {
+        self.inbox.max = MAX_SMALL;
+        self.has_reserved = false;
+        database.release(self.id, token, linger);
+        self.forget_unfinished(database);
+    }
+
+    /// Gives up everything that the session has.
+    pub(super) fn end(&mut self, database: &Arc<Database>) {
+        database.gone(self.id);
+        self.node.claims.gone(self.id);
+        self.forget_unfinished(database);
+    }
+
+    /// What a writer has to know of its database and node.
+    pub(super) fn welcome(&self, database: &Database) -> Welcome {
+        let limits = self.node.limits();
+        Welcome {
+            page_size: database.page_size,
+            node_id: self.node.id(),
+            commit_deadline_ms: limits.commit_deadline.as_millis() as u32,
+            max_transaction: limits.max_transaction,
+            wal_limit: database.wal_limit(),
+            part_bytes: self.node.part_bytes(),
+        }
     }
 }
 
@@ -179,9 +206,7 @@ pub(crate) async fn run(
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
     database.opened(id, AppProcess::new(pid, hello.pid));
     let result = session.serve(&database).await;
-    database.gone(id);
-    session.node.claims.gone(id);
-    session.forget_unfinished(&database);
+    session.end(&database);
     result
 }
 
@@ -233,16 +258,9 @@ impl Session {
     }
 
     async fn serve(&mut self, database: &Arc<Database>) -> Result<(), SessionError> {
-        let (limits, part_bytes) = (self.node.limits(), self.node.part_bytes());
-        let welcome = Response::Welcome(Welcome {
-            page_size: database.page_size,
-            node_id: self.node.id(),
-            commit_deadline_ms: limits.commit_deadline.as_millis() as u32,
-            max_transaction: limits.max_transaction,
-            wal_limit: database.wal_limit(),
-            part_bytes,
-        });
-        self.send(&welcome).await?;
+        let welcome = self.welcome(database);
+        let part_bytes = welcome.part_bytes;
+        self.send(&Response::Welcome(welcome)).await?;
         while let Some(message) = self.inbox.next().await? {
             let response = match Request::decode(&message)? {
                 Request::Hello(_) | Request::Claim { .. } | Request::Past { .. } | Request::Page { .. } => {
@@ -255,6 +273,7 @@ impl Session {
                 Request::Acquire { wait_ms } => {
                     let wait = Duration::from_millis(wait_ms.into());
                     let response = self.queue_up(database, wait, false).await?;
+                    trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
                         self.inbox.max = proto::max_message(part_bytes, database.page_size);
@@ -273,10 +292,7 @@ impl Session {
                 }
                 Request::Part { token } => self.part(database, token, message).await?,
                 Request::Release { token, linger } => {
-                    self.inbox.max = MAX_SMALL;
-                    self.has_reserved = false;
-                    database.release(self.id, token, linger);
-                    self.forget_unfinished(database);
+                    self.release(database, token, linger);
                     continue;
                 }
                 Request::Resolve { base, target, id } => {
@@ -436,8 +452,9 @@ impl Session {
         let result = loop {
             tokio::select! {
                 biased;
-                result = &mut outcome => break result.ok(),
+                // First, as it mostly ends with the outcome, and then needs no task.
                 () = &mut work, if working => working = false,
+                result = &mut outcome => break result.ok(),
                 () = tokio::time::sleep_until(deadline) => {
                     database.give_up(id);
                     // The outcome may have arrived at this moment.

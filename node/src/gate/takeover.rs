@@ -93,13 +93,11 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
 }
 
 async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, SessionError> {
-    // Nothing ever comes from the other end.
-    let (mut session, _other_end) = Session::of_node(node.clone());
+    let mut session = Session::of_node(node.clone());
     let pid = std::process::id();
     database.opened(session.id, AppProcess { visible: Some(pid), told: pid });
     let result = write(&mut session, database).await;
-    database.gone(session.id);
-    session.forget_unfinished(database);
+    session.end(database);
     database.settled().await;
     result
 }

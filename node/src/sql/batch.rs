@@ -463,8 +463,11 @@ pub(super) enum NotBegun {
 }
 
 impl WriteConnection {
-    pub(super) fn new(database: &Database, place: &WriterSettings) -> Result<WriteConnection, ConnectError> {
-        let (mut connection, gate_log) = open_writer(database, &place.socket, place.directory)?;
+    pub(super) fn new(
+        database: &Arc<Database>,
+        place: &WriterSettings,
+    ) -> Result<WriteConnection, ConnectError> {
+        let (mut connection, gate_log) = open_writer(&place.node, database)?;
         let guard = Guard::install(&mut connection, place.foreign_keys)?;
         // Writers wait at the gate by themselves, and know the reason.
         connection.busy_timeout(Duration::ZERO)?;

@@ -1,44 +1,32 @@
-//! Opens the API's own connections. A writer reaches the node's gate over the socket, as any app; a reader writes nothing.
+//! Opens the API's own connections. A writer passes the node's gate, as any app; a reader writes nothing.
 
 use crate::db::database::Database;
-use crate::db::own_writer::WatchedGate;
 pub use crate::db::own_writer::{Answers, GateLog};
 use crate::db::sql::ReadOnlyGate;
 use crate::db::{DbError, sql};
-use quire_vfs::gate::client::{ClientError, SocketGate, claim};
-use quire_vfs::gate::proto::Hello;
+use crate::gate::own::WriteTarget;
+use crate::node::Node;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
-use std::path::Path;
+use std::sync::{Arc, Weak};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error(transparent)]
-    Gate(#[from] ClientError),
+    #[error("the node is stopping")]
+    Stopping,
     #[error(transparent)]
     Database(#[from] DbError),
     #[error("SQLite: {0}")]
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Opens a connection that writes through the node's gate at `socket`.
 pub fn open_writer(
-    database: &Database,
-    socket: &Path,
-    directory: (u64, u64),
+    node: &Weak<Node>,
+    database: &Arc<Database>,
 ) -> Result<(Connection, GateLog), ConnectError> {
-    let hello = Hello {
-        create: false,
-        read_only: false,
-        pid: std::process::id(),
-        page_size: None,
-        directory,
-        name: database.name.clone(),
-    };
-    let inner = SocketGate::open(socket.to_owned(), database.path().to_owned(), hello, claim())?;
-    let (gate, gate_log) = WatchedGate::to(Box::new(inner));
-    let connection = sql::open(database.path(), OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?;
+    let node = node.upgrade().ok_or(ConnectError::Stopping)?;
+    let connected = WriteTarget { node, database: database.clone() }.connect()?;
     database.still_there()?;
-    Ok((connection, gate_log))
+    Ok(connected)
 }
 
 pub fn open_reader(database: &Database) -> Result<Connection, ConnectError> {

@@ -152,7 +152,11 @@ impl Drop for Listed {
     }
 }
 
-fn begin(database: &Database, place: &WriterSettings, until: Instant) -> Result<WriteConnection, WriteError> {
+fn begin(
+    database: &Arc<Database>,
+    place: &WriterSettings,
+    until: Instant,
+) -> Result<WriteConnection, WriteError> {
     let began = Instant::now();
     let mut open = None;
     loop {

@@ -5,6 +5,7 @@
 //! | [`request`] | statements and parameters, from JSON or text |
 //! | [`params`], [`options`] | the query of a request's URL, and what it says |
 //! | [`service`] | what becomes of a request: here, or at the leader; now, or queued |
+//! | [`threads`] | the threads that serve connections and requests of other nodes |
 //! | [`forward`] | a request on its way to the leader, and its answer |
 //! | [`consent`] | what became of a request when there is no answer |
 //! | `fresh` | the database of a request, and reads that must not be old |
@@ -51,6 +52,7 @@ pub mod run;
 pub mod service;
 pub mod splitter;
 pub mod stats;
+pub mod threads;
 pub mod time;
 pub mod words;
 pub mod writer;

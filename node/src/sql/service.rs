@@ -19,6 +19,7 @@ use super::reader::{ReadError, Readers, Reading, Results, Source};
 use super::request::{Kind, Param, ParseError, Request, Statement, parse_json, parse_text};
 use super::run::NOT_WHOLE;
 use super::stats::Stats;
+use super::threads::HttpThreads;
 use super::words::needs_a_connection;
 use super::writer::{Job, Start, WriteError, Writer, WriterSettings};
 use crate::archive::ArchiveError;
@@ -173,19 +174,22 @@ pub struct Service {
     /// Past states, as far as the node has an archive.
     pub pasts: Pasts,
     crew: Arc<Crew>,
+    /// Where requests run.
+    pub threads: HttpThreads,
 }
 
 impl Service {
-    /// Starts the service on the current runtime, which must not be Raft's.
-    pub fn start(node: &Arc<Node>, foreign_keys: bool) -> std::io::Result<Arc<Service>> {
+    /// Starts the service with its threads.
+    pub fn start(node: &Arc<Node>) -> std::io::Result<Arc<Service>> {
+        let threads = HttpThreads::start(node.config().http_threads)?;
+        let runtime = threads.first().clone();
+        let _inside = runtime.enter();
         let place = WriterSettings {
             node: Arc::downgrade(node),
-            socket: node.socket_path(),
-            directory: node.registry().directory_identity()?,
-            foreign_keys,
+            foreign_keys: node.config().foreign_keys,
             stats: Arc::default(),
             sent: Arc::new(Sent::new()?),
-            runtime: Handle::current(),
+            runtime: runtime.clone(),
         };
         let idle = node.config().keep.idle.min(IDLE);
         let service = Arc::new(Service {
@@ -195,7 +199,8 @@ impl Service {
             queues: Queues::default(),
             transactions: Arc::default(),
             pasts: Pasts::new(node),
-            crew: Arc::new(Crew::new(Handle::current())),
+            crew: Arc::new(Crew::new(runtime.clone())),
+            threads,
         });
         let weak = Arc::downgrade(&service);
         let pause = idle.min(Duration::from_secs(10));

@@ -29,7 +29,6 @@ use super::request::Request;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::node::Node;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -110,9 +109,6 @@ impl WriteError {
 #[derive(Clone, Debug)]
 pub struct WriterSettings {
     pub node: Weak<Node>,
-    pub socket: PathBuf,
-    /// Device and inode of the database directory.
-    pub directory: (u64, u64),
     pub foreign_keys: bool,
     /// Notified of each commit.
     pub stats: Arc<super::stats::Stats>,

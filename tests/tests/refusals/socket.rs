@@ -5,6 +5,7 @@ use quire_tests::PATIENCE;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program};
+use quire_tests::http::{get, ok};
 use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
@@ -366,4 +367,15 @@ fn parts_that_make_no_transaction_are_refused() {
     test.wait("unfinished parts to be gone", || test.node(1).database_status("app")["unfinished_parts"] == 0);
     drop(host);
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
+}
+
+/// A cleaner of old files may remove the socket.
+#[test]
+fn the_node_writes_for_http_clients_without_its_socket() {
+    let test = TestCluster::steady(1, &[]);
+    let (node, rows) = (test.node(1), "/db/query?q=SELECT+sum(n)+FROM+t");
+    std::fs::remove_file(node.dir.join("db/quire.sock")).unwrap();
+    ok(&node.http, "/db/execute", r#"["CREATE TABLE t(n)", "INSERT INTO t VALUES (1)"]"#);
+    ok(&node.http, "/db/load", "INSERT INTO t VALUES (2);");
+    assert_eq!(get(&node.http, rows).json()["results"][0]["values"][0][0], 3);
 }

@@ -6,7 +6,7 @@
 
 use super::address::SocketPath;
 use super::fork::Private;
-use super::lock::GateLock;
+use super::lock::{GateLock, HELD};
 use super::proto::{
     self, Hello, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Request, Response, WalTarget,
 };
@@ -356,7 +356,7 @@ impl SocketGate {
             Ok(true) => Ok(grant),
             Ok(false) => {
                 self.release(grant, false);
-                Err(Refusal::new(RefusalCode::Busy, "another process still holds the gate file").into())
+                Err(Refusal::new(RefusalCode::Busy, HELD).into())
             }
             Err(error) => {
                 self.release(grant, false);
@@ -446,15 +446,7 @@ fn greet(
     let answer = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
     match answer {
         Response::Welcome(welcome) => {
-            let info = DatabaseInfo {
-                name: hello.name.clone(),
-                node_id: welcome.node_id,
-                page_size: welcome.page_size,
-                commit_deadline: Duration::from_millis(welcome.commit_deadline_ms.into()),
-                max_transaction: welcome.max_transaction,
-                part_bytes: welcome.part_bytes,
-                wal_limit: welcome.wal_limit,
-            };
+            let info = DatabaseInfo::of(&hello.name, &welcome);
             if let Some(claim) = claim {
                 let message = Request::Under { claim }.encode();
                 let sent = wire.send(&message, deadline);

@@ -15,6 +15,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// Why a writer that was granted its turn has to ask again.
+pub const HELD: &str = "another process still holds the gate file";
+
 /// An open gate file, locked or not.
 #[derive(Debug)]
 pub struct GateLock {

@@ -18,7 +18,7 @@ pub mod proto;
 
 use crate::format::PageSize;
 use crate::format::transaction::TxnId;
-use proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
+use proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget, Welcome};
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
@@ -42,6 +42,21 @@ pub struct DatabaseInfo {
     pub part_bytes: u32,
     /// The WAL should restart once it has this many bytes of pages.
     pub wal_limit: u64,
+}
+
+impl DatabaseInfo {
+    /// The database of this name, by its node's answer.
+    pub fn of(name: &str, welcome: &Welcome) -> DatabaseInfo {
+        DatabaseInfo {
+            name: name.to_owned(),
+            node_id: welcome.node_id,
+            page_size: welcome.page_size,
+            commit_deadline: Duration::from_millis(welcome.commit_deadline_ms.into()),
+            max_transaction: welcome.max_transaction,
+            part_bytes: welcome.part_bytes,
+            wal_limit: welcome.wal_limit,
+        }
+    }
 }
 
 /// The right to write one transaction.

@@ -5,13 +5,12 @@ use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::load::{LoadError, PATIENCE, Staged, not_written, sqlite};
 use crate::backup::stop::Stop;
 use crate::db::own_writer::GateLog;
-use crate::db::sql;
+use crate::gate::own::WriteTarget;
 use crate::sql::request::{Param, parse_json};
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params_from_iter};
 use serde_json::Value;
-use std::path::Path;
 
 #[derive(Debug)]
 pub struct ImportJob {
@@ -75,10 +74,10 @@ impl ImportTarget for Writer<'_> {
 pub fn import(
     staged: &Staged,
     ImportJob { options, is_preview, foreign_keys }: &ImportJob,
-    (database, socket): (&Path, &Path),
+    at: &WriteTarget,
     stop: &Stop,
 ) -> Result<Imported, LoadError> {
-    let (mut to, gate_log) = sql::writer(database, socket)?;
+    let (mut to, gate_log) = at.connect()?;
     let begin = || sqlite("beginning to write");
     let known = columns(&to, &options.table).map_err(sqlite("reading the table's columns"))?;
     let input = staged.input()?;

@@ -15,17 +15,18 @@ const LEADER: &str = "leader";
 const FOLLOWER: &str = "follower";
 
 /// The steps in the order in which each waits for one before it: who takes it, how the log calls it, and the number of the
-/// one that it follows, from 1; 0 is the app's COMMIT.
-const STEPS: [(&str, &str, usize); 9] = [
-    (LEADER, "transaction received", 0),
-    (LEADER, "append sent", 1),
-    (LEADER, "log synced", 1),
-    (FOLLOWER, "append received", 2),
-    (FOLLOWER, "log synced", 4),
-    (FOLLOWER, "append answered", 5),
-    (LEADER, "answer received", 6),
-    (LEADER, "entry committed", 7),
-    (LEADER, "app told", 8),
+/// one that it follows, from 1; 0 is the app's beginning.
+const STEPS: [(&str, &str, usize); 10] = [
+    (LEADER, "turn granted", 0),
+    (LEADER, "transaction received", 1),
+    (LEADER, "append sent", 2),
+    (LEADER, "log synced", 2),
+    (FOLLOWER, "append received", 3),
+    (FOLLOWER, "log synced", 5),
+    (FOLLOWER, "append answered", 6),
+    (LEADER, "answer received", 7),
+    (LEADER, "entry committed", 8),
+    (LEADER, "app told", 9),
 ];
 
 /// A step, and its time after the app began to commit.
@@ -81,7 +82,7 @@ pub(super) fn steps(
     }
     let lines = commits.iter().filter_map(|&(began, ended)| {
         let lines = others.iter().filter_map(|other| follow(&own, other, began, ended));
-        let mut line = lines.min_by_key(|line| line[6])?;
+        let mut line = lines.min_by_key(|line| line[7])?;
         line.push(ended);
         Some(line.into_iter().map(|at| at - began).collect())
     });
@@ -110,6 +111,7 @@ mod tests {
         };
         let own: String = [
             (5, "answer received"),
+            (10, "turn granted"),
             (11, "transaction received"),
             (12, "append sent"),
             (14, "answer received"),
@@ -128,7 +130,7 @@ mod tests {
         let own = format!("{own}2026-05-01T10:20:31Z  INFO raft: something else\n");
         let times = follow(&events(&own), &events(&other), base + 10, base + 50).unwrap();
         let times: Vec<_> = times.iter().map(|at| at - base).collect();
-        assert_eq!(times, [10, 11, 12, 20, 15, 30, 31, 40, 41, 42]);
+        assert_eq!(times, [10, 10, 11, 12, 20, 15, 30, 31, 40, 41, 42]);
         assert_eq!(follow(&events(&own), &[], base + 10, base + 50), None);
     }
 }

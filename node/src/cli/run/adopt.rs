@@ -89,7 +89,7 @@ impl Databases {
     /// Waits while the node takes over what was done to a database file before it was started. That takes as long as writing it.
     fn await_owner(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
         let mut is_told = false;
-        while let Err(ClientError::Refused(refusal)) = self.ask(database)
+        while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
             && refusal.message.contains(IS_COMPARED)
         {
             if let Some(why) = stop.why() {
@@ -107,7 +107,7 @@ impl Databases {
 
     /// Whether the cluster has a database.
     fn knows(&self, database: &Path) -> anyhow::Result<bool> {
-        match self.ask(database) {
+        match self.gate(database, true) {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
             Err(error) => Err(error.into()),
@@ -115,13 +115,13 @@ impl Databases {
     }
 
     /// Has the node open a database that is there.
-    fn ask(&self, database: &Path) -> Result<SocketGate, ClientError> {
+    fn gate(&self, database: &Path, read_only: bool) -> Result<SocketGate, ClientError> {
         let socket = self.directory.join(SOCKET);
         let directory = self.directory.metadata();
         let directory = directory.map_err(|error| ClientError::Connect { path: socket.clone(), error })?;
         let hello = Hello {
             create: false,
-            read_only: true,
+            read_only,
             pid: std::process::id(),
             page_size: None,
             directory: (directory.dev(), directory.ino()),
@@ -308,17 +308,17 @@ impl Databases {
     }
 
     fn copy(&self, source: &Source, found: &Connection, database: &Path, stop: &Stop) -> anyhow::Result<()> {
-        let socket = self.directory.join(SOCKET);
+        let writer = || anyhow::Ok(sql::writer(database, Box::new(self.gate(database, false)?))?);
         let size = page_size(found)?;
         let copied = if size == source.page_size {
-            load::copy(&source.reader, (database, &socket), stop)
+            load::copy(&source.reader, writer()?, stop)
         } else {
             // The database existed, and was empty.
             let aside =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
             let converted = aside.path().join("converted");
             load::convert(&source.reader, size, &converted, stop)?;
-            load::copy(&Connection::open(&converted)?, (database, &socket), stop)
+            load::copy(&Connection::open(&converted)?, writer()?, stop)
         };
         match copied {
             Err(LoadError::Unknown(why)) => {

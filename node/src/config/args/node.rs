@@ -114,7 +114,7 @@ pub struct NodeArgs {
     /// Pause between two scrubs of a database, in seconds [default: 3600].
     #[arg(long, env = "QUIRE_SCRUB_PAUSE_S", value_name = "S")]
     pub scrub_pause_s: Option<u32>,
-    /// Threads for HTTP [default: one for each processor].
+    /// Threads for HTTP [default: one for each processor]; at most 32 are started.
     #[arg(long, env = "QUIRE_HTTP_THREADS", value_name = "N")]
     pub http_threads: Option<usize>,
     /// Permit HTTP only to the users in this JSON file [default: everybody].
