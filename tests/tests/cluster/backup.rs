@@ -237,7 +237,15 @@ fn databases_go_in_and_out() {
         let is_beside = |_| {
             let index = post(&leader, "/verify?files", "").json()["index"].clone();
             post(&leader, "/db/execute?db=large", r#"["INSERT INTO big(body) VALUES(NULL)"]"#);
-            get(&leader, &format!("/verify?index={index}")).json()["complete"] == false
+            let complete =
+                |address: &str| get(address, &format!("/verify?index={index}")).json()["complete"].take();
+            let is_beside = complete(&leader) == false;
+            // A later verification of the files waits only ten seconds for this one.
+            let nodes = &scene.test.cluster.nodes;
+            scene
+                .test
+                .wait("all files to be hashed", || nodes.iter().all(|node| complete(&node.http) == true));
+            is_beside
         };
         assert!((0..5).any(is_beside), "each write has waited for all of the file");
     });

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::cluster::NodeState as _;
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
-use quire_tests::{is_long, step, was_killed};
+use quire_tests::{is_long, retry, step, was_killed};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -145,10 +145,12 @@ fn follower_points(scene: &mut Scene) {
             reader.number("SELECT count(*) FROM log")
         });
         let mut app = scene.app(scene.leader());
-        for _ in 0..pass {
+        // It may publish several commits at once.
+        let status = retry(|| {
             scene.must_write(&mut app);
-        }
-        scene.test.dies(node);
+            scene.test.cluster.wait_exit(node, Duration::ZERO)
+        });
+        assert!(was_killed(status.unwrap()), "{fault}");
         scene.must_write(&mut app);
         app.quit();
         scene.restart(node);
