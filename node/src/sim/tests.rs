@@ -1,7 +1,9 @@
 //! The simulation as a test. Each seed runs in a process of its own: this test program, told by the environment to run
 //! that one. So a seed that failed among thousands fails in the same way when it is run alone.
 
-use super::{Options, Rule, Visit, run};
+use super::{Options, Rule, Visit, run, set_wall_clock};
+use crate::core::clock;
+use crate::db::context::Context;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -188,10 +190,15 @@ fn a_node_that_is_back_is_not_started_again() {
     assert_eq!(tell(800_833, Some(7), &[], false).failure, None);
 }
 
-/// The leader opens an idle database again after the wall clock has stepped back. Its tokens began lower than before.
-#[test]
-fn tokens_rise_although_the_clock_steps_back() {
-    assert_eq!(tell(42, None, &[], false).failure, None);
+/// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
+#[tokio::test(start_paused = true)]
+async fn tokens_rise_although_the_clock_steps_back() {
+    set_wall_clock(3_000_000, clock::now());
+    let context = Context::alone();
+    let first = context.first_token();
+    set_wall_clock(1_000_000, clock::now());
+    tokio::time::advance(Duration::from_millis(5)).await;
+    assert_eq!(context.first_token(), first + 5000);
 }
 
 /// Demands that one of some seeds fails without these rules; says which, and how. `known` did when this was written, and is
@@ -247,7 +254,7 @@ fn the_simulation_notices_writers_without_the_gate_lock() {
 
 #[test]
 fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
-    notices(22, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
+    notices(26, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
 }
 
 #[test]
@@ -257,5 +264,5 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 
 #[test]
 fn the_simulation_notices_pages_that_a_checkpoint_left_out() {
-    notices(247, &[Rule::Newest], &["DIFFERENT", "not what its checksum", "fenced", "another past"]);
+    notices(329, &[Rule::Newest], &["DIFFERENT", "not what its checksum", "fenced", "another past"]);
 }
