@@ -4,6 +4,7 @@ use crate::hosts::{rows, uri};
 use crate::http::request;
 use crate::{PATIENCE, programs};
 use anyhow::ensure;
+use nix::libc::SIGTERM;
 use quire_node::cli::host;
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -154,8 +155,20 @@ impl TestCluster {
 
     /// Ends a node with SIGTERM, which it must survive for as long as it takes to end in order.
     pub fn stop(&mut self, id: u64) {
+        self.wait_stoppable(id);
         let status = self.cluster.stop(id).unwrap();
         assert!(status.success(), "node {id}: {status}\n{}", self.cluster.logs(15));
+    }
+
+    /// Waits until a node handles SIGTERM, or has ended. While it opens its files, the signal ends it at once.
+    pub fn wait_stoppable(&self, id: u64) {
+        let path = format!("/proc/{}/status", self.node(id).pid().expect("a running node"));
+        self.wait(&format!("node {id} to handle SIGTERM"), || {
+            let status = std::fs::read_to_string(&path).unwrap();
+            let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
+            let caught = u64::from_str_radix(field("SigCgt:"), 16).unwrap();
+            caught & (1 << (SIGTERM - 1)) != 0 || field("State:").starts_with('Z')
+        });
     }
 
     /// Waits for a node to end by itself.

@@ -87,6 +87,7 @@ fn the_last_node_to_stop_leaves_nothing_unarchived() {
     (1..=3).for_each(|node| archived.test.start_node(node));
     rows += 100;
     archived.write(100);
+    (1..=3).for_each(|node| archived.test.wait_stoppable(node));
     (1..=3).for_each(|node| archived.test.node(node).signal(Signal::SIGTERM).unwrap());
     (1..=3).for_each(|node| assert!(archived.test.wait_exit(node).success()));
     assert_eq!(archived.restored(), rows);
