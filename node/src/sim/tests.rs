@@ -190,6 +190,15 @@ fn a_node_that_is_back_is_not_started_again() {
     assert_eq!(tell(800_833, Some(7), &[], false).failure, None);
 }
 
+/// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
+/// ready again.
+#[test]
+fn a_late_snapshot_brings_no_dropped_database() {
+    let told = tell(1101, None, &[], true);
+    assert_eq!(told.failure, None);
+    assert!(told.text.contains("which dropped other"), "the seed no longer leads there; find another one");
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {

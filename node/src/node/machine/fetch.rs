@@ -83,6 +83,15 @@ impl Machine {
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let position = manifest.position.ok_or_else(|| io::Error::other("the snapshot is of nothing"))?;
+        // A late snapshot may name a database that was dropped since, and would be expected for ever.
+        if *self.taken.borrow() >= Some(position.index)
+            && let Some(gone) = manifest.databases.iter().find(|named| !self.registry.contains(named.id))
+        {
+            return Err(io::Error::other(format!(
+                "this node has later entries, which dropped {}",
+                gone.name
+            )));
+        }
         // Databases that it doesn't name were dropped by an entry that this node won't get.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
