@@ -194,9 +194,15 @@ fn a_node_that_is_back_is_not_started_again() {
 /// ready again.
 #[test]
 fn a_late_snapshot_brings_no_dropped_database() {
-    let told = tell(1101, None, &[], true);
-    assert_eq!(told.failure, None);
-    assert!(told.text.contains("which dropped other"), "the seed no longer leads there; find another one");
+    // The drop comes before the snapshot, and while it is fetched.
+    for (seed, steps) in [(1101, None), (1571, Some(18))] {
+        let told = tell(seed, steps, &[], true);
+        assert_eq!(told.failure, None);
+        assert!(
+            told.text.contains("which dropped other"),
+            "seed {seed} no longer leads there; find another one"
+        );
+    }
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.

@@ -83,15 +83,7 @@ impl Machine {
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let position = manifest.position.ok_or_else(|| io::Error::other("the snapshot is of nothing"))?;
-        // A late snapshot may name a database that was dropped since, and would be expected for ever.
-        if *self.taken.borrow() >= Some(position.index)
-            && let Some(gone) = manifest.databases.iter().find(|named| !self.registry.contains(named.id))
-        {
-            return Err(io::Error::other(format!(
-                "this node has later entries, which dropped {}",
-                gone.name
-            )));
-        }
+        manifest.databases.iter().try_for_each(|named| self.refuse_dropped(named, position.index))?;
         // Databases that it doesn't name were dropped by an entry that this node won't get.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
@@ -105,11 +97,26 @@ impl Machine {
         self.context.on_thread(expected).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         for database in &manifest.databases {
             let (id, at) = (database.id, position.index);
+            // The log goes on while earlier databases are fetched.
+            self.refuse_dropped(database, at)?;
             // One that it has got before still has at least that state.
             if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
                 let got = self.get_one(&consensus, from, at, database).await;
                 self.settle(id, &database.name, at, got).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
+    /// The node would expect that database for ever.
+    fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
+        let is_passed = *self.taken.borrow() >= Some(at);
+        if is_passed && !self.registry.contains(named.id) {
+            return Err(io::Error::other(format!(
+                "this node has later entries, which dropped {}",
+                named.name
+            )));
         }
         Ok(())
     }
