@@ -5,18 +5,19 @@
 // `SCREENSHOTS=DIR` it saves pictures of all views there, with `CASES=a,b` it runs only these.
 
 const assert = require('node:assert/strict');
-const { execFileSync } = require('node:child_process');
+const { execFile } = require('node:child_process');
 const { mkdtempSync, readFileSync, rmSync, writeFileSync } = require('node:fs');
 const { tmpdir } = require('node:os');
 const { join } = require('node:path');
+const { promisify } = require('node:util');
 const axe = require('axe-core');
 const { chromium } = require('playwright-core');
 const units = require('./units.js');
 
 const [first, , , guarded] = process.argv.slice(2);
 const MARKUP = '<img src=x onerror="document.title=\'broken\'">';
-/** What a case waits for happens within this time. */
-const PATIENCE = Number(process.env.PATIENCE ?? 60_000);
+/** What a case waits for happens within so many milliseconds. `console.rs` sets them by the load of the machine. */
+const PATIENCE = Number(process.env.PATIENCE ?? 120_000);
 /** A person holds a button down so long, in milliseconds: the page may draw meanwhile. */
 const HUMAN = { delay: 50 };
 const directory = mkdtempSync(join(tmpdir(), 'quire-console-'));
@@ -206,17 +207,22 @@ async function many({ page }) {
     window.turns = 0;
     const turn = () => {
       window.turns += 1;
-      requestAnimationFrame(turn);
+      window.nextTurn = requestAnimationFrame(turn);
     };
     turn();
   });
+  // A busy machine may need more than the usual 30 s.
+  await page.getByLabel('Limit').selectOption({ label: '1 h' });
   await run(
     page,
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows})
     SELECT i + 9007199254740992 AS id, i / 4.0 AS price, CASE i % 4 WHEN 0 THEN NULL WHEN 1 THEN '' WHEN 2 THEN 'a "b",\nc' ELSE 'tea' END AS note FROM n`,
   );
   await shows(page, status, '200,000 rows ·');
-  const turns = await page.evaluate(() => window.turns);
+  const turns = await page.evaluate(() => {
+    window.cancelAnimationFrame(window.nextTurn);
+    return window.turns;
+  });
   assert.ok(turns > 10, `the page was drawn only ${turns} times while the rows came`);
   await page.locator('.grid').focus();
   await page.keyboard.press('Control+End');
@@ -238,7 +244,10 @@ async function many({ page }) {
   const json = await download(page, () => page.getByRole('button', { name: 'JSON' }).click());
   assert.equal(readFileSync(json, 'utf8').split('\n', 3)[2], '{"id":9007199254740995,"price":0.75,"note":"tea"},');
   await sql(first, ['CREATE TABLE back(id INTEGER, price REAL, note TEXT)']);
-  execFileSync(process.env.QUIRE, ['shell', first], { input: `.import --csv ${csv} back\n` });
+  // Without blocking: `fetch` must notice when the node closes its idle connection meanwhile.
+  const shell = promisify(execFile)(process.env.QUIRE, ['shell', first]);
+  shell.child.stdin.end(`.import --csv ${csv} back\n`);
+  await shell;
   const check = `SELECT count(*), sum(id - 9007199254740992), sum(price), sum(note IS NULL), sum(note = ''), sum(note = 'a "b",' || char(10) || 'c') FROM back`;
   assert.deepEqual((await sql(first, [check]))[0].values[0], [
     rows,
@@ -717,7 +726,8 @@ async function main() {
       try {
         await check(tab);
       } catch (error) {
-        console.error(`${check.name}: ${tab.page.url()} shows\n${await tab.page.locator('body').innerText()}`);
+        const text = await tab.page.locator('body').innerText();
+        console.error(`${check.name}: ${error.message}\n${tab.page.url()} shows: ${text.replaceAll(/\s+/g, ' ')}`);
         throw error;
       }
       assert.deepEqual(tab.faults, [], check.name);
