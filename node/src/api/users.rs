@@ -11,8 +11,8 @@
 use argon2::password_hash::phc::PasswordHash;
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use ring::digest::{Context, SHA256};
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 
 /// The most memory, in KiB, and passes that the check of a hash may take, so that a typo in the file doesn't
@@ -76,13 +76,15 @@ impl Users {
 
 /// A digest of several parts under a key. The lengths of the parts are included.
 pub(crate) fn digest(key: &[u8; 32], parts: &[&str]) -> [u8; 32] {
-    let mut hasher = Sha256::new();
+    let mut hasher = Context::new(&SHA256);
     hasher.update(key);
     for part in parts {
-        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part.as_bytes());
     }
-    hasher.finalize().into()
+    let mut digest = [0; 32];
+    digest.copy_from_slice(hasher.finish().as_ref());
+    digest
 }
 
 /// Reads the file; `key` is that of [`digest`].

@@ -9,7 +9,7 @@ use crate::config::args::{ExtensionArgs, Libc};
 use crate::core::text::hex;
 use anyhow::{Context as _, bail};
 use nix::unistd::{User, geteuid};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use std::fs::{DirBuilder, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -68,8 +68,8 @@ pub fn unpack(directory: Option<&Path>, libc: Libc) -> anyhow::Result<PathBuf> {
         Some(directory) => std::path::absolute(directory)?,
         None => cache()?,
     };
-    let digest = hex(&Sha256::digest(content)[..6]);
-    let own = all.join(format!("{}-{digest}", env!("CARGO_PKG_VERSION")));
+    let hash = hex(&digest(&SHA256, content).as_ref()[..6]);
+    let own = all.join(format!("{}-{hash}", env!("CARGO_PKG_VERSION")));
     make_readable(&own).with_context(|| format!("{}: name another directory with --dir", own.display()))?;
     let path = own.join(NAME);
     put(&path, content)?;

@@ -33,6 +33,7 @@ use super::side_file::{Durable, Stamp};
 use super::sql;
 use super::view::Rest;
 use crate::core::lock::try_lock;
+use crate::core::text::hex;
 use crate::core::{blocking, holds};
 use quire_vfs::fault;
 use quire_vfs::format::checksum::page_hash;
@@ -40,7 +41,7 @@ use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, Region, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::Holder;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
@@ -207,12 +208,12 @@ impl Database {
     fn hash_file(&self) -> Result<String, DbError> {
         let pages = self.holder.file_size()? / u64::from(self.page_size.get());
         let mut page = vec![0; self.page_size.bytes()];
-        let mut hash = Sha256::new();
+        let mut hash = Context::new(&SHA256);
         for number in (1..).take(pages as usize) {
             self.holder.read_page(PageNo(number), self.page_size, &mut page)?;
             hash.update(&page);
         }
-        Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(hex(hash.finish().as_ref()))
     }
 
     fn io(&self, what: &'static str, why: &str) -> DbError {

@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use quire_vfs::gate::MARKER;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{SHA256, digest};
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
@@ -185,7 +185,7 @@ impl LinkTarget<'_> {
 
     /// Returns whether there was no record yet. One that can't be written is no reason not to run the app.
     pub(super) fn record(&self) -> bool {
-        let hash = hex(&Sha256::digest(self.file.as_os_str().as_bytes())[..8]);
+        let hash = hex(&digest(&SHA256, self.file.as_os_str().as_bytes()).as_ref()[..8]);
         symlink(self.file, self.directory.join(format!(".{}{INFIX}{hash}", self.name))).is_ok()
     }
 }
