@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader};
 use openraft::{ChangeMembers, SnapshotPolicy};
@@ -113,7 +114,16 @@ impl Raft {
     /// Opens the log, binds the endpoint and starts the node on the current tokio runtime.
     ///
     /// A node whose log is empty stays passive until [`Raft::initialize`], or until a leader adds it.
-    pub async fn start(
+    pub fn start(
+        config: RaftConfig,
+        machine: Arc<dyn StateMachine>,
+        handler: Arc<dyn RequestHandler>,
+    ) -> BoxFuture<'static, Result<Raft, StartError>> {
+        // The box has this crate compile openraft and all tasks, once. An `async fn` leaves that to each caller.
+        Box::pin(Self::open(config, machine, handler))
+    }
+
+    async fn open(
         config: RaftConfig,
         machine: Arc<dyn StateMachine>,
         handler: Arc<dyn RequestHandler>,
