@@ -15,19 +15,21 @@ from pathlib import Path
 
 
 def main(memory: Path) -> None:
-    """Sets the times of all files that git knows."""
+    """Sets the times of all files that git knows, and of their folders, which build scripts watch."""
     known: dict[str, tuple[str, int]] = json.loads(memory.read_text()) if memory.exists() else {}
     now = time.time_ns()
     names = subprocess.run(["git", "ls-files", "-z"], check=True, capture_output=True, text=True).stdout
-    for name in names.rstrip("\0").split("\0"):
-        file = Path(name)
-        if not file.is_file() or file.is_symlink():
-            continue
-        content = sha256(file.read_bytes()).hexdigest()
-        before, since = known.get(name, ("", 0))
-        if content != before:
-            known[name] = (content, since := now)
-        os.utime(file, ns=(since, since))
+    files = [Path(name) for name in names.rstrip("\0").split("\0")]
+    contents = {file: file.read_bytes() for file in files if file.is_file() and not file.is_symlink()}
+    for file in files:
+        for folder in file.parents:
+            contents[folder] = contents.get(folder, b"") + bytes(file) + b"\0"
+    for path, content in contents.items():
+        digest = sha256(content).hexdigest()
+        before, since = known.get(str(path), ("", 0))
+        if digest != before:
+            known[str(path)] = (digest, since := now)
+        os.utime(path, ns=(since, since))
     memory.write_text(json.dumps(known))
 
 
