@@ -39,6 +39,11 @@ impl Rng {
         self.below(len as u64) as usize
     }
 
+    /// One element of a slice that is not empty.
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.index(choices.len())]
+    }
+
     /// True so many times in a thousand.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille

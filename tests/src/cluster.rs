@@ -2,7 +2,7 @@
 
 use crate::hosts::{rows, uri};
 use crate::http::request;
-use crate::{PATIENCE, programs};
+use crate::{patience, programs};
 use anyhow::ensure;
 use nix::libc::SIGTERM;
 use quire_node::cli::host;
@@ -26,6 +26,8 @@ pub const STEADY: &str = "--heartbeat-ms 200 --election-timeout-ms 6000";
 pub trait NodeState {
     /// What it says of its Raft; null if it doesn't answer.
     fn raft(&self) -> Value;
+    /// What it says of the change feed of its first database; null if it doesn't answer.
+    fn feed(&self) -> Value;
     /// Whether it answers.
     fn answers(&self) -> bool;
     /// Whether it serves its databases.
@@ -39,6 +41,10 @@ pub trait NodeState {
 impl NodeState for LocalNode {
     fn raft(&self) -> Value {
         self.store()["raft"].take()
+    }
+
+    fn feed(&self) -> Value {
+        self.store()["changes"]["databases"][0].clone()
     }
 
     fn answers(&self) -> bool {
@@ -83,7 +89,7 @@ impl Members for LocalCluster {
     }
 }
 
-/// A cluster that goes with its directory. What fails or takes longer than [`PATIENCE`] fails the test.
+/// A cluster that goes with its directory. What fails or takes longer than [`patience`] fails the test.
 #[derive(Debug)]
 pub struct TestCluster {
     /// The nodes.
@@ -173,7 +179,7 @@ impl TestCluster {
 
     /// Waits for a node to end by itself.
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
-        self.cluster.wait_exit(id, PATIENCE).unwrap()
+        self.cluster.wait_exit(id, patience()).unwrap()
     }
 
     /// Waits until a node has died at its fault point.
@@ -184,7 +190,7 @@ impl TestCluster {
 
     /// Waits for a condition.
     pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        self.cluster.wait(what, PATIENCE, |_| condition()).unwrap();
+        self.cluster.wait(what, patience(), |_| condition()).unwrap();
     }
 
     /// Waits until all running nodes have applied what the leader has.
@@ -231,7 +237,7 @@ impl TestCluster {
     pub fn open(&self, node: u64, name: &str) -> Connection {
         let connection = host::open(Some(&programs().extension), &uri(&self.node(node).database(name)));
         let connection = connection.unwrap();
-        connection.busy_timeout(PATIENCE).unwrap();
+        connection.busy_timeout(patience()).unwrap();
         connection
     }
 
@@ -253,7 +259,7 @@ pub fn prove_same(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<
         cluster.wait_applied(name)?;
     }
     let leader = cluster.wait_leader()?;
-    let report = verify(&cluster.node(leader)?.http, true, false, PATIENCE)?;
+    let report = verify(&cluster.node(leader)?.http, true, false, patience())?;
     ensure!(report.identical, "{databases:?}: {report:#?}\n{}", cluster.logs(30));
     for name in databases {
         ensure!(report.databases.contains_key(*name), "there is no {name}: {report:#?}");

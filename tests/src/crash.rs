@@ -10,7 +10,7 @@
 use crate::chaos::net::Network;
 use crate::cluster::{NodeState as _, TestCluster, prove_same};
 use crate::hosts::{self, Program, rows};
-use crate::{PATIENCE, programs, retry};
+use crate::{patience, programs, retry};
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -156,7 +156,7 @@ impl App {
     /// Waits for a line that begins with one of `words` (space included), and returns it with its time of
     /// arrival. Lines before it are passed over. `None` if the app ended first.
     pub fn hear(&mut self, words: &[&str]) -> Option<(Instant, String)> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + patience();
         let mut lines = self.lines.lines.lock().unwrap();
         loop {
             while let Some((at, line)) = lines.0.get(self.seen) {

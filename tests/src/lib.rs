@@ -23,7 +23,7 @@ pub mod sqlite;
 pub mod standby;
 pub mod toolchains;
 
-pub use quire_node::cli::local::PATIENCE;
+pub use quire_node::cli::local::{patience, pause};
 
 use anyhow::ensure;
 use nix::libc::SIGKILL;
@@ -32,10 +32,7 @@ use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
-
-pub(crate) const POLL: Duration = Duration::from_millis(10);
+use std::time::Instant;
 
 /// The programs under test.
 #[derive(Debug)]
@@ -116,12 +113,12 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(SIGKILL)
 }
 
-/// Tries again until it succeeds. The error is that of the last attempt, once [`PATIENCE`] is over.
+/// Tries again until it succeeds. The error is that of the last attempt, once [`patience`] is over.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let (began, limit) = (Instant::now(), patience());
     loop {
         match attempt() {
-            Err(_) if Instant::now() < deadline => sleep(POLL),
+            Err(_) if began.elapsed() < limit => pause(began),
             done => return done,
         }
     }
@@ -129,8 +126,9 @@ pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Resul
 
 /// Waits for a condition.
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let began = Instant::now();
     retry(|| {
-        ensure!(condition(), "waited {PATIENCE:?} for {what}");
+        ensure!(condition(), "waited {:.0?} for {what}", began.elapsed());
         Ok(())
     })
 }

@@ -15,9 +15,22 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Deadline of each wait, long enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(20);
+/// How long a wait that begins now may take. It grows with the load of the machine.
+pub fn patience() -> Duration {
+    let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let load = loads.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
+    patience_at(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
+}
+
+/// 40 s for each process that wants a processor; two minutes at least, and ten at most.
+fn patience_at(load: f64) -> Duration {
+    Duration::from_secs(((40.0 * load) as u64).clamp(120, 600))
+}
+
+/// Sleeps between two polls of a condition. Long waits poll less often, which leaves the processors to the nodes.
+pub fn pause(began: Instant) {
+    sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(100)));
+}
 
 /// One node's process, running or not.
 #[derive(Debug)]
@@ -183,7 +196,7 @@ impl LocalCluster {
 
     /// Waits until all running nodes see exactly these voters.
     pub fn wait_voters(&self, ids: &[u64]) -> anyhow::Result<()> {
-        self.wait(&format!("{ids:?} to vote"), PATIENCE, |cluster| {
+        self.wait(&format!("{ids:?} to vote"), patience(), |cluster| {
             let mut running = cluster.nodes.iter().filter(|node| node.is_running());
             running.all(|node| node.voters().is_some_and(|voters| voters == ids))
         })
@@ -249,7 +262,7 @@ impl LocalCluster {
 
     /// Waits for a node's process to end by itself.
     pub fn wait_exit(&mut self, id: u64, patience: Duration) -> anyhow::Result<ExitStatus> {
-        let deadline = Instant::now() + patience;
+        let began = Instant::now();
         let node = self.node_mut(id)?;
         let child = node.child.as_mut().with_context(|| format!("node {id} is not running"))?;
         loop {
@@ -257,8 +270,8 @@ impl LocalCluster {
                 node.child = None;
                 return Ok(status);
             }
-            ensure!(Instant::now() < deadline, "node {id} still runs after {patience:?}");
-            sleep(POLL);
+            ensure!(began.elapsed() < patience, "node {id} still runs after {patience:?}");
+            pause(began);
         }
     }
 
@@ -266,7 +279,7 @@ impl LocalCluster {
     /// id.
     pub fn wait_leader(&self) -> anyhow::Result<u64> {
         let mut found = 0;
-        self.wait("a leader", PATIENCE, |cluster| {
+        self.wait("a leader", patience(), |cluster| {
             let leads = |store: &Value| store["raft"]["state"] == "Leader" && store["ready"] == true;
             let leader = cluster.nodes.iter().find(|node| leads(&node.store()));
             let Some(leader) = leader else { return false };
@@ -280,7 +293,7 @@ impl LocalCluster {
 
     /// Waits until all running nodes have applied what the leader has.
     pub fn wait_applied(&self, name: &str) -> anyhow::Result<()> {
-        self.wait("all nodes to catch up", PATIENCE, |cluster| {
+        self.wait("all nodes to catch up", patience(), |cluster| {
             let running = cluster.nodes.iter().filter(|node| node.is_running());
             let states: Vec<_> = running.map(|node| node.database_status(name)).collect();
             states.iter().all(|state| state["queued"] == 0 && state["index"] == states[0]["index"])
@@ -294,10 +307,10 @@ impl LocalCluster {
         patience: Duration,
         mut condition: impl FnMut(&LocalCluster) -> bool,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + patience;
+        let began = Instant::now();
         while !condition(self) {
-            ensure!(Instant::now() < deadline, "waited {patience:?} for {what}\n{}", self.logs(15));
-            sleep(POLL);
+            ensure!(began.elapsed() < patience, "waited {patience:?} for {what}\n{}", self.logs(15));
+            pause(began);
         }
         Ok(())
     }
@@ -326,5 +339,18 @@ impl Drop for LocalCluster {
                 let _ = child.wait();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patience_grows_with_the_load_within_bounds() {
+        assert_eq!(
+            [0.0, 3.0, 6.0, 1000.0, f64::NAN].map(|load| patience_at(load).as_secs()),
+            [120, 120, 240, 600, 120]
+        );
     }
 }

@@ -95,7 +95,7 @@ pub fn prove(
         Ok(())
     };
     for number in 0..restores {
-        let count = counts[rng.index(counts.len())];
+        let count = rng.pick(counts);
         let time = first.done + AGREED + rng.below((last.done - first.done).max(1));
         let (at, (fewest, most)) = match number % 2 {
             0 => (count.entry.to_string(), (count.rows, count.rows)),

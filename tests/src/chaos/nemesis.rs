@@ -8,7 +8,7 @@ use super::run::Shared;
 use super::store::Store;
 use super::tally::Tally;
 use super::work::MAIN;
-use crate::PATIENCE;
+use crate::patience;
 use nix::libc::{EIO, ENOSPC};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -181,7 +181,7 @@ impl<'a> Nemesis<'a> {
         let (id, disk) = self.disk(whom)?;
         let before = disk.injected();
         disk.fail(errno, count)?;
-        self.nodes.may_end(id, PATIENCE);
+        self.nodes.may_end(id, patience());
         Ok(Begun::Disk { id, kind, before })
     }
 

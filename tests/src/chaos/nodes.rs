@@ -9,7 +9,7 @@ use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
-use crate::{PATIENCE, retry};
+use crate::{patience, retry};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::{LocalCluster, LocalNode};
@@ -249,10 +249,9 @@ impl Nodes {
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
     pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let (began, limit) = (Instant::now(), patience());
         while !condition(self) {
-            let is_late = Instant::now() >= deadline;
-            ensure!(!is_late, "waited {PATIENCE:?} for {what}\n{}", self.cluster.logs(15));
+            ensure!(began.elapsed() < limit, "waited {limit:?} for {what}\n{}", self.cluster.logs(15));
             self.restart();
             sleep(TICK);
         }
@@ -350,7 +349,7 @@ impl Nodes {
         let mut report = None;
         let same = self.until("damage to be repaired", |nodes| {
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
-            let patience = PATIENCE / 6;
+            let patience = patience() / 6;
             let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, patience));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
             report = Some(found);

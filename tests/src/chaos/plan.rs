@@ -196,7 +196,7 @@ impl<F> Bag<F> {
             rng.shuffle(&mut all);
             self.0.extend(all);
         }
-        let count = [1, 1, 2, 2, 2, 3][rng.index(6)];
+        let count = rng.pick(&[1, 1, 2, 2, 2, 3]);
         let mut faults: Vec<F> = Vec::new();
         let mut place = 0;
         while faults.len() < count && place < self.0.len() {

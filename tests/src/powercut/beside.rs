@@ -55,7 +55,7 @@ impl World {
 
     /// Works until the power of a machine goes.
     pub(super) fn work(&mut self, beside: Beside, load: &Load) -> anyhow::Result<()> {
-        let writes = [10, 30, 150][self.rng.index(3)];
+        let writes = self.rng.pick(&[10, 30, 150]);
         self.progress(load, writes)?;
         let ids = self.cluster.ids();
         let id = self.pick(&ids);

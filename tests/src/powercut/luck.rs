@@ -83,7 +83,7 @@ impl Luck {
     /// Goes on to another file.
     pub fn next_file(&mut self) {
         self.file = match self.data {
-            Data::ByFile => [Data::Kept, Data::Lost, Data::ByPage][self.rng.index(3)],
+            Data::ByFile => self.rng.pick(&[Data::Kept, Data::Lost, Data::ByPage]),
             data => data,
         };
     }

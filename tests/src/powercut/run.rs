@@ -18,7 +18,7 @@ use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
-use crate::{PATIENCE, POLL};
+use crate::{patience, pause};
 use anyhow::{Context as _, bail, ensure};
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -28,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -241,7 +240,7 @@ impl World {
     /// A machine that was off is switched on with these files.
     pub(super) fn power(&mut self, id: u64, recording: &Recording, mut luck: Luck) -> anyhow::Result<()> {
         let image = recording.image(&mut luck)?;
-        let sync = Duration::from_micros([0, 200, 2000, 6000][self.rng.index(4)]);
+        let sync = Duration::from_micros(self.rng.pick(&[0, 200, 2000, 6000]));
         let machine = self.machine(id)?;
         image.restore(&machine.dir)?;
         machine.switch_on(sync)?;
@@ -378,7 +377,7 @@ impl World {
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let (began, limit) = (Instant::now(), patience());
         loop {
             if let Some(found) = condition(self) {
                 return Ok(found);
@@ -390,8 +389,8 @@ impl World {
                     bail!("node {id} ended by itself: {status}");
                 }
             }
-            ensure!(Instant::now() < deadline, "waited {PATIENCE:?} for {what}");
-            sleep(POLL);
+            ensure!(began.elapsed() < limit, "waited {limit:?} for {what}");
+            pause(began);
         }
     }
 
@@ -436,15 +435,15 @@ impl World {
     /// What was acknowledged is there, what was refused isn't, and all nodes hold the same.
     fn judge(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
         let address = self.cluster.node(leader)?.http.clone();
-        let deadline = Instant::now() + PATIENCE;
+        let (began, limit) = (Instant::now(), patience());
         loop {
-            let report = verify(&address, true, true, PATIENCE)?;
+            let report = verify(&address, true, true, patience())?;
             if report.identical {
                 break;
             }
             // What was damaged is found, and repaired.
-            ensure!(self.damaged && Instant::now() < deadline, "verification: {:?}", report.faults);
-            sleep(POLL);
+            ensure!(self.damaged && began.elapsed() < limit, "verification: {:?}", report.faults);
+            pause(began);
         }
         let members: Vec<u64> = match self.leaving {
             Some(id) if self.cluster.node(id)?.store()["removed"].is_string() => {

@@ -3,10 +3,10 @@
 
 use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::feed::{Lines, Replica};
-use quire_tests::http::{get, ok, post};
+use quire_tests::http::{ok, post};
 use quire_tests::{is_long, retry, wait};
 use serde_json::{Value, json};
 use std::sync::OnceLock;
@@ -24,10 +24,6 @@ fn feed(address: &str, query: &str) -> Lines {
         Lines::open(address, query, &[])?.map_err(|(status, why)| anyhow::anyhow!("{status}: {why}"))
     });
     opened.unwrap()
-}
-
-fn status(address: &str) -> Value {
-    get(address, "/status").json()["store"]["changes"].clone()
 }
 
 /// Lets the client end, whatever becomes of the test.
@@ -98,8 +94,8 @@ fn a_client_has_every_row_whichever_nodes_die() {
     let address = &addresses[scene.leader() as usize - 1];
     assert!(replica.prove(address, "log", "n, part").unwrap() > 0);
     assert_eq!(replica.prove(address, "total", "n").unwrap(), 1);
-    for address in &addresses {
-        assert_eq!(status(address)["databases"][0]["gaps"], 0, "{}", status(address));
+    for node in &scene.test.cluster.nodes {
+        assert_eq!(node.feed()["gaps"], 0, "{}", node.feed());
     }
 }
 
@@ -174,7 +170,7 @@ fn a_reader_that_reads_nothing_holds_up_nobody_and_is_told_what_is_gone() {
     test.wait("a checkpoint", || {
         test.node(1).database_status("main")["durable_index"].as_u64() >= Some(last - 5)
     });
-    let kept = || status(address)["databases"][0].clone();
+    let kept = || test.node(1).feed();
     test.wait("the oldest changes to go", || kept()["bytes"].as_u64() < Some(2 << 20));
     let oldest = kept()["oldest"].as_u64().unwrap();
     assert!(oldest > first, "{}", kept());
@@ -203,7 +199,7 @@ fn what_is_no_longer_kept_comes_from_the_archive() {
     for _ in 0..30 {
         written.push(write(address, "INSERT INTO t VALUES (hex(randomblob(50000)))"));
     }
-    let oldest = || status(address)["databases"][0]["oldest"].as_u64();
+    let oldest = || test.node(1).feed()["oldest"].as_u64();
     test.wait("the oldest changes to go", || oldest() > Some(written[0]));
     let mut lines = feed(address, "from=0");
     let told: Vec<u64> =
@@ -224,10 +220,11 @@ fn a_node_without_a_feed_says_what_to_do() {
 const SMALL: &str = "--changes main --checkpoint-mib 1 --log-segment-mib 1 --log-retain-mib 0";
 
 /// Has a node purge its log up to an entry.
-fn purge(test: &TestCluster, address: &str, last: u64) {
+fn purge(test: &TestCluster, id: u64, last: u64) {
+    let node = test.node(id);
     test.wait("the log to be purged", || {
-        post(address, "/snapshot", "");
-        get(address, "/status").json()["store"]["raft"]["purged_index"].as_u64() >= Some(last)
+        post(&node.http, "/snapshot", "");
+        node.raft()["purged_index"].as_u64() >= Some(last)
     });
 }
 
@@ -249,7 +246,7 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
     }
     let series = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)";
     written.push(write(&there, &format!("INSERT INTO t {series} SELECT hex(randomblob(700)) FROM n")));
-    purge(&test, &there, written[written.len() - 1]);
+    purge(&test, test.leader(), written[written.len() - 1]);
     test.start_node(away);
     written.push(write(&there, "INSERT INTO other VALUES (1)"));
     let all = |address: &str, query: &str| {
@@ -287,7 +284,7 @@ fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
     let mut written = Vec::new();
     for _ in 0..2 {
         written.extend((0..10).map(|_| write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))")));
-        purge(&test, &there, written[written.len() - 1]);
+        purge(&test, test.leader(), written[written.len() - 1]);
     }
     test.node(still).signal(Signal::SIGCONT).unwrap();
     let mut due = written.iter().copied().peekable();

@@ -5,8 +5,8 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::request;
 use quire_tests::matrix::{MatrixHost, until};
-use quire_tests::programs;
 use quire_tests::toolchains::{Sort, need};
+use quire_tests::{patience, programs};
 use serde_json::json;
 use std::process::Command;
 use std::sync::mpsc::channel;
@@ -18,6 +18,7 @@ fn driver() -> Result<Command, String> {
     need(CHROMIUM, "--version")?;
     let mut command = Sort("").node("console", |_| Ok(()))?;
     command.env("QUIRE", &programs().quire).env("CHROMIUM", CHROMIUM);
+    command.env("PATIENCE", patience().as_millis().to_string());
     Ok(command)
 }
 
@@ -52,7 +53,7 @@ fn the_console_in_a_browser() {
     };
     let guarded = guarded();
     let archive = tempfile::tempdir().unwrap();
-    let mut test = TestCluster::start(3, &[&format!("--archive file://{}", archive.path().display())]);
+    let mut test = TestCluster::steady(3, &[&format!("--archive file://{}", archive.path().display())]);
     let leader = test.leader();
     let mut command = driver;
     // The console of the leader, which dies.

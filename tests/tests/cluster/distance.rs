@@ -10,7 +10,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::NodeState as _;
 use quire_tests::crash::{App, Scene, have_app};
-use quire_tests::{PATIENCE, http, is_long, step};
+use quire_tests::{http, is_long, patience, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const FAR: Duration = Duration::from_millis(150);
 const ATTEMPTS: usize = 5;
 
 fn term(scene: &Scene) -> u64 {
-    scene.test.node(scene.leader()).store()["raft"]["term"].as_u64().unwrap()
+    scene.test.node(scene.leader()).raft()["term"].as_u64().unwrap()
 }
 
 /// A commit through the extension, in seconds.
@@ -59,7 +59,7 @@ fn await_bytes_for_a_row(scene: &Scene, leader: u64, app: &mut App, most: f64) {
     let insert = "INSERT INTO wire(body) VALUES (hex(randomblob(50)))";
     // What is sent first has no history.
     app.rows(insert).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + patience();
     loop {
         let (bytes, seconds) = measure(&mut || (0..COMMITS).for_each(|_| drop(app.rows(insert).unwrap())));
         let (idle, pause) = measure(&mut || std::thread::sleep(Duration::from_secs(1)));
@@ -125,7 +125,7 @@ fn a_killed_leader_is_replaced_before_its_time_is_over() {
     if !have_app() {
         return;
     }
-    let silence = (2 * PATIENCE).as_millis().to_string();
+    let silence = (2 * patience()).as_millis().to_string();
     let mut scene = Scene::start(&["--election-timeout-ms", &silence]);
     for _ in 0..2 {
         let leader = scene.leader();
@@ -247,7 +247,7 @@ fn a_leader_stays_under_load_on_slow_disks() {
     let (began, mut rng) = (Instant::now(), Rng::new(seed()));
     while began.elapsed() < LASTS {
         for disk in &disks {
-            let sync = [2, 20, 100, 400][rng.index(4)];
+            let sync = rng.pick(&[2, 20, 100, 400]);
             disk.slow(Duration::from_millis(sync), Duration::from_micros(100)).unwrap();
         }
         std::thread::sleep(CHANGE);

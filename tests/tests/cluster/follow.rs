@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use quire_tests::admin::quire_fails;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{get, ok, post};
 use quire_tests::receiver::Receiver;
 use quire_tests::{Owned, programs, retry, wait};
@@ -162,8 +162,7 @@ fn readers_go_on_after_somebody_has_removed_the_files() {
     std::fs::remove_dir_all(shop.test.node(1).dir.join("changes")).unwrap();
     follower.until(shop.write("INSERT INTO item VALUES (2, 'coffee')"));
     let begins_anew = || {
-        let status = get(shop.address(1), "/status").json();
-        let feed = &status["store"]["changes"]["databases"][0];
+        let feed = shop.test.node(1).feed();
         feed["gaps"] == 1 && feed["trouble"].is_null()
     };
     wait("another beginning", begins_anew).unwrap();

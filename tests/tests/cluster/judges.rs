@@ -10,9 +10,9 @@
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{skip, uri};
 use quire_tests::programs;
+use quire_tests::toolchains::{alone, step};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 
 /// The programs, built from the distribution's source of SQLite, once.
 struct Judges {
@@ -30,12 +30,6 @@ enum Place {
     Supervised(PathBuf),
 }
 
-pub(crate) fn step(command: &mut Command) -> Result<(), String> {
-    let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}\n{said}", output.status)) }
-}
-
 /// Where this directory's own part of the judges is.
 pub(crate) fn here() -> PathBuf {
     quire_tests::package_file("judges")
@@ -48,17 +42,15 @@ pub(crate) fn place() -> PathBuf {
 
 /// SQLite's source tree, fetched once.
 pub(crate) fn source() -> Result<PathBuf, String> {
-    static SOURCE: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let fetch = || {
-        let place = place();
-        std::fs::create_dir_all(&place).map_err(|error| error.to_string())?;
-        let source = place.join("source");
-        if !source.exists() {
-            step(Command::new("bash").arg(here().join("fetch.sh")).arg(&place))?;
-        }
-        Ok(source)
-    };
-    SOURCE.get_or_init(fetch).clone()
+    let place = place();
+    std::fs::create_dir_all(&place).map_err(|error| error.to_string())?;
+    // Each test may be a process of its own.
+    let _fetching = alone(&place)?;
+    let source = place.join("source");
+    if !source.exists() {
+        step(Command::new("bash").arg(here().join("fetch.sh")).arg(&place))?;
+    }
+    Ok(source)
 }
 
 fn build() -> Result<Judges, String> {

@@ -9,7 +9,7 @@ use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::toolchains::needs;
-use quire_tests::{PATIENCE, step, was_killed};
+use quire_tests::{patience, step, was_killed};
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,7 @@ fn nodes_in_no_cluster_are_no_hindrance_to_a_join() {
     test.start_node(2);
     // Asking the lonely one in vain took 65 s.
     let votes = |c: &LocalCluster| c.node(2).unwrap().voters().is_some_and(|voters| voters == [1, 2]);
-    test.cluster.wait("the node to be taken in", PATIENCE / 2, votes).unwrap();
+    test.cluster.wait("the node to be taken in", patience() / 2, votes).unwrap();
 }
 
 #[test]

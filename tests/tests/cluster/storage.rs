@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use quire_node::cli::verify::verify;
-use quire_tests::PATIENCE;
 use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::patience;
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -213,14 +213,14 @@ fn damaged_pages_are_found_and_fetched() {
     create(&writer);
     fill(&writer, 10);
     test.assert_identical(NAME, QUERIES);
-    let sound = verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
     assert!(sound.identical, "{sound:#?}");
 
     // Behind the backs of running nodes: a page of rows, one of an index's root, the header, on the leader too.
     let mut repairs = [0; 4];
     for (node, page) in [(others[0], 50), (others[1], 1), (leader, 77), (others[0], 2)] {
         rot(&test.node(node).database(NAME), page);
-        let report = verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+        let report = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
         // A running node looks at its files every two seconds: it may have mended it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
         let was_found = || log(&test, node).contains(&format!("fenced: page {page} is not what it was"));
@@ -229,13 +229,13 @@ fn damaged_pages_are_found_and_fetched() {
         wait_repaired(&test, node, repairs[node as usize - 1]);
         fill(&writer, 1);
         test.assert_identical(NAME, QUERIES);
-        let sound = verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+        let sound = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
         assert!(sound.identical, "{sound:#?}");
     }
 
     // A repair at the entry that the file already had: nothing is written after it, and the node is killed.
     rot(&test.node(others[1]).database(NAME), 33);
-    verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+    verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
     repairs[others[1] as usize - 1] += 1;
     wait_repaired(&test, others[1], repairs[others[1] as usize - 1]);
     test.kill(others[1]);
@@ -246,7 +246,7 @@ fn damaged_pages_are_found_and_fetched() {
         status["queued"] == 0 && status["fenced"].is_null()
     };
     test.wait("the node to serve it", is_served);
-    let sound = verify(&test.cluster.nodes[0].http, true, true, PATIENCE).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, true, true, patience()).unwrap();
     assert!(sound.identical, "{sound:#?}\n{}", test.cluster.logs(20));
 
     // While a node is down: flipped bytes, and an honest change by stock SQLite.
@@ -307,7 +307,7 @@ fn repair_under_load() {
     });
     damage(&test.node(others[0]).database(NAME), 90);
     // The node may have noticed by itself, and be done with the repair before this.
-    verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+    verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
     wait_repaired(&test, others[0], 1);
     let index = || test.node(leader).raft()["last_log_index"].as_u64().unwrap();
     let repaired = index();

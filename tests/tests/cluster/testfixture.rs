@@ -8,7 +8,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use crate::judges::{here, place, source, step};
+use crate::judges::{here, place, source};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
@@ -16,7 +16,8 @@ use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::fixture::{Differences, Outcomes, compare, outcomes};
 use quire_tests::hosts::skip;
-use quire_tests::{PATIENCE, http, programs};
+use quire_tests::toolchains::step;
+use quire_tests::{http, patience, programs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -150,7 +151,7 @@ impl Place {
     /// All nodes have the same. Then it goes: a file of tests makes hundreds.
     fn check_and_clear(&self, file: &str) {
         let address = &self.test.cluster.nodes[0].http;
-        let report = verify(address, false, false, PATIENCE).unwrap();
+        let report = verify(address, false, false, patience()).unwrap();
         assert!(report.identical, "{file}: {report:#?}\n{}", self.test.cluster.logs(30));
         for name in report.databases.keys().filter(|name| name.starts_with('f')) {
             http::ok(address, &format!("/db/drop?db={name}"), "");

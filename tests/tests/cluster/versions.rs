@@ -8,7 +8,7 @@ use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, stock, uri};
 use quire_tests::sqlite::Sqlite;
-use quire_tests::{PATIENCE, is_long};
+use quire_tests::{is_long, patience};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -230,7 +230,7 @@ impl Pair {
     fn both(&mut self, sql: &str) -> Result<Vec<String>, String> {
         /// A writer without a busy timeout waits so long for its turn at least. On a busy machine that isn't always enough.
         const TURN: Duration = Duration::from_millis(20);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + patience();
         let mut began = Instant::now();
         self.quire.send(sql);
         let expected = self.plain.sql(sql);

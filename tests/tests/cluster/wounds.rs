@@ -5,7 +5,7 @@
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::{PATIENCE, is_long, step, was_killed};
+use quire_tests::{is_long, patience, step, was_killed};
 use rusqlite::Connection;
 use serde_json::Value;
 use std::fs::File;
@@ -115,7 +115,7 @@ fn one_of_many(test: &TestCluster) {
         more("commits before");
         wound(&test.node(node).database("wounded"), 150);
         // The background scrub may be faster.
-        let report = verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+        let report = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
         println!("identical: {}", report.identical);
         wait_repaired(test, node, "wounded");
         more("commits after");
@@ -157,7 +157,7 @@ fn several_nodes(test: &TestCluster) {
     for (node, name, page) in wounds {
         wound(&test.node(node).database(name), page);
     }
-    let _ = verify(&test.cluster.nodes[0].http, false, true, PATIENCE).unwrap();
+    let _ = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
     for (node, name, _) in wounds {
         wait_repaired(test, node, name);
     }
@@ -165,7 +165,7 @@ fn several_nodes(test: &TestCluster) {
         fill(&test.open(leader, name), 10, 900);
         test.assert_identical(name, QUERIES);
     }
-    let sound = verify(&test.cluster.nodes[0].http, true, true, PATIENCE).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, true, true, patience()).unwrap();
     assert!(sound.identical, "{sound:#?}");
 }
 

@@ -4,7 +4,7 @@
 //! measurement waits until they are done.
 
 use super::{CREATE, Scene, middle, plain, tell};
-use crate::cli::local::{LocalNode, PATIENCE};
+use crate::cli::local::{LocalNode, patience};
 use crate::config::args::BenchLargeArgs;
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -61,5 +61,5 @@ fn await_checkpoints(scene: &Scene) -> anyhow::Result<()> {
         let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
         node.database_status(DATABASE)["durable_index"].as_u64() >= last
     };
-    scene.cluster.wait("the checkpoints", 10 * PATIENCE, |cluster| cluster.nodes.iter().all(is_done))
+    scene.cluster.wait("the checkpoints", 10 * patience(), |cluster| cluster.nodes.iter().all(is_done))
 }

@@ -1,7 +1,7 @@
 //! How long an app's commits stop when the leader is killed, and how soon the restarted node is up to date.
 
 use super::{Scene, middle, millis, sorted, tell};
-use crate::cli::local::PATIENCE;
+use crate::cli::local::patience;
 use crate::config::args::BenchRecoveryArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
@@ -34,7 +34,7 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
         scene.cluster.start_node(killed)?;
         let node = scene.cluster.node(killed)?;
         until("the node to be ready", || {
-            let status = node.client().fetch("/readyz", PATIENCE)?.status();
+            let status = node.client().fetch("/readyz", patience())?.status();
             ensure!(status.is_success(), "it answers with HTTP {status}");
             Ok(())
         })?;
@@ -69,8 +69,8 @@ fn write(app: &Connection) -> anyhow::Result<()> {
 fn until(what: &str, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let began = Instant::now();
     while let Err(why) = act() {
-        if began.elapsed() > PATIENCE {
-            return Err(why).with_context(|| format!("waited {PATIENCE:?} for {what}"));
+        if began.elapsed() > patience() {
+            return Err(why).with_context(|| format!("waited {:.0?} for {what}", began.elapsed()));
         }
         std::thread::sleep(PAUSE);
     }

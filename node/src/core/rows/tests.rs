@@ -5,6 +5,7 @@
 
 use super::*;
 use crate::db::schema;
+use quire_raft::rng::Rng;
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,38 +15,18 @@ const DEFAULT: &str = "added";
 /// So many transactions lie between states that are compared beside that.
 const APART: usize = 7;
 
-struct Random(u64);
-
-impl Random {
-    fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    fn below(&mut self, end: u64) -> u64 {
-        // xorshift64*
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % end
-    }
-
-    fn of<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
-    }
-
-    /// An SQL expression.
-    fn value(&mut self) -> String {
-        match self.below(9) {
-            0 => "NULL".into(),
-            1 => (self.below(1000) as i64 - 500).to_string(),
-            2 => (i64::MAX / (self.below(1 << 20) as i64 + 1)).to_string(),
-            3 => format!("{}.25", self.below(100)),
-            4 => format!("{}.0", self.below(100)),
-            5 => format!("'téxt {}'", self.below(1000)),
-            6 => format!("randomblob({})", self.below(100)),
-            7 => format!("hex(randomblob({}))", self.below(500)),
-            _ => format!("zeroblob({})", self.below(9000)),
-        }
+/// An SQL expression.
+fn value(random: &mut Rng) -> String {
+    match random.below(9) {
+        0 => "NULL".into(),
+        1 => (random.below(1000) as i64 - 500).to_string(),
+        2 => (i64::MAX / (random.below(1 << 20) as i64 + 1)).to_string(),
+        3 => format!("{}.25", random.below(100)),
+        4 => format!("{}.0", random.below(100)),
+        5 => format!("'téxt {}'", random.below(1000)),
+        6 => format!("randomblob({})", random.below(100)),
+        7 => format!("hex(randomblob({}))", random.below(500)),
+        _ => format!("zeroblob({})", random.below(9000)),
     }
 }
 
@@ -205,9 +186,9 @@ fn check(found: &Differences, expected: &Differences, context: &str) {
     }
 }
 
-fn statement(random: &mut Random) -> String {
+fn statement(random: &mut Rng) -> String {
     let id = random.below(400);
-    let (a, b, c) = (random.value(), random.value(), random.value());
+    let (a, b, c) = (value(random), value(random), value(random));
     let (many, end) = (random.below(300), id + random.below(200));
     match random.below(30) {
         0..=3 => format!("INSERT OR REPLACE INTO a VALUES({id}, {a}, {b}, {c})"),
@@ -238,7 +219,7 @@ fn statement(random: &mut Random) -> String {
         ),
         25 => format!("UPDATE n SET x = {a} WHERE rowid = {id} % 30"),
         26 => format!("INSERT INTO s(v) VALUES({id}), ({id}.5)"),
-        27 if random.below(4) == 0 => format!("DELETE FROM {}", random.of(&["a", "k", "w", "n", "s"])),
+        27 if random.below(4) == 0 => format!("DELETE FROM {}", random.pick(&["a", "k", "w", "n", "s"])),
         28 if random.below(3) == 0 => {
             "SAVEPOINT s; DELETE FROM a; INSERT INTO n VALUES(1, randomblob(30000)); ROLLBACK TO s; RELEASE s"
                 .into()
@@ -254,8 +235,8 @@ fn statement(random: &mut Random) -> String {
 }
 
 /// Changes the schema.
-fn alteration(random: &mut Random, number: usize, state: &Tables) -> String {
-    let table = random.of(&["k", "n"]);
+fn alteration(random: &mut Rng, number: usize, state: &Tables) -> String {
+    let table = random.pick(&["k", "n"]);
     let other = state.keys().find(|name| name.starts_with('t'));
     match random.below(11) {
         0 => format!(
@@ -279,12 +260,12 @@ fn alteration(random: &mut Random, number: usize, state: &Tables) -> String {
     }
 }
 
-fn create(random: &mut Random, path: &Path) -> Watched {
+fn create(random: &mut Rng, path: &Path) -> Watched {
     let db = Connection::open(path).unwrap();
-    let page_size = random.of(&[512, 512, 1024, 4096, 65536]);
-    let (vacuum, secure) = (random.of(&["NONE", "FULL", "INCREMENTAL"]), random.below(2));
-    let encoding = random.of(&["UTF-8", "UTF-8", "UTF-16le", "UTF-16be"]);
-    let key = random.of(&["q, p", "q DESC, p COLLATE NOCASE", "p COLLATE RTRIM, q"]);
+    let page_size = random.pick(&[512, 512, 1024, 4096, 65536]);
+    let (vacuum, secure) = (random.pick(&["NONE", "FULL", "INCREMENTAL"]), random.below(2));
+    let encoding = random.pick(&["UTF-8", "UTF-8", "UTF-16le", "UTF-16be"]);
+    let key = random.pick(&["q, p", "q DESC, p COLLATE NOCASE", "p COLLATE RTRIM, q"]);
     db.execute_batch(&format!(
         "PRAGMA page_size = {page_size}; PRAGMA auto_vacuum = {vacuum}; PRAGMA encoding = '{encoding}';
          PRAGMA journal_mode = WAL; PRAGMA wal_autocheckpoint = 0;
@@ -309,7 +290,7 @@ fn create(random: &mut Random, path: &Path) -> Watched {
 
 /// Runs random transactions on a database; returns how many there were, and how many rows they changed.
 fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
-    let mut random = Random::new(seed);
+    let mut random = Rng::new(seed);
     let mut watched = create(&mut random, &directory.join(format!("{seed}.db")));
     let (mut count, mut rows) = (0, 0);
     let mut state = (read_all(&watched.db), watched.image.clone());
@@ -419,7 +400,7 @@ fn schemas_that_have_changed_as_often_are_told_from_each_other() {
 #[test]
 fn rows_that_are_too_many_to_be_paired_go_before_others_come() {
     let directory = tempfile::tempdir().unwrap();
-    let mut watched = create(&mut Random::new(3), &directory.path().join("a.db"));
+    let mut watched = create(&mut Rng::new(3), &directory.path().join("a.db"));
     let fill = "INSERT INTO k SELECT 'key ' || value, value, 'x' FROM seq";
     watched.db.execute_batch(fill).unwrap();
     watched.commit(true);
@@ -455,7 +436,7 @@ fn rows_that_are_too_many_to_be_paired_go_before_others_come() {
 #[test]
 fn damaged_pages_are_an_error_at_worst() {
     let directory = tempfile::tempdir().unwrap();
-    let mut random = Random::new(12);
+    let mut random = Rng::new(12);
     let mut watched = create(&mut random, &directory.path().join("a.db"));
     let old = watched.image.clone();
     for _ in 0..40 {

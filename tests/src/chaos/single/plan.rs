@@ -123,7 +123,7 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
         let faults = bag.draw(&mut rng, every, Fault::lane);
-        let (least, most) = [(100, 1000), (1000, 5000), (5000, 15_000)][rng.index(3)];
+        let (least, most) = rng.pick(&[(100, 1000), (1000, 5000), (5000, 15_000)]);
         let lasts = Lasts::For(rng.millis(least, most));
         let moves = faults.len() == 1 && faults[0].moves();
         Step {

@@ -4,7 +4,7 @@
 use super::{ENDLESS, Scene};
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, ok, post, read, request};
-use quire_tests::{PATIENCE, http};
+use quire_tests::{http, patience};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -291,7 +291,7 @@ fn slow_readers(scene: &Scene) {
     let body = json!([format!("{ENDLESS} SELECT hex(zeroblob(4000)) FROM c LIMIT 1000")]).to_string();
     // Long enough for a busy machine to make all 128 MB of them.
     let ask = |_| {
-        let mut stream = http::connect(at, PATIENCE).unwrap();
+        let mut stream = http::connect(at, patience()).unwrap();
         let path = "/db/query?timeout=15s&level=none";
         http::send(&mut stream, "POST", path, &[], body.as_bytes()).unwrap();
         stream

@@ -4,7 +4,7 @@ use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::{DATABASE, Scene, have_app};
 use quire_tests::http::{Answer, ok, post, request};
-use quire_tests::{PATIENCE, step, was_killed};
+use quire_tests::{patience, step, was_killed};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -36,7 +36,7 @@ fn leaders_end_with_requests_in_flight() {
             scene.restart_with(leader, fault);
             scene.test.make_leader(leader);
             write_through(&mut scene, table, |cluster| {
-                assert!(was_killed(cluster.wait_exit(leader, PATIENCE).unwrap()));
+                assert!(was_killed(cluster.wait_exit(leader, patience()).unwrap()));
             });
             scene.restart(leader);
         });
@@ -45,7 +45,7 @@ fn leaders_end_with_requests_in_flight() {
         let leader = scene.leader();
         write_through(&mut scene, "stopped", |cluster| {
             cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
-            cluster.wait("another leader", PATIENCE, |cluster| leads_another(cluster, leader)).unwrap();
+            cluster.wait("another leader", patience(), |cluster| leads_another(cluster, leader)).unwrap();
             cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
         });
         scene.wait_ready(leader);
