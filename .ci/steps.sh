@@ -5,7 +5,7 @@ name=
 # Sets `cpu` to the processor time of all commands so far, in seconds. The kernel counts hundredths.
 count_cpu() {
     local stat
-    read -ra stat </proc/$$/stat
+    read -ra stat <"/proc/$BASHPID/stat"
     cpu=$(((stat[15] + stat[16]) / 100))
 }
 # Begins a step, and notes how long the last one took.
