@@ -2,7 +2,7 @@
 //! memory for all of one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{STEADY, TestCluster};
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use quire_tests::hosts::{Host, Program};
 use quire_tests::memory::Peak;
@@ -63,8 +63,7 @@ fn a_large_transaction_is_one_for_everybody() {
         return;
     }
     // The log is kept, to be looked at in the end.
-    let steady = ["--heartbeat-ms", "200", "--election-timeout-ms", "3000", "--log-retain-mib", "4096"];
-    let scene = Scene::start(&steady);
+    let scene = Scene::start(&[STEADY, "--log-retain-mib 4096"]);
     let leader = scene.leader();
     let mut app = scene.app(leader);
     app.rows(TABLE).unwrap();

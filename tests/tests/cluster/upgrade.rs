@@ -4,7 +4,7 @@
 
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
-use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
+use quire_tests::cluster::{Members as _, NodeState as _, STEADY, TestCluster};
 use quire_tests::crash::{App, DATABASE, Said, Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
@@ -290,7 +290,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes() {
 #[test]
 fn an_app_with_the_released_extension_writes_on_todays_node() {
     let Some(released) = released().filter(|_| have_app()) else { return };
-    let scene = Scene::start(&["--part-kib", "64"]);
+    let scene = Scene::start(&[STEADY, "--part-kib", "64"]);
     for node in [scene.leader(), scene.followers()[0]] {
         let mut app = scene.app_by(&released.extension, node);
         scene.must_write(&mut app);

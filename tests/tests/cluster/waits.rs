@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_tests::Ends;
 use quire_tests::admin::quire;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{STEADY, TestCluster};
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::hosts::{Host, Load, Program, uri};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -97,7 +97,7 @@ fn a_stopped_app_gives_way() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&["--stopped-timeout-ms", "2000"]);
+    let scene = Scene::start(&[STEADY, "--stopped-timeout-ms", "2000"]);
     for node in [scene.followers()[0], scene.leader()] {
         let mut asleep = scene.app(node);
         let mut other = scene.app(scene.followers()[1]);

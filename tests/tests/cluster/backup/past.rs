@@ -185,7 +185,7 @@ fn site(address: &str, url: &str, dir: &Path) {
     }
     quire_json(&["db", "drop", "gone", "--force", "--http-addr", address]);
     let last = write(address, "stays", &["INSERT INTO t VALUES (2)"]);
-    let there = TestCluster::start(3, &[]);
+    let there = TestCluster::steady(3, &[]);
     let node = there.node(there.leader()).http.clone();
     ok(&node, "/db/create?db=taken", "");
     write(&node, "taken", &["CREATE TABLE mine(a)"]);
