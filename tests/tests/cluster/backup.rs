@@ -10,6 +10,7 @@ use quire_node::dump;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{STEADY, TestCluster};
 use quire_tests::crash::{Scene, have_app};
+use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::memory::Peak;
 use quire_tests::{programs, step};
@@ -39,6 +40,12 @@ fn of_file(path: &Path) -> String {
     let whole = connection.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
     assert_eq!(whole.as_deref(), Ok("ok"), "{}", path.display());
     contents(&connection)
+}
+
+/// A hash of a sound file's schema and rows, for files whose script would be large.
+fn hash_of(path: &Path) -> Vec<String> {
+    assert_eq!(rows(path, "PRAGMA integrity_check"), ["ok"], "{}", path.display());
+    [rows(path, ".sha3sum --schema"), rows(path, "PRAGMA user_version")].concat()
 }
 
 fn sorted(script: &str) -> Vec<&str> {
@@ -226,7 +233,7 @@ fn databases_go_in_and_out() {
         scene.test.wait_applied("large");
         let out = file("large.out");
         quire_json(&["backup", text(&out), "--db", "large", "--http-addr", &follower]);
-        assert!(of_file(&out) == of_file(&large));
+        assert_eq!(hash_of(&out), hash_of(&large));
         for growth in peaks.iter().map(Peak::growth) {
             println!("a node took {} MiB more", growth >> 10);
             assert!(growth < GROWTH, "a node grew by {growth} KiB");
@@ -285,7 +292,7 @@ fn databases_go_in_and_out() {
         assert_eq!(list(&leader), list(&there));
         for name in list(&leader) {
             let name = format!("{name}.db");
-            assert!(of_file(&all.join(&name)) == of_file(&again.join(&name)), "{name}");
+            assert_eq!(hash_of(&all.join(&name)), hash_of(&again.join(&name)), "{name}");
         }
         let why = quire_fails(&["restore", "--all", text(&all), "--http-addr", &there]);
         assert!(why.contains("not empty") && why.contains("--force"), "{why}");
