@@ -19,7 +19,7 @@ pub enum Program {
     Cli,
     /// The distribution's Python with its `sqlite3` module.
     Python,
-    /// A Python with APSW, which brings a newer SQLite: `QUIRE_TEST_PYTHON`, or the workspace's `.venv`.
+    /// A Python with APSW, which brings a newer SQLite: `QUIRE_TEST_PYTHON`, or the one that `tests/all` installs.
     Apsw,
 }
 
@@ -44,7 +44,7 @@ impl Program {
             Program::Cli => "/usr/bin/sqlite3".into(),
             Program::Python => "/usr/bin/python3".into(),
             Program::Apsw => std::env::var_os("QUIRE_TEST_PYTHON")
-                .map_or_else(|| crate::package_file("../.venv/bin/python"), PathBuf::from),
+                .map_or_else(|| crate::package_file("../target/venv/bin/python"), PathBuf::from),
         }
     }
 
