@@ -11,6 +11,7 @@ use crate::db::incoming::{Incoming, Staging, Target, incoming_path};
 use crate::db::install::{InstallError, Received};
 use crate::db::lag::behind_path;
 use crate::db::registry::{Keep, Registry};
+use crate::db::scrub;
 use crate::db::side_file::{Durable, SideFile};
 use crate::node::machine::Machine;
 use quire_raft::LogPosition;
@@ -19,6 +20,8 @@ use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::lock::GateLock;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -99,16 +102,21 @@ fn take(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
 
 /// Hands over the transaction at an entry, on top of another one.
 pub(super) fn take_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
+    take_some(database, index, base, pages, pages.len());
+}
+
+/// The same for a transaction that writes only the first `written` of the database's pages.
+fn take_some(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)], written: usize) {
     let checksum = hashes(pages).checksum();
     let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1 };
-    let body = transaction(index, pages).into();
+    let body = transaction(index, &pages[..written], pages.len()).into();
     database.take(Entry::Transaction(Logged { position: at(index), head, body }));
 }
 
-fn transaction(index: u64, pages: &[(PageNo, Vec<u8>)]) -> Vec<u8> {
+fn transaction(index: u64, pages: &[(PageNo, Vec<u8>)], size: usize) -> Vec<u8> {
     let numbers: Vec<_> = pages.iter().map(|(page, _)| *page).collect();
     let mut body = vec![];
-    encode_head(&mut body, TxnId([index as u8; 16]), SIZE, numbers.len() as u32, &numbers, 0);
+    encode_head(&mut body, TxnId([index as u8; 16]), SIZE, size as u32, &numbers, 0);
     pages.iter().for_each(|(_, image)| body.extend_from_slice(image));
     body
 }
@@ -305,7 +313,7 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
     let ticket = database.state().writers.last_ticket();
     database.arrived(session, ticket, Lease { token, term: 1, head: 1 }, 9);
     granted.await.unwrap().unwrap();
-    let body = transaction(20, &pages(database.path(), 20));
+    let body = transaction(20, &pages(database.path(), 20), 2);
     let txn = Transaction::decode(&body).unwrap();
     let target = WalTarget { salts: Default::default(), frame: FrameNo(2) };
     let outcome = database.begin_commit(session, token, target, &txn).unwrap().answer;
@@ -397,4 +405,32 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     let ours = database.clone();
     assert!(tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap());
     assert_eq!(known(), 2);
+}
+
+/// A checkpoint had copied a page, and the WAL went on without a restart. SQLite read the page from the file then, but
+/// the scrub read it from the WAL, and called a damaged file sound.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_finds_damage_in_the_file_while_the_wal_still_has_the_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    let [first, second] = pages(database.path(), 10);
+    let [newer, _] = pages(database.path(), 20);
+    take_at(&database, 10, 1, &[first, second.clone()]);
+    database.settled().await;
+    let ours = database.clone();
+    let checkpoint = move || (ours.wait_view().unwrap(), ours.checkpoint().unwrap());
+    // The reader keeps the WAL from restarting.
+    let (reader, is_copied) = tokio::task::spawn_blocking(checkpoint).await.unwrap();
+    assert!(is_copied);
+    take_some(&database, 20, 10, &[newer, second], 1);
+    database.settled().await;
+    drop(reader);
+    let scrub = async || {
+        scrub::piece(&database, PageNo(1)).await.unwrap();
+        database.fenced()
+    };
+    assert_eq!(scrub().await, None);
+    let file = File::options().write(true).open(database.path()).unwrap();
+    file.write_all_at(b"rot", SIZE.bytes() as u64 + 100).unwrap();
+    assert!(scrub().await.is_some_and(|why| why.starts_with("page 2 is not what it was")));
 }

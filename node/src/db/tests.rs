@@ -11,12 +11,14 @@ use std::os::unix::fs::FileExt;
 impl Database {
     /// All pages as a reader sees them, and the expected checksum.
     pub(crate) fn contents(&self) -> (Vec<Vec<u8>>, DbChecksum) {
-        let header = wal_index::read_header(self.holder.region(0).unwrap()).unwrap();
+        let region0 = self.holder.region(0).unwrap();
+        let (header, copied) = (wal_index::read_header(region0).unwrap(), wal_index::backfilled(region0));
         let wal = std::fs::File::open(wal_path(self.path())).unwrap();
         let state = self.state();
         let page = |number| {
             let mut out = vec![0; self.page_size.bytes()];
-            match wal_index::find(&self.holder, PageNo(number), header.max_frame).unwrap() {
+            let newest = wal_index::find(&self.holder, PageNo(number), header.max_frame).unwrap();
+            match newest.filter(|frame| *frame > copied) {
                 Some(frame) => {
                     let at = frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64;
                     wal.read_exact_at(&mut out, at).unwrap();

@@ -55,8 +55,16 @@ pub struct View {
     /// The pages that may be different in the file.
     pub dirty: Vec<PageNo>,
     wal: File,
-    /// The last frame of the snapshot; 0 if all of it is in the file.
-    max_frame: FrameNo,
+    frames: Frames,
+}
+
+/// The frames of the WAL that pages are read from.
+#[derive(Clone, Copy, Default)]
+struct Frames {
+    /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
+    /// damage there has to be found although the WAL still has them.
+    copied: FrameNo,
+    last: FrameNo,
 }
 
 impl Database {
@@ -91,14 +99,14 @@ impl Database {
         let Some(rest) = self.rest(true)? else { return Ok(None) };
         let region0 = self.holder.region(0)?;
         // Read before the header, as a writer may restart the WAL in between.
-        let backfilled = wal_index::backfilled(region0);
+        let copied = wal_index::backfilled(region0);
         let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
             path: self.path().to_owned(),
             reason: "the wal-index has no valid header".into(),
         })?;
         // If all frames are in the file, SQLite only reads the file, and takes reader slot 0
         // (walTryBeginRead).
-        let filled = backfilled >= header.max_frame;
+        let filled = copied >= header.max_frame;
         let path = wal_path(self.path());
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         self.still_there()?;
@@ -121,7 +129,7 @@ impl Database {
                 .collect(),
             dirty: state.applied.dirty.iter().copied().collect(),
             wal,
-            max_frame: if filled { FrameNo(0) } else { header.max_frame },
+            frames: if filled { Frames::default() } else { Frames { copied, last: header.max_frame } },
             _reader: rest.reader,
         }))
     }
@@ -145,17 +153,19 @@ impl Database {
     pub fn read_as_found(&self, first: PageNo, out: &mut [u8]) -> Result<(), DbError> {
         let region0 = self.holder.region(0)?;
         let last = wal_index::read_header(region0).map_or(FrameNo(0), |header| header.max_frame);
+        let frames = Frames { last, ..Frames::default() };
         let path = wal_path(self.path());
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         for (n, page) in (0..).zip(out.chunks_exact_mut(self.page_size.bytes())) {
-            self.read_at(&wal, last, PageNo(first.0.saturating_add(n)), page)?;
+            self.read_at(&wal, frames, PageNo(first.0.saturating_add(n)), page)?;
         }
         Ok(())
     }
 
-    /// Reads a page from the WAL up to a frame, or else from the file.
-    fn read_at(&self, wal: &File, last: FrameNo, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
-        match wal_index::find(&self.holder, page, last).map_err(DbError::index(self.path()))? {
+    /// Reads a page from these frames of the WAL, or else from the file.
+    fn read_at(&self, wal: &File, frames: Frames, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
+        let newest = wal_index::find(&self.holder, page, frames.last).map_err(DbError::index(self.path()))?;
+        match newest.filter(|frame| *frame > frames.copied) {
             None => Ok(self.holder.read_page(page, self.page_size, out)?),
             Some(frame) => {
                 let at = frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64;
@@ -171,9 +181,9 @@ impl View {
         self.database.page_size
     }
 
-    /// Reads a page from this node's files.
+    /// Reads a page from where SQLite reads it.
     pub fn read(&self, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
-        self.database.read_at(&self.wal, self.max_frame, page, out)
+        self.database.read_at(&self.wal, self.frames, page, out)
     }
 
     /// Reads a page, and checks it against its hash.
