@@ -37,18 +37,6 @@ if {[info exists env(QUIRE_FIXTURE_DB)]} {
   proc testvfs {name args} { uplevel 1 [list fixture_testvfs $name -fullshm 1 {*}$args] }
 }
 
-# The cases have no busy timeout. On a busy machine, a node may learn only after the next writer's short wait that the last
-# one has finished.
-if {[info exists env(QUIRE_FIXTURE_DB)]} {
-  rename sqlite3 fixture_sqlite3
-  proc sqlite3 {args} {
-    set result [uplevel 1 [list fixture_sqlite3 {*}$args]]
-    set handle [lindex $args 0]
-    if {[llength $args] >= 2 && [string index $handle 0] ne "-"} { uplevel 1 [list $handle timeout 1000] }
-    return $result
-  }
-}
-
 set argv0 [lindex $argv 0]
 set argv [lrange $argv 1 end]
 source $argv0

@@ -321,21 +321,32 @@ impl LeaseTable {
         open: Option<GrantCondition>,
         alive: impl Fn(u64, Instant) -> bool,
     ) -> Vec<Action> {
-        let mut actions = Vec::new();
         self.seats.retain(|seat| seat.until > now);
-        let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
-        for Waiter { who, place, attempts, .. } in over {
-            actions.push(Action::Expire(who));
-            self.keep(Seat { who, place, attempts: attempts + 1, until: now + SEAT });
-        }
-        self.waiters.retain(|waiter| waiter.deadline > now);
         if let Some(seat) = self.linger.take_if(|seat| seat.until <= now) {
             // A lingering writer that is late, or that waits again already.
             if self.waiters.iter().all(|waiter| waiter.who != seat.who) {
                 self.keep(Seat { until: now + SEAT, ..seat });
             }
         }
-        let Some(open) = open else { return actions };
+        // First the grant: on a busy machine, a writer's time may be over before the table is asked at all.
+        let mut actions = open.map_or_else(Vec::new, |open| self.pass_on(now, open, alive));
+        let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
+        for Waiter { who, place, attempts, .. } in over {
+            actions.push(Action::Expire(who));
+            self.keep(Seat { who, place, attempts: attempts + 1, until: now + SEAT });
+        }
+        self.waiters.retain(|waiter| waiter.deadline > now);
+        actions
+    }
+
+    /// Grants the lease to the next writer, if it is free or its holder has to give way.
+    fn pass_on(
+        &mut self,
+        now: Instant,
+        open: GrantCondition,
+        alive: impl Fn(u64, Instant) -> bool,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
         // Leases of earlier terms are void.
         self.holder = self.holder.filter(|holder| holder.lease.term == open.term);
         if let Some(holder) = self.holder
@@ -450,6 +461,18 @@ mod tests {
         assert_eq!(t.poll(now + 50 * MS, open(4, 9), up), [Action::Expire(who(1, 2))]);
         assert!(t.forget(|w| w.node == 2).is_empty());
         assert_eq!(t.holder(), None);
+    }
+
+    /// The node did not run for as long as a writer would wait. The writer got BUSY, although nobody had the lease.
+    #[test]
+    fn a_free_lease_is_granted_however_late_the_table_is_asked() {
+        let (mut t, now) = table();
+        for session in [1, 2] {
+            assert_eq!(t.request(who(1, session), (0, 0), 7, now + 20 * MS, now), Ok(None));
+        }
+        let actions = t.poll(now + 30 * MS, open(4, 7), up);
+        assert!(matches!(actions[..], [Action::Grant { who: first, .. }, _] if first == who(1, 1)));
+        assert_eq!(actions[1], Action::Expire(who(1, 2)));
     }
 
     #[test]

@@ -366,19 +366,25 @@ impl Database {
         }
     }
 
-    /// Answers all waiting sessions that can be answered now.
+    /// Answers all waiting sessions that can be answered now. One whose time is over is refused only if it can't be
+    /// let in: the node may not have run meanwhile.
     pub(super) fn advance(self: &Arc<Self>, state: &mut State) {
-        self.send_away(state);
+        if (self.is_dropped() || self.retired().is_some())
+            && let Some(refusal) = self.is_closed(state)
+        {
+            let grants = std::mem::take(&mut state.writers.grants);
+            grants.into_values().for_each(|waiting| drop(waiting.tx.send(Err(refusal.clone()))));
+        }
         loop {
             self.grant_leases(state);
-            if !self.let_in(state) {
+            if !self.let_in(state) && !self.send_away(state) {
                 return;
             }
         }
     }
 
-    /// Sessions whose time is over.
-    fn send_away(&self, state: &mut State) {
+    /// Refuses the sessions whose time is over. True if there were any.
+    fn send_away(&self, state: &mut State) -> bool {
         let now = clock::now();
         // The extra time isn't given while this copy lags, as writers on other nodes would have to wait.
         let last = state.applied.last();
@@ -392,16 +398,11 @@ impl Database {
             };
             waiting.deadline + more <= now
         };
-        let over = state.writers.grants.iter().filter(is_over).map(|(session, _)| *session);
-        for session in over.collect::<Vec<_>>() {
-            self.send_one_away(state, session);
+        let over: Vec<_> = state.writers.grants.iter().filter(is_over).map(|(session, _)| *session).collect();
+        for session in &over {
+            self.send_one_away(state, *session);
         }
-        if (self.is_dropped() || self.retired().is_some())
-            && let Some(refusal) = self.is_closed(state)
-        {
-            let grants = std::mem::take(&mut state.writers.grants);
-            grants.into_values().for_each(|waiting| drop(waiting.tx.send(Err(refusal.clone()))));
-        }
+        !over.is_empty()
     }
 
     fn send_one_away(&self, state: &mut State, session: SessionId) {

@@ -7,10 +7,9 @@
 use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, stock, uri};
+use quire_tests::is_long;
 use quire_tests::sqlite::Sqlite;
-use quire_tests::{is_long, patience};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 const PAGE_SIZES: [u32; 4] = [512, 1024, 4096, 65536];
 
@@ -228,22 +227,9 @@ impl Pair {
 
     /// Runs it on both, which must come to the same.
     fn both(&mut self, sql: &str) -> Result<Vec<String>, String> {
-        /// A writer without a busy timeout waits so long for its turn at least. On a busy machine that isn't always enough.
-        const TURN: Duration = Duration::from_millis(20);
-        let deadline = Instant::now() + patience();
-        let mut began = Instant::now();
         self.quire.send(sql);
         let expected = self.plain.sql(sql);
-        let mut found = self.quire.receive();
-        let is_locked = |why: &String| why.contains("locked");
-        while expected.is_ok()
-            && found.as_ref().is_err_and(is_locked)
-            && began.elapsed() >= TURN
-            && began < deadline
-        {
-            began = Instant::now();
-            found = self.quire.sql(sql);
-        }
+        let found = self.quire.receive();
         assert!(found == expected, "{}: {sql}: {found:?}, not {expected:?}\n{}", self.name, self.quire.log());
         found
     }
