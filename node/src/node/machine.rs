@@ -365,11 +365,11 @@ mod tests {
         machine.registry.id_of("x").map(|id| id.0)
     }
 
-    fn create() -> Command {
+    pub(super) fn create() -> Command {
         Command::CreateDatabase { name: "x".into(), page_size: PageSize::DEFAULT }
     }
 
-    fn drop_of(id: u64) -> Command {
+    pub(super) fn drop_of(id: u64) -> Command {
         Command::DropDatabase { database: DbId(id) }
     }
 
@@ -440,10 +440,9 @@ mod tests {
     async fn a_database_that_a_snapshot_prepared_makes_way_for_an_older_one_of_its_name() {
         let dir = tempfile::tempdir().unwrap();
         let first = machine(dir.path());
-        first
-            .registry
-            .prepare(&Described { id: DbId(3), name: "x".into(), page_size: PageSize::DEFAULT })
-            .unwrap();
+        let named = [Described { id: DbId(3), name: "x".into(), page_size: PageSize::DEFAULT }];
+        first.registry.expect(&named).unwrap();
+        first.registry.prepare(&named[0]).unwrap();
         assert_eq!(apply(&first, &[(1, create()), (2, drop_of(1)), (3, create())]), Some(3));
         let database = first.registry.open(DbId(3)).await.unwrap().unwrap();
         assert_eq!(database.displaced(), None);

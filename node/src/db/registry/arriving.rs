@@ -70,13 +70,16 @@ impl Registry {
         {
             // A cancelled fetch may still be using them.
             let mut slots = self.wait_arrived(|arrival| arrival.database.name == *name);
-            if let Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) = slots.get(id) {
-                return Ok(database.clone());
-            }
-            if slots.names.contains_key(name) || slots.is_being_dropped(name) {
-                let taken =
-                    io::Error::new(io::ErrorKind::ResourceBusy, "there is another database of that name");
-                return Err(DbError::io(&path, "creating it")(taken));
+            let refused = |why| Err(DbError::io(&path, "creating it")(io::Error::other(why)));
+            match slots.get(id) {
+                Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) => {
+                    return Ok(database.clone());
+                }
+                _ if slots.names.contains_key(name) || slots.is_being_dropped(name) => {
+                    return refused("there is another database of that name");
+                }
+                Some(Slot::Arriving(_)) => {}
+                _ => return refused("the log has dropped or replaced it"),
             }
             slots.put(id, arrival(Files::Busy));
         }

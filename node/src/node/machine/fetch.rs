@@ -83,18 +83,12 @@ impl Machine {
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let position = manifest.position.ok_or_else(|| io::Error::other("the snapshot is of nothing"))?;
-        manifest.databases.iter().try_for_each(|named| self.refuse_dropped(named, position.index))?;
         // Databases that it doesn't name were dropped by an entry that this node won't get.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
-        let (registry, databases) = (self.registry.clone(), manifest.databases.clone());
-        let expected = move || {
-            registry.expect(&databases)?;
-            // Another one may have their names.
-            registry.wait_dropped();
-            Ok::<_, DbError>(())
-        };
-        self.context.on_thread(expected).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        let (machine, databases) = (self.clone(), manifest.databases.clone());
+        let expected = self.context.on_thread(move || machine.expect(&databases, position.index));
+        expected.await.map_err(io::Error::other)??;
         for database in &manifest.databases {
             let (id, at) = (database.id, position.index);
             // The log goes on while earlier databases are fetched.
@@ -108,8 +102,20 @@ impl Machine {
         Ok(())
     }
 
+    /// Has the databases arrive that a snapshot as of `at` names, and that this node lacks. Blocks.
+    fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
+        self.registry.expect(named).map_err(io::Error::other)?;
+        // Only now, as the log goes on beside this. What it drops later isn't arriving.
+        if let Err(error) = named.iter().try_for_each(|database| self.refuse_dropped(database, at)) {
+            self.registry.expect(&[]).map_err(io::Error::other)?;
+            return Err(error);
+        }
+        // Another one may have their names.
+        self.registry.wait_dropped();
+        Ok(())
+    }
+
     /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
-    /// The node would expect that database for ever.
     fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
         let is_passed = *self.taken.borrow() >= Some(at);
         if is_passed && !self.registry.contains(named.id) {
@@ -296,9 +302,24 @@ impl Machine {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::machine;
+    use super::super::tests::{apply, create, drop_of, machine};
     use super::*;
     use quire_vfs::format::PageSize;
+
+    /// The log dropped a database just as a snapshot that names it came. The node expected it for ever, and was never ready.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_database_that_the_log_has_dropped_does_not_arrive() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = machine(dir.path());
+        let named = [Described { id: DbId(1), name: "x".into(), page_size: PageSize::DEFAULT }];
+        apply(&machine, &[(1, create())]);
+        machine.expect(&named, 1).unwrap();
+        apply(&machine, &[(2, drop_of(1))]);
+        machine.registry.wait_dropped();
+        assert!(machine.registry.prepare(&named[0]).is_err(), "dropped after the snapshot came");
+        assert!(machine.expect(&named, 1).is_err(), "dropped before");
+        assert!(machine.registry.arriving().is_empty());
+    }
 
     /// The files of a new database could not be opened. It was left behind again and again, but never became this node's: so no
     /// snapshot was installed, and the node had no vote.
