@@ -291,8 +291,12 @@ fn databases_go_in_and_out() {
         };
         assert_eq!(list(&leader), list(&there));
         for name in list(&leader) {
-            let name = format!("{name}.db");
-            assert_eq!(hash_of(&all.join(&name)), hash_of(&again.join(&name)), "{name}");
+            let [before, after] = [&all, &again].map(|folder| folder.join(format!("{name}.db")));
+            if name == "large" {
+                assert_eq!(hash_of(&before), hash_of(&after));
+            } else {
+                assert!(of_file(&before) == of_file(&after), "{name}");
+            }
         }
         let why = quire_fails(&["restore", "--all", text(&all), "--http-addr", &there]);
         assert!(why.contains("not empty") && why.contains("--force"), "{why}");
