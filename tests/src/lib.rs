@@ -23,9 +23,9 @@ pub mod sqlite;
 pub mod standby;
 pub mod toolchains;
 
-pub use quire_node::cli::local::{patience, pause};
+pub use quire_node::cli::local::{MAX_PATIENCE, patience, poll};
 
-use anyhow::ensure;
+use anyhow::Context as _;
 use nix::libc::SIGKILL;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
@@ -115,20 +115,11 @@ pub fn was_killed(status: ExitStatus) -> bool {
 
 /// Tries again until it succeeds. The error is that of the last attempt, once [`patience`] is over.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (began, limit) = (Instant::now(), patience());
-    loop {
-        match attempt() {
-            Err(_) if began.elapsed() < limit => pause(began),
-            done => return done,
-        }
-    }
+    poll(patience(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
 }
 
 /// Waits for a condition.
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let began = Instant::now();
-    retry(|| {
-        ensure!(condition(), "waited {:.0?} for {what}", began.elapsed());
-        Ok(())
-    })
+    let limit = patience();
+    poll(limit, || Ok(condition().then_some(())))?.with_context(|| format!("waited {limit:?} for {what}"))
 }

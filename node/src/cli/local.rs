@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::extension::{self, NAME};
 use super::libc;
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_raft::ClusterKey;
@@ -15,6 +15,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+/// The longest [`patience`].
+pub const MAX_PATIENCE: Duration = Duration::from_secs(600);
+
 /// How long a wait that begins now may take. It grows with the load of the machine.
 pub fn patience() -> Duration {
     let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
@@ -22,14 +25,25 @@ pub fn patience() -> Duration {
     patience_at(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 
-/// 40 s for each process that wants a processor; two minutes at least, and ten at most.
+/// 40 s for each process that wants a processor; two minutes at least.
 fn patience_at(load: f64) -> Duration {
-    Duration::from_secs(((40.0 * load) as u64).clamp(120, 600))
+    Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_PATIENCE)
 }
 
-/// Sleeps between two polls of a condition. Long waits poll less often, which leaves the processors to the nodes.
-pub fn pause(began: Instant) {
-    sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(100)));
+/// Polls until `look` finds something, and fails if it fails. `None` once `patience` is over. Long waits poll less often,
+/// which leaves the processors to the nodes.
+pub fn poll<T>(
+    patience: Duration,
+    mut look: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<Option<T>> {
+    let began = Instant::now();
+    loop {
+        let found = look()?;
+        if found.is_some() || began.elapsed() >= patience {
+            return Ok(found);
+        }
+        sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(100)));
+    }
 }
 
 /// One node's process, running or not.
@@ -262,17 +276,12 @@ impl LocalCluster {
 
     /// Waits for a node's process to end by itself.
     pub fn wait_exit(&mut self, id: u64, patience: Duration) -> anyhow::Result<ExitStatus> {
-        let began = Instant::now();
         let node = self.node_mut(id)?;
         let child = node.child.as_mut().with_context(|| format!("node {id} is not running"))?;
-        loop {
-            if let Some(status) = child.try_wait()? {
-                node.child = None;
-                return Ok(status);
-            }
-            ensure!(began.elapsed() < patience, "node {id} still runs after {patience:?}");
-            pause(began);
-        }
+        let status = poll(patience, || Ok(child.try_wait()?))?;
+        let status = status.with_context(|| format!("node {id} still runs after {patience:?}"))?;
+        node.child = None;
+        Ok(status)
     }
 
     /// Waits for a leader that accepts writes and that a majority of the running nodes name, and returns its
@@ -307,12 +316,8 @@ impl LocalCluster {
         patience: Duration,
         mut condition: impl FnMut(&LocalCluster) -> bool,
     ) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while !condition(self) {
-            ensure!(began.elapsed() < patience, "waited {patience:?} for {what}\n{}", self.logs(15));
-            pause(began);
-        }
-        Ok(())
+        poll(patience, || Ok(condition(self).then_some(())))?
+            .with_context(|| format!("waited {patience:?} for {what}\n{}", self.logs(15)))
     }
 
     /// The last lines of all logs.

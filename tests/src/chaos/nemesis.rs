@@ -8,7 +8,6 @@ use super::run::Shared;
 use super::store::Store;
 use super::tally::Tally;
 use super::work::MAIN;
-use crate::patience;
 use nix::libc::{EIO, ENOSPC};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,6 +17,8 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+/// How long a node may end by a disk's fault, unless the fault goes sooner.
+const ENDS_WITHIN: Duration = Duration::from_secs(120);
 /// After a disk's fault has gone, its node may still end by what it met.
 const AFTERMATH: Duration = Duration::from_secs(30);
 const PAGE: usize = 4096;
@@ -181,7 +182,7 @@ impl<'a> Nemesis<'a> {
         let (id, disk) = self.disk(whom)?;
         let before = disk.injected();
         disk.fail(errno, count)?;
-        self.nodes.may_end(id, patience());
+        self.nodes.may_end(id, ENDS_WITHIN);
         Ok(Begun::Disk { id, kind, before })
     }
 

@@ -9,7 +9,7 @@ use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
-use crate::{patience, retry};
+use crate::{patience, poll, retry};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::{LocalCluster, LocalNode};
@@ -249,13 +249,15 @@ impl Nodes {
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
     pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
-        let (began, limit) = (Instant::now(), patience());
-        while !condition(self) {
-            ensure!(began.elapsed() < limit, "waited {limit:?} for {what}\n{}", self.cluster.logs(15));
+        let limit = patience();
+        let met = poll(limit, || {
+            if condition(self) {
+                return Ok(Some(()));
+            }
             self.restart();
-            sleep(TICK);
-        }
-        Ok(())
+            Ok(None)
+        })?;
+        met.with_context(|| format!("waited {limit:?} for {what}\n{}", self.cluster.logs(15)))
     }
 
     /// Lets time go by, while these nodes are cut off and not, in turns.

@@ -18,7 +18,7 @@ use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
-use crate::{patience, pause};
+use crate::{patience, poll};
 use anyhow::{Context as _, bail, ensure};
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 0 --scrub-rate-mib 64 \
@@ -377,10 +377,10 @@ impl World {
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let (began, limit) = (Instant::now(), patience());
-        loop {
+        let limit = patience();
+        let found = poll(limit, || {
             if let Some(found) = condition(self) {
-                return Ok(found);
+                return Ok(Some(found));
             }
             for id in self.cluster.ids() {
                 if self.cluster.node(id)?.is_running()
@@ -389,9 +389,9 @@ impl World {
                     bail!("node {id} ended by itself: {status}");
                 }
             }
-            ensure!(began.elapsed() < limit, "waited {limit:?} for {what}");
-            pause(began);
-        }
+            Ok(None)
+        })?;
+        found.with_context(|| format!("waited {limit:?} for {what}"))
     }
 
     /// Waits until all members vote, are ready and have the same, without a write. The leader.
@@ -435,16 +435,14 @@ impl World {
     /// What was acknowledged is there, what was refused isn't, and all nodes hold the same.
     fn judge(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
         let address = self.cluster.node(leader)?.http.clone();
-        let (began, limit) = (Instant::now(), patience());
-        loop {
+        // What was damaged is found, and repaired.
+        let mut faults = Vec::new();
+        let identical = poll(if self.damaged { patience() } else { Duration::ZERO }, || {
             let report = verify(&address, true, true, patience())?;
-            if report.identical {
-                break;
-            }
-            // What was damaged is found, and repaired.
-            ensure!(self.damaged && began.elapsed() < limit, "verification: {:?}", report.faults);
-            pause(began);
-        }
+            faults = report.faults;
+            Ok(report.identical.then_some(()))
+        })?;
+        identical.with_context(|| format!("verification: {faults:?}"))?;
         let members: Vec<u64> = match self.leaving {
             Some(id) if self.cluster.node(id)?.store()["removed"].is_string() => {
                 self.cluster.ids().into_iter().filter(|other| *other != id).collect()

@@ -273,8 +273,8 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
 #[test]
 fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
     let test = TestCluster::steady(3, &[SMALL]);
-    let still = test.followers()[0];
-    let (there, here) = (test.node(test.leader()).http.clone(), test.node(still).http.clone());
+    let (leader, still) = (test.leader(), test.followers()[0]);
+    let (there, here) = (test.node(leader).http.clone(), test.node(still).http.clone());
     let first = write(&there, "CREATE TABLE t(a)");
     let mut live = feed(&here, "from=0");
     assert_eq!(live.next_change().unwrap()["index"].as_u64(), Some(first));
@@ -284,7 +284,7 @@ fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
     let mut written = Vec::new();
     for _ in 0..2 {
         written.extend((0..10).map(|_| write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))")));
-        purge(&test, test.leader(), written[written.len() - 1]);
+        purge(&test, leader, written[written.len() - 1]);
     }
     test.node(still).signal(Signal::SIGCONT).unwrap();
     let mut due = written.iter().copied().peekable();

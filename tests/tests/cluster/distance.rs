@@ -10,7 +10,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::NodeState as _;
 use quire_tests::crash::{App, Scene, have_app};
-use quire_tests::{http, is_long, patience, step};
+use quire_tests::{MAX_PATIENCE, http, is_long, patience, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -125,7 +125,7 @@ fn a_killed_leader_is_replaced_before_its_time_is_over() {
     if !have_app() {
         return;
     }
-    let silence = (2 * patience()).as_millis().to_string();
+    let silence = (2 * MAX_PATIENCE).as_millis().to_string();
     let mut scene = Scene::start(&["--election-timeout-ms", &silence]);
     for _ in 0..2 {
         let leader = scene.leader();

@@ -16,14 +16,14 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
     let leader = scene.open(scene.leader, NAME)?;
     leader.execute_batch("CREATE TABLE t(n INTEGER PRIMARY KEY); CREATE TABLE big(body)")?;
     drop(leader);
-    let mut rows = Vec::new();
+    let (mut rows, limit) = (Vec::new(), patience());
     for _ in 0..args.turns {
         let (killed, other) = (scene.leader, scene.follower().context("no other node")?);
         let app = scene.open(other, NAME)?;
-        write(&app)?;
+        write(&app, limit)?;
         let began = Instant::now();
         scene.cluster.kill(killed)?;
-        write(&app)?;
+        write(&app, limit)?;
         let failover = began.elapsed();
         // One megabyte each, so that the log gets ordinary entries.
         for _ in 0..args.megabytes {
@@ -33,8 +33,8 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
         let began = Instant::now();
         scene.cluster.start_node(killed)?;
         let node = scene.cluster.node(killed)?;
-        until("the node to be ready", || {
-            let status = node.client().fetch("/readyz", patience())?.status();
+        until("the node to be ready", limit, || {
+            let status = node.client().fetch("/readyz", limit)?.status();
             ensure!(status.is_success(), "it answers with HTTP {status}");
             Ok(())
         })?;
@@ -62,14 +62,15 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
 }
 
 /// Commits a row, as often as it takes.
-fn write(app: &Connection) -> anyhow::Result<()> {
-    until("an app to write", || Ok(app.execute("INSERT INTO t DEFAULT VALUES", []).map(drop)?))
+fn write(app: &Connection, limit: Duration) -> anyhow::Result<()> {
+    until("an app to write", limit, || Ok(app.execute("INSERT INTO t DEFAULT VALUES", []).map(drop)?))
 }
 
-fn until(what: &str, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Repeats an act until it succeeds, with short pauses, as the wait is measured.
+fn until(what: &str, limit: Duration, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let began = Instant::now();
     while let Err(why) = act() {
-        if began.elapsed() > patience() {
+        if began.elapsed() > limit {
             return Err(why).with_context(|| format!("waited {:.0?} for {what}", began.elapsed()));
         }
         std::thread::sleep(PAUSE);
