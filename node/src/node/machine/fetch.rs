@@ -117,7 +117,9 @@ impl Machine {
 
     /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
     fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
-        let is_passed = *self.taken.borrow() >= Some(at);
+        // With the lock, no batch of entries is half applied.
+        let state = lock(&self.state);
+        let is_passed = state.taken.is_some_and(|taken| taken.index >= at);
         if is_passed && !self.registry.contains(named.id) {
             return Err(io::Error::other(format!(
                 "this node has later entries, which dropped {}",
