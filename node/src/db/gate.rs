@@ -612,24 +612,46 @@ pub enum Asked {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::command::DbId;
-    use crate::db::context::Context;
-    use crate::db::registry::{Keep, Registry};
-    use quire_raft::LogPosition;
-    use quire_vfs::format::PageSize;
+    use crate::db::regressions::created;
+    use quire_raft::{RaftStatus, ServerState};
+
+    /// The node did not run for as long as a writer would wait, and refused the writer without a look at the lease.
+    #[tokio::test(start_paused = true)]
+    async fn a_writer_whose_time_is_over_gets_a_lease_that_is_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let node_id = database.context.node_id;
+        let (_raft, status) = tokio::sync::watch::channel(RaftStatus {
+            node_id,
+            term: 1,
+            state: ServerState::Leader,
+            leader: Some(node_id),
+            last_log_index: None,
+            committed_index: None,
+            applied_index: None,
+            snapshot_index: None,
+            purged_index: None,
+            voters: [node_id].into(),
+            peers: BTreeMap::new(),
+            replication: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            quorum_acked: None,
+            patience: Duration::ZERO,
+            running: Ok(()),
+        });
+        database.context.leadership.attach(status);
+        database.context.leadership.saw_term(1);
+        assert!(database.acquire(5, Duration::ZERO, 0, false).try_recv().unwrap().is_ok());
+        let second = database.acquire(6, Duration::ZERO, 0, false).try_recv().unwrap();
+        assert_eq!(second.unwrap_err().code, RefusalCode::Busy);
+    }
 
     /// An app without a busy timeout writes alone, and the node is still at work on its last transaction, for longer than the
     /// app would wait for another writer. It waits, as nobody has locked anything.
     #[tokio::test(start_paused = true)]
     async fn a_lone_writer_waits_for_its_own_node() {
-        crate::db::sql::register().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let keep = Keep { most: 4, idle: Duration::from_secs(60) };
-        let context = Arc::new(Context::alone());
-        let registry = Arc::new(Registry::new(dir.path(), context, keep).unwrap());
-        let position = LogPosition { term: 1, leader: 1, index: 1 };
-        registry.create(position, "app", PageSize::DEFAULT).unwrap();
-        let database = registry.open(DbId(1)).await.unwrap().unwrap();
+        let (_registry, database) = created(dir.path()).await;
         let lease = |token| Lease { token, term: 1, head: 1 };
         let waits = async |session, token| {
             let wait = Duration::from_millis(100);
