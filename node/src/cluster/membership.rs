@@ -181,7 +181,8 @@ pub async fn step_down(
     let (mut from, mut done) = (None, false);
     let has_changed = |leader: Option<NodeId>, from| leader.is_some() && leader != from;
     let is_over = |from| {
-        let leader = node.raft_status().leader;
+        // As `GET /leader` tells it, which may be a moment behind Raft's status.
+        let leader = node.raft().leader().ok();
         !wait || if to.is_some() { leader == to } else { has_changed(leader, from) }
     };
     while let Some(left) = attempts.next().await {
@@ -194,7 +195,8 @@ pub async fn step_down(
         let leader = node.raft_status().leader;
         if to.is_none() && from.is_some() && has_changed(leader, from) {
             // An earlier attempt has handed over, though its answer was lost.
-            return Ok(());
+            done = true;
+            continue;
         }
         if leader.is_none() {
             continue;

@@ -70,6 +70,22 @@ fn members_come_move_and_go() {
     println!("{} transactions", scene.check());
 }
 
+/// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
+#[test]
+fn a_node_names_the_leader_that_it_has_waited_for() {
+    let test = TestCluster::steady(3, &[]);
+    let asked = &test.node(1).http;
+    for _ in 0..12 {
+        let before = test.leader();
+        test.wait("the leader's name", || {
+            get(asked, "/leader").status == 200 && test.node(1).leader() == Some(before)
+        });
+        ok(asked, "/leader?wait&timeout=60s", "{}");
+        let answer = get(asked, "/leader");
+        assert!(answer.status == 200 && answer.json()["id"] != before.to_string(), "{answer:?}");
+    }
+}
+
 /// Whoever tried an app on a second machine, and ended it there, had stopped the first one.
 #[test]
 fn of_two_nodes_either_may_stop() {
