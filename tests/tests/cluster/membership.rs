@@ -82,7 +82,8 @@ fn a_node_names_the_leader_that_it_has_waited_for() {
         });
         ok(asked, "/leader?wait&timeout=60s", "{}");
         let answer = get(asked, "/leader");
-        assert!(answer.status == 200 && answer.json()["id"] != before.to_string(), "{answer:?}");
+        assert_eq!(answer.status, 200, "{answer:?}");
+        assert_ne!(answer.json()["id"], before.to_string());
     }
 }
 
