@@ -54,6 +54,8 @@ pub struct Limits {
     pub append_window_bytes: usize,
     /// Bytes of entries in one append frame, where entries allow it. Default 4 MiB.
     pub append_frame_bytes: usize,
+    /// Bytes of log that a leader keeps after a snapshot that a member is still getting. Default 1 GiB.
+    pub after_snapshot_bytes: u64,
     /// How long a proposal waits for room in `inflight_bytes`, and then for its commit. Default 30 s.
     pub propose_timeout: Duration,
 }
@@ -68,6 +70,7 @@ impl Default for Limits {
             cache_bytes: 64 << 20,
             append_window_bytes: 16 << 20,
             append_frame_bytes: 4 << 20,
+            after_snapshot_bytes: 1 << 30,
             propose_timeout: Duration::from_secs(30),
         }
     }

@@ -516,13 +516,17 @@ impl Raft {
     }
 
     /// The index for [`Raft::purge`] that frees as much disk as possible, while `retain_bytes` bytes of
-    /// records (as in [`Raft::bytes_after`]) stay after it and all entries above `durable` stay.
+    /// records (as in [`Raft::bytes_after`]) stay after it and all entries above `durable` stay. So do the entries
+    /// after a snapshot that a member is getting, up to [`Limits::after_snapshot_bytes`](crate::Limits::after_snapshot_bytes).
     ///
     /// Disk is given back in whole segments. So this is the last entry before the first one of a segment, and any
     /// higher index within the bounds would free nothing more. `None` when not even one segment would be freed. From memory;
     /// there are no errors.
     pub fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
-        self.inner.log.purge_point(durable, retain_bytes)
+        let Inner { log, links, config, .. } = &*self.inner;
+        let offered =
+            links.offers.oldest(|index| log.bytes_after(*index) <= config.limits.after_snapshot_bytes);
+        log.purge_point(offered.map_or(durable, |index| index.min(durable)), retain_bytes)
     }
 
     /// Sends a request to a member; its [`RequestHandler`] answers.

@@ -17,7 +17,7 @@ use super::appends::{self, Member, Outlet};
 use super::codec::{self, CALL_BYTES, Call, StreamKind};
 use super::haste::Hurry;
 use super::link::{Lane, Link, Links};
-use super::snapshot;
+use super::snapshot::{self, Offers};
 use crate::encode::Malformed;
 use crate::majority::Majority;
 use crate::read::Told;
@@ -47,6 +47,7 @@ pub(crate) struct Client {
     /// `None` where the client only sends heartbeats.
     data: Option<Arc<Link>>,
     hurry: Arc<Hurry>,
+    offers: Arc<Offers>,
     told: Arc<Told>,
     window: usize,
     stall: Duration,
@@ -64,6 +65,7 @@ impl Factory {
             bulk: link(Lane::Bulk),
             data: data.then(|| link(Lane::Data)),
             hurry: self.links.haste.of(target),
+            offers: self.links.offers.clone(),
             told: self.links.told.clone(),
             window: self.window,
             stall: self.stall,
@@ -206,7 +208,7 @@ impl RaftNetworkV2<C> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        snapshot::send(&self.bulk, (self.node, self.target), vote, snapshot, cancel).await
+        snapshot::send(&self.bulk, &self.offers, (self.node, self.target), vote, snapshot, cancel).await
     }
 }
 

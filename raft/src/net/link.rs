@@ -16,6 +16,7 @@ use super::endpoint::Endpoint;
 use super::frame::{self, FrameError, FrameReader};
 use super::haste::Haste;
 use super::pack::Packer;
+use super::snapshot::Offers;
 use super::tls;
 use crate::read::Told;
 use crate::{Message, NodeId, RequestError, StateMachine};
@@ -55,6 +56,7 @@ pub(crate) struct Links {
     offered: Mutex<HashMap<NodeId, String>>,
     moved: Arc<Moved>,
     pub(crate) haste: Haste,
+    pub(crate) offers: Arc<Offers>,
     pub(crate) told: Arc<Told>,
 }
 
@@ -93,7 +95,8 @@ impl Links {
         told: Arc<Told>,
     ) -> Self {
         let (links, moved, offered) = (Mutex::default(), Arc::default(), Mutex::default());
-        Links { endpoint, node, connect_timeout, links, moved, offered, haste: Haste::default(), told }
+        let (haste, offers) = (Haste::default(), Arc::default());
+        Links { endpoint, node, connect_timeout, links, moved, offered, haste, offers, told }
     }
 
     /// The link to `peer` (`None`: any member that answers there) at `addr`.

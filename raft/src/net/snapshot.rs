@@ -2,7 +2,7 @@
 //! what it needs of that state itself ([`crate::StateMachine::fetch`]), and then installs it. Meanwhile it tells the
 //! leader once a second that it is still at work.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -30,9 +30,32 @@ const STALL: Duration = Duration::from_secs(30);
 /// For the offer to be received.
 const TRANSFER: Duration = Duration::from_secs(60);
 
+/// The last indexes of the snapshots that members are getting from this node. They need the entries after these next,
+/// which openraft doesn't keep for them.
+#[derive(Default)]
+pub(crate) struct Offers(Mutex<Vec<Weak<u64>>>);
+
+impl Offers {
+    /// Adds an offer, which lasts until the result is dropped.
+    fn begin(&self, index: u64) -> Arc<u64> {
+        let offer = Arc::new(index);
+        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offers.retain(|offer| offer.strong_count() > 0);
+        offers.push(Arc::downgrade(&offer));
+        offer
+    }
+
+    /// The lowest index that `is_kept` accepts.
+    pub(crate) fn oldest(&self, is_kept: impl Fn(&u64) -> bool) -> Option<u64> {
+        let offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offers.iter().filter_map(Weak::upgrade).map(|index| *index).filter(is_kept).min()
+    }
+}
+
 /// Offers a snapshot to a member, and waits until it is installed there.
 pub(crate) async fn send(
     link: &Arc<Link>,
+    offers: &Offers,
     (node, target): (NodeId, NodeId),
     vote: Vote,
     snapshot: Snapshot,
@@ -40,6 +63,7 @@ pub(crate) async fn send(
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let index = snapshot.meta.last_log_id.map(|l| l.index());
     tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
+    let _offer = index.map(|index| offers.begin(index));
     let stalled = || {
         let action = RPCTypes::InstallSnapshot;
         StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL })

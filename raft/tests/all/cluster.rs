@@ -1,6 +1,8 @@
 //! Three nodes in one process: election, proposals, failover, catching up, membership, requests.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -266,6 +268,59 @@ async fn members_that_need_purged_entries_get_a_snapshot() {
     for n in nodes {
         n.raft.shutdown().await;
     }
+}
+
+/// Commits two segments of entries, and purges as much of the log as the leader allows. Returns the last entry.
+async fn write_and_purge(leader: &Node) -> u64 {
+    for _ in 0..8 {
+        propose(std::slice::from_ref(&leader.raft), vec![7; 256 << 10].into()).await;
+    }
+    let durable = leader.machine.checkpoint().index;
+    until("Raft to have applied them", || leader.raft.status().applied_index >= Some(durable)).await;
+    if let Some(upto) = leader.raft.purge_point(durable, 0) {
+        leader.raft.purge(upto).await.unwrap();
+        until("the purge", || leader.raft.status().purged_index >= Some(upto)).await;
+    }
+    durable
+}
+
+/// How many snapshots a new member needs, if the leader commits and purges while it gets the first one.
+async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
+    let tmp = tempfile::tempdir().unwrap();
+    let mut config = config(1, &tmp.path().join("1"), free());
+    config.limits.after_snapshot_bytes = after_snapshot_bytes;
+    let first = start_with(config, Arc::default()).await.unwrap();
+    first.raft.initialize(BTreeMap::from([(1, first.peer())])).await.unwrap();
+    let nodes = [first, Node::start_steady(2, tmp.path()).await];
+    let [first, new] = &nodes;
+    write_and_purge(first).await;
+
+    let slow = new.machine.fetching.lock().await;
+    let meanwhile = async {
+        until("the offer", || new.machine.fetches.load(Ordering::Relaxed) > 0).await;
+        let last = write_and_purge(first).await;
+        drop(slow);
+        last
+    };
+    let (added, last) = tokio::join!(first.raft.add_learner(2, new.peer(), LONG), meanwhile);
+    added.unwrap();
+    converge(&nodes, last).await;
+    let snapshots = new.machine.fetches.load(Ordering::Relaxed);
+
+    write_and_purge(first).await;
+    assert!(first.raft.status().purged_index > Some(last), "the log is purged again afterwards");
+    for node in &nodes {
+        node.raft.shutdown().await;
+    }
+    snapshots
+}
+
+/// The leader purged the entries after a snapshot while a member was getting it. So the member needed another one, and
+/// beside a busy writer it might never have caught up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_after_a_snapshot_is_kept_for_its_receiver() {
+    assert_eq!(snapshots_beside_purges(16 << 20).await, 1);
+    assert_eq!(snapshots_beside_purges(1 << 20).await, 2, "beyond the limit");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

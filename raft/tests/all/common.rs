@@ -30,6 +30,10 @@ pub(crate) struct Machine {
     pub(crate) durable: Mutex<AppliedState>,
     /// How often fetching fails before it works.
     pub(crate) fail_fetches: Mutex<usize>,
+    /// Fetches that have begun.
+    pub(crate) fetches: AtomicU64,
+    /// A fetch doesn't end while a test holds this.
+    pub(crate) fetching: tokio::sync::Mutex<()>,
     last_membership: Mutex<Option<Bytes>>,
 }
 
@@ -83,10 +87,14 @@ impl StateMachine for Machine {
     }
 
     fn fetch(self: Arc<Self>, _from: NodeId, _snapshot: Bytes) -> BoxFuture<'static, std::io::Result<()>> {
-        let mut left = self.fail_fetches.lock().unwrap();
-        let fails = *left > 0;
-        *left -= usize::from(fails);
-        Box::pin(async move { if fails { Err(std::io::Error::other("told to fail")) } else { Ok(()) } })
+        Box::pin(async move {
+            self.fetches.fetch_add(1, Ordering::Relaxed);
+            drop(self.fetching.lock().await);
+            let mut left = self.fail_fetches.lock().unwrap();
+            let fails = *left > 0;
+            *left -= usize::from(fails);
+            if fails { Err(std::io::Error::other("told to fail")) } else { Ok(()) }
+        })
     }
 
     fn install(
