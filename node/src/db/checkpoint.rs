@@ -49,7 +49,7 @@ use std::time::{Duration, Instant};
 use tracing::{debug, warn};
 
 /// How long a checkpoint waits for the log, for a pause, or for readers.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
 pub(super) const BRIEF: Duration = Duration::from_millis(100);
 /// A WAL with this many times the usual limit is checkpointed on the worker.
@@ -78,6 +78,11 @@ impl Database {
         if !self.durable().1 {
             return Ok(true);
         }
+        self.checkpoint_now(patience)
+    }
+
+    /// The same, even if the log needn't be kept for the database, as it is behind.
+    pub(super) fn checkpoint_now(self: &Arc<Self>, patience: Duration) -> Result<bool, DbError> {
         if self.is_changed() {
             return Ok(false);
         }

@@ -8,7 +8,7 @@
 
 use super::DbError;
 use super::applier::Wal;
-use super::checkpoint::stamp;
+use super::checkpoint::{PATIENCE, stamp};
 use super::database::{Database, Files, State};
 use super::incoming::{Incoming, Target};
 use super::lag;
@@ -144,13 +144,14 @@ impl Database {
         let pending = || self.state().applied.installed.is_some();
         let done = patiently(|| {
             if pending() && !self.checkpoint_installed()? {
-                self.checkpoint()?;
+                self.checkpoint_now(PATIENCE)?;
             }
             Ok((!pending()).then_some(()))
         })?;
         let why =
             "the state that was installed last is not in the file yet; does a reader hold an old snapshot?";
-        done.ok_or_else(|| DbError::io(self.path(), "checkpointing it")(io::Error::other(why)))
+        let busy = || io::Error::new(io::ErrorKind::ResourceBusy, why);
+        done.ok_or_else(|| DbError::io(self.path(), "checkpointing it")(busy()))
     }
 
     /// Called when a checkpoint has everything up to `index` in the database file: removes the file of an

@@ -95,6 +95,16 @@ fn sealed(path: &Path, pages: &[(PageNo, Vec<u8>)]) -> Incoming {
     staging.seal(target, 2, Vec::new()).unwrap()
 }
 
+/// Installs that state. The database file doesn't have it yet.
+async fn install(database: &Arc<Database>, pages: &[(PageNo, Vec<u8>)]) {
+    let incoming = sealed(database.path(), pages);
+    let (done, installed) = oneshot::channel();
+    let turn = database.transfers.clone().lock_owned().await;
+    database
+        .enqueue(Work::Install { received: Received { incoming, since: 1, read: false, _turn: turn }, done });
+    installed.await.unwrap().unwrap();
+}
+
 /// Hands over the transaction at entry 20, on top of another one.
 fn take(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     take_at(database, 20, base, pages);
@@ -130,12 +140,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     let path = database.path().to_owned();
     let (old, new) = (pages(&path, 10), pages(&path, 20));
 
-    let incoming = sealed(&path, &old);
-    let (done, installed) = oneshot::channel();
-    let turn = database.transfers.clone().lock_owned().await;
-    database
-        .enqueue(Work::Install { received: Received { incoming, since: 1, read: false, _turn: turn }, done });
-    installed.await.unwrap().unwrap();
+    install(&database, &old).await;
 
     database.files().wal.fail();
     take(&database, 10, &new);
@@ -163,6 +168,23 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     for (page, expected) in &new {
         assert!(view.is_sound(*page, &mut image).unwrap() && image == *expected);
     }
+}
+
+/// A long read kept an installed state from the database file, so the next snapshot left the database behind. Checkpoints
+/// skip such a database, and its repair waited for one for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    let path = database.path().to_owned();
+    install(&database, &pages(&path, 10)).await;
+    database.leave_behind(30, "for a test".into()).await.unwrap();
+
+    let ours = database.clone();
+    tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
+    assert!(!incoming_path(&path).exists());
+    assert_eq!(database.stored().position, at(10));
+    assert!(database.fenced().is_some() && behind_path(&path).exists(), "that is for the repair to end");
 }
 
 /// A repair waited for the gate lock that an app kept, and what came meanwhile was given up, as the queue was full. The

@@ -18,6 +18,7 @@ use crate::transfer::{self, TransferError};
 use quire_raft::ServerState;
 use quire_vfs::format::PageNo;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
@@ -71,6 +72,9 @@ impl RepairError {
         match self {
             RepairError::Files(error) if error.is_for_want_of_room() => {
                 format!("{self}; make room on the disk of {disk}: the node goes on by itself")
+            }
+            RepairError::Files(DbError::Io { error, .. }) if error.kind() == ErrorKind::ResourceBusy => {
+                format!("{self}; end long reads of {name} on this node: the node goes on by itself")
             }
             RepairError::Files(_) => format!("{self}; see to the disk of {disk}: the node goes on by itself"),
             _ if lacked_room => format!(
@@ -372,10 +376,10 @@ mod tests {
     #[test]
     fn a_backup_is_advised_only_where_no_node_may_have_the_pages() {
         let failed = |obstacle| RepairError::Failed("node 2: …".into(), obstacle);
-        let files = |kind: std::io::ErrorKind| {
+        let files = |kind: ErrorKind| {
             RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
         };
-        let full = std::io::ErrorKind::StorageFull;
+        let full = ErrorKind::StorageFull;
         let way_out = |error: &RepairError, lacked_room| error.way_out("app", Path::new("/db"), lacked_room);
         for (error, lacked_room, advice) in [
             (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
@@ -383,7 +387,8 @@ mod tests {
             (failed(Obstacle::Refused), true, "make room on the disk of /db, and restart the node"),
             (files(full), true, "make room on the disk of /db: the node goes on by itself"),
             (files(full), false, "make room on the disk of /db"),
-            (files(std::io::ErrorKind::PermissionDenied), false, "see to the disk of /db"),
+            (files(ErrorKind::PermissionDenied), false, "see to the disk of /db"),
+            (files(ErrorKind::ResourceBusy), false, "end long reads of app"),
             (failed(Obstacle::Refused), false, "if none has them, restore a backup"),
             (failed(Obstacle::Network), false, "start the others"),
             (failed(Obstacle::Time), false, "the node tries again"),
