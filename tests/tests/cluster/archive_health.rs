@@ -202,7 +202,9 @@ fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
     archived.test.start_node(1);
     assert!(!folder.exists());
     let is_new = || folder.join("quire.json").exists() && archived.status(1)["error"].is_null();
+    let began = Instant::now();
     archived.test.wait("a new archive", is_new);
+    assert!(began.elapsed() < Duration::from_secs(120), "{:?}", began.elapsed());
     archived.write(1);
     archived.test.stop(1);
     assert_eq!(archived.restored(), 16);
