@@ -463,7 +463,7 @@ mod tests {
         assert_eq!(t.holder(), None);
     }
 
-    /// The node did not run for as long as a writer would wait. The writer got BUSY, although nobody had the lease.
+    /// The node did not run for as long as a writer would wait. The writer got BUSY, although the lease was free.
     #[test]
     fn a_free_lease_is_granted_however_late_the_table_is_asked() {
         let (mut t, now) = table();

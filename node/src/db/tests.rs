@@ -2,29 +2,22 @@
 
 use super::applier::wal_path;
 use super::database::{Database, State};
+use super::view::FrameRange;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
-use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
-use std::os::unix::fs::FileExt;
 
 impl Database {
     /// All pages as a reader sees them, and the expected checksum.
     pub(crate) fn contents(&self) -> (Vec<Vec<u8>>, DbChecksum) {
         let region0 = self.holder.region(0).unwrap();
-        let (header, copied) = (wal_index::read_header(region0).unwrap(), wal_index::backfilled(region0));
+        let last = wal_index::read_header(region0).unwrap().max_frame;
+        let frames = FrameRange { copied: wal_index::backfilled(region0), last };
         let wal = std::fs::File::open(wal_path(self.path())).unwrap();
         let state = self.state();
         let page = |number| {
             let mut out = vec![0; self.page_size.bytes()];
-            let newest = wal_index::find(&self.holder, PageNo(number), header.max_frame).unwrap();
-            match newest.filter(|frame| *frame > copied) {
-                Some(frame) => {
-                    let at = frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64;
-                    wal.read_exact_at(&mut out, at).unwrap();
-                }
-                None => self.holder.read_page(PageNo(number), self.page_size, &mut out).unwrap(),
-            }
+            self.read_at(&wal, frames, PageNo(number), &mut out).unwrap();
             out
         };
         ((1..=state.applied.pages()).map(page).collect(), state.applied.hashes().checksum())

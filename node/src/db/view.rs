@@ -55,16 +55,16 @@ pub struct View {
     /// The pages that may be different in the file.
     pub dirty: Vec<PageNo>,
     wal: File,
-    frames: Frames,
+    frames: FrameRange,
 }
 
 /// The frames of the WAL that pages are read from.
 #[derive(Clone, Copy, Default)]
-struct Frames {
+pub(super) struct FrameRange {
     /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
     /// damage there has to be found although the WAL still has them.
-    copied: FrameNo,
-    last: FrameNo,
+    pub copied: FrameNo,
+    pub last: FrameNo,
 }
 
 impl Database {
@@ -129,7 +129,11 @@ impl Database {
                 .collect(),
             dirty: state.applied.dirty.iter().copied().collect(),
             wal,
-            frames: if filled { Frames::default() } else { Frames { copied, last: header.max_frame } },
+            frames: if filled {
+                FrameRange::default()
+            } else {
+                FrameRange { copied, last: header.max_frame }
+            },
             _reader: rest.reader,
         }))
     }
@@ -153,7 +157,7 @@ impl Database {
     pub fn read_as_found(&self, first: PageNo, out: &mut [u8]) -> Result<(), DbError> {
         let region0 = self.holder.region(0)?;
         let last = wal_index::read_header(region0).map_or(FrameNo(0), |header| header.max_frame);
-        let frames = Frames { last, ..Frames::default() };
+        let frames = FrameRange { last, ..FrameRange::default() };
         let path = wal_path(self.path());
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         for (n, page) in (0..).zip(out.chunks_exact_mut(self.page_size.bytes())) {
@@ -163,7 +167,13 @@ impl Database {
     }
 
     /// Reads a page from these frames of the WAL, or else from the file.
-    fn read_at(&self, wal: &File, frames: Frames, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
+    pub(super) fn read_at(
+        &self,
+        wal: &File,
+        frames: FrameRange,
+        page: PageNo,
+        out: &mut [u8],
+    ) -> Result<(), DbError> {
         let newest = wal_index::find(&self.holder, page, frames.last).map_err(DbError::index(self.path()))?;
         match newest.filter(|frame| *frame > frames.copied) {
             None => Ok(self.holder.read_page(page, self.page_size, out)?),
