@@ -5,9 +5,11 @@
 use super::client::ask;
 use super::message::{PeerRequest, PeerResponse};
 use crate::core::clock;
+use crate::core::command::date_of;
 use crate::node::Node;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use quire_raft::Payload;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -21,6 +23,8 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const LOOK: Duration = Duration::from_millis(500);
 /// Clocks that differ by no more than this many milliseconds aren't corrected.
 const AGREED: i64 = 500;
+/// How many entries a node reads at its start to find the last transaction.
+const SEARCHED: usize = 64;
 
 /// How far another node's clock is ahead of this one's, and how exact that is, both in milliseconds.
 #[derive(Debug, Clone, Copy)]
@@ -31,13 +35,17 @@ struct Difference {
 
 /// Keeps the node's time correct for as long as it runs.
 pub(crate) async fn run(node: Weak<Node>) {
+    let stored = match node.upgrade() {
+        Some(node) => last_date(&node).await,
+        None => return,
+    };
     let (mut next, mut pause) = (Instant::now(), LOOK);
     while let Some(node) = node.upgrade() {
         if !node.machine().calendar().is_compared() {
             (next, pause) = (Instant::now(), LOOK);
         }
         if Instant::now() >= next {
-            compare(&node).await;
+            compare(&node, stored).await;
             next = Instant::now() + pause;
             pause = (2 * pause).min(ROUND);
         }
@@ -46,8 +54,21 @@ pub(crate) async fn run(node: Weak<Node>) {
     }
 }
 
-/// Compares this node's clock with those of the other voters, as their answers come.
-async fn compare(node: &Arc<Node>) {
+/// The time of the last applied transaction in the log. After a clean stop, the calendar doesn't get it again.
+async fn last_date(node: &Node) -> Option<u64> {
+    for index in (1..=node.taken()).rev().take(SEARCHED) {
+        let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
+        if let Payload::Command(command) = entry.payload
+            && let Some(date) = date_of(&command)
+        {
+            return Some(date);
+        }
+    }
+    None
+}
+
+/// Compares this node's clock with those of the other voters, as their answers come. `stored` is the log's time at the start.
+async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     let calendar = node.machine().calendar();
     let voters = node.raft_status().voters;
     let others: Vec<_> = voters.iter().copied().filter(|id| *id != node.id()).collect();
@@ -59,25 +80,28 @@ async fn compare(node: &Arc<Node>) {
     let mut found = Vec::new();
     while let Some(answer) = asked.next().await {
         found.extend(answer);
-        if let Some(correction) = correction(&found, before) {
+        // The log overrules an earlier correction only if no further answer can.
+        let log = calendar.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
+        let log = log.map(|time| time as i64 - clock::unix_millis() as i64);
+        if let Some(correction) = correction(&found, before, log) {
             calendar.correct(correction);
         }
     }
 }
 
-/// The correction of this node's clock, from how far others are ahead of it, and the correction `before`, if
-/// there was one. `None` if that one is still right.
-fn correction(others: &[Difference], before: Option<i64>) -> Option<i64> {
+/// The correction of this node's clock, from how far others and the `log` are ahead of it, and the correction
+/// `before`, if there was one. `None` if that one is still right.
+fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> Option<i64> {
     match *others {
         [] => None,
-        // Of two clocks, either may be wrong, so the earlier correction stays if it agrees with the other
-        // clock.
-        [other] => match before {
+        // Of two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
+        [other] => match before.filter(|before| log.is_none_or(|log| log - before <= AGREED)) {
             Some(before) if (other.ahead - before).abs() <= AGREED => Some(before),
             _ if other.ahead.abs() <= AGREED => Some(0),
             Some(_) => None,
-            // The earlier clock counts, as transactions after a time in the future would have to wait for it.
-            None => Some(other.correction().min(0)),
+            // The clock that is closer to the log counts. Without a log, the earlier one does, as transactions
+            // after a time in the future would have to wait for it.
+            None => [0, other.correction()].into_iter().min_by_key(|it| it.abs_diff(log.unwrap_or(i64::MIN))),
         },
         _ => Some(median(others.to_vec())),
     }
@@ -134,9 +158,29 @@ mod tests {
             (-60_000, None, Some(-60_003)),
             (60_000, None, Some(0)),
         ] {
-            assert_eq!(correction(&clocks(&[other]), before), now, "{other} {before:?}");
+            assert_eq!(correction(&clocks(&[other]), before, None), now, "{other} {before:?}");
         }
-        assert_eq!(correction(&[], Some(7)), None);
+        assert_eq!(correction(&[], Some(7), None), None);
+    }
+
+    /// A node started with its clock two hours behind while another was down. When it led, the log's time stood still,
+    /// and restores by time had transactions that came later.
+    #[test]
+    fn the_log_decides_between_two_clocks() {
+        const HOUR: i64 = 3_600_000;
+        for (other, before, log, now, what) in [
+            (2 * HOUR, None, 2 * HOUR - 3000, Some(2 * HOUR - 3), "this clock is behind"),
+            (2 * HOUR, Some(0), 2 * HOUR, Some(2 * HOUR - 3), "the log shows that later"),
+            (-2 * HOUR, None, -3000, Some(0), "the other is behind"),
+            (-2 * HOUR, Some(-2 * HOUR), 0, Some(0), "the log shows that later"),
+            (-2 * HOUR, None, -2 * HOUR - 3000, Some(-2 * HOUR - 3), "this clock is ahead"),
+            (2 * HOUR, None, -3000, Some(0), "the other is ahead"),
+            (2 * HOUR, Some(0), 3000, Some(0), "the other is ahead, and the log a little"),
+            (-2 * HOUR, Some(0), -3 * HOUR, None, "the log is old"),
+            (10, Some(0), HOUR, Some(0), "both agree against the log"),
+        ] {
+            assert_eq!(correction(&clocks(&[other]), before, Some(log)), now, "{what}");
+        }
     }
 
     /// Corrections were 100 ms too small, whatever had been measured, so restores by time had transactions of 100 ms later.

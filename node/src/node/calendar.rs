@@ -88,6 +88,11 @@ impl Calendar {
         dates.compared.is_some().then(|| dates.now() as i64 - unix_millis() as i64)
     }
 
+    /// The time of the last transaction, continued from when this node took it.
+    pub(crate) fn of_log(&self) -> Option<u64> {
+        lock(&self.0).log.map(since)
+    }
+
     /// Whether this node's clock has been compared with others, and wasn't set since then.
     pub(crate) fn is_compared(&self) -> bool {
         let dates = lock(&self.0);

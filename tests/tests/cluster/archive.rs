@@ -3,7 +3,9 @@
 
 use anyhow::ensure;
 use quire_node::cli::verify::verify;
+use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::Scene;
 use quire_tests::hosts::{skip, stock, uri};
@@ -543,6 +545,28 @@ fn transactions_keep_their_times_over_restarts() {
         assert_eq!((restored["index"].as_u64(), archived.count("t")), (Some(entry), count), "{time}");
         assert_eq!(archived.query(node, &format!("at={time}"), "SELECT count(*) FROM t"), count);
     }
+}
+
+/// Of two clocks the earlier one counted, even if it was behind the log. So the archive's time stood still for two hours.
+#[test]
+fn time_goes_on_with_one_clock_behind_and_one_node_down() {
+    let mut archived = Archived::start(&[]);
+    archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
+    let test = &mut archived.scene.test;
+    test.wait_applied("main");
+    (1..=3).for_each(|node| test.stop(node));
+    let later = rfc3339(now() + 1000);
+
+    let dir = tempfile::tempdir().unwrap();
+    let control = Disk::create(dir.path().join("control")).unwrap();
+    control.clock(-7200).unwrap();
+    test.node_mut(1).env = control.environment(&disk::build(dir.path()).unwrap(), &test.node(1).dir);
+    (1..=2).for_each(|node| test.start_node(node));
+    test.make_leader(1);
+    archived.scene.test.wait("a transaction with a later time", || {
+        archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));
+        archived.restore(&[])["time"].as_str().unwrap() > later.as_str()
+    });
 }
 
 /// What a leader uploads to a directory shortly before its machine loses power may be there by name, and be empty.
