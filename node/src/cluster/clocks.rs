@@ -4,9 +4,9 @@
 
 use super::client::ask;
 use super::message::{PeerRequest, PeerResponse};
-use crate::core::clock;
 use crate::core::command::date_of;
 use crate::node::Node;
+use crate::node::calendar::SteadyClock;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quire_raft::Payload;
@@ -70,21 +70,21 @@ async fn last_date(node: &Node) -> Option<u64> {
 /// Compares this node's clock with those of the other voters, as their answers come. `stored` is the log's time at the start.
 async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     let calendar = node.machine().calendar();
+    let own = SteadyClock::read();
     let voters = node.raft_status().voters;
     let others: Vec<_> = voters.iter().copied().filter(|id| *id != node.id()).collect();
     if others.is_empty() && !voters.is_empty() && !calendar.is_compared() {
-        calendar.correct(0);
+        calendar.correct(own, 0);
     }
-    let before = calendar.correction();
-    let mut asked: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id)).collect();
+    let before = calendar.correction(own);
+    let mut asked: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
     let mut found = Vec::new();
     while let Some(answer) = asked.next().await {
         found.extend(answer);
         // The log overrules an earlier correction only if no further answer can.
         let log = calendar.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
-        let log = log.map(|time| time as i64 - clock::unix_millis() as i64);
-        if let Some(correction) = correction(&found, before, log) {
-            calendar.correct(correction);
+        if let Some(correction) = correction(&found, before, log.map(|time| own.until(time))) {
+            calendar.correct(own, correction);
         }
     }
 }
@@ -108,14 +108,13 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
 }
 
 /// Asks another node for its time. Earlier versions don't say it.
-async fn difference(node: &Arc<Node>, id: u64) -> Option<Difference> {
-    let now = || clock::unix_millis() as i64;
-    let before = now();
+async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
+    let asked = Instant::now();
     let answer = ask(node, id, &PeerRequest::Hello, PATIENCE).await;
     let PeerResponse::Hello { time: Some(time), .. } = answer else { return None };
-    let after = now();
-    // Each of the three times is cut to a millisecond.
-    Some(Difference { ahead: time as i64 - before.midpoint(after), within: (after - before) / 2 + 2 })
+    let way = asked.elapsed().as_millis() as i64 / 2;
+    // Each of the times is cut to a millisecond.
+    Some(Difference { ahead: own.until(time) + way, within: way + 3 })
 }
 
 /// The correction by which a node's clock agrees with most.

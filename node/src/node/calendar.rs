@@ -55,6 +55,21 @@ fn since((at, time): (Instant, u64)) -> u64 {
     time + clock::since(at).as_millis() as u64
 }
 
+/// This node's wall clock, read once and continued evenly, so that setting it doesn't spoil a comparison.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SteadyClock((Instant, u64));
+
+impl SteadyClock {
+    pub(crate) fn read() -> SteadyClock {
+        SteadyClock((clock::now(), unix_millis()))
+    }
+
+    /// How far a time is ahead of this clock, in milliseconds.
+    pub(crate) fn until(self, time: u64) -> i64 {
+        time as i64 - since(self.0) as i64
+    }
+}
+
 impl Calendar {
     /// Takes a transaction's time from the log.
     pub(crate) fn take(&self, index: u64, date: Option<u64>) {
@@ -83,9 +98,9 @@ impl Calendar {
     }
 
     /// The correction of this node's clock, in milliseconds, if it was compared with others.
-    pub(crate) fn correction(&self) -> Option<i64> {
+    pub(crate) fn correction(&self, own: SteadyClock) -> Option<i64> {
         let dates = lock(&self.0);
-        dates.compared.is_some().then(|| dates.now() as i64 - unix_millis() as i64)
+        dates.compared.is_some().then(|| own.until(dates.now()))
     }
 
     /// The time of the last transaction, continued from when this node took it.
@@ -101,14 +116,14 @@ impl Calendar {
     }
 
     /// Corrects this node's clock, which is this many milliseconds behind most others.
-    pub(crate) fn correct(&self, behind: i64) {
+    pub(crate) fn correct(&self, own: SteadyClock, behind: i64) {
         let mut dates = lock(&self.0);
-        dates.compared = Some((clock::now(), unix_millis().saturating_add_signed(behind)));
+        dates.compared = Some((clock::now(), since(own.0).saturating_add_signed(behind)));
         let before = std::mem::replace(&mut dates.behind, behind);
         drop(dates);
         if before.abs_diff(behind) > AHEAD {
             let seconds = behind.abs() / 1000;
-            match behind {
+            match behind / 1000 {
                 0 => warn!("this node's clock agrees with those of most nodes again"),
                 1.. => warn!(
                     "this node's clock is {seconds} s behind those of most nodes; the log has their time"
@@ -175,7 +190,7 @@ mod tests {
         // One of an earlier version.
         calendar.take(14, None);
         assert_eq!(calendar.time(14), future);
-        calendar.correct(300_000);
+        calendar.correct(SteadyClock::read(), 300_000);
         assert!((future + 200_000..future + 300_000).contains(&calendar.now()));
     }
 
@@ -186,13 +201,24 @@ mod tests {
         let date = unix_millis() - 60_000;
         calendar.take(1, Some(date));
         assert!(calendar.now() < date + 1000, "of a restart, only the log's time is known");
-        calendar.correct(0);
+        calendar.correct(SteadyClock::read(), 0);
         assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
         // As if the clock had been set by a day.
         lock(&calendar.0).compared = Some((clock::now(), unix_millis() - 86_400_000));
         assert!(!calendar.is_compared() && calendar.now() + 50_000 < unix_millis());
-        calendar.correct(0);
+        calendar.correct(SteadyClock::read(), 0);
         assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
+    }
+
+    /// The clock was set right while a comparison waited for a dead node. Its correction was then added to the new time,
+    /// which put the log two hours ahead.
+    #[test]
+    fn a_correction_applies_to_the_clock_that_was_compared() {
+        let calendar = Calendar::default();
+        let compared = SteadyClock((clock::now(), unix_millis() - 7_200_000));
+        calendar.correct(compared, 7_200_000);
+        assert!(calendar.now().abs_diff(unix_millis()) < 60_000);
+        assert!(!calendar.is_compared(), "the new clock is compared anew");
     }
 
     /// Many commits in a node's first moments held up the log's time, and restores by time had some that came later.
