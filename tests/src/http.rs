@@ -83,6 +83,16 @@ pub fn post(address: &str, path: &str, body: &str) -> Answer {
     request(address, "POST", path, &[], body.as_bytes()).unwrap()
 }
 
+/// Has a node checkpoint its databases and purge its log. Asks again while a checkpoint or a scrub is in the way.
+pub fn snapshot(address: &str, query: &str) -> Answer {
+    let taken = crate::retry(|| {
+        let answer = post(address, &format!("/snapshot{query}"), "");
+        anyhow::ensure!(!answer.body.contains("can't be checkpointed now"), "{answer:?}");
+        Ok(answer)
+    });
+    taken.unwrap()
+}
+
 /// POST that must succeed; the body of the answer.
 pub fn ok(address: &str, path: &str, body: &str) -> String {
     let answer = post(address, path, body);

@@ -9,7 +9,7 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::Scene;
 use quire_tests::hosts::{skip, stock, uri};
-use quire_tests::http::{get, ok, post};
+use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::toolchains::litestream;
 use quire_tests::{patience, retry, wait};
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ impl Archived {
 
     /// Has a node's database files take what was committed. The log leaves out pages that they have.
     fn checkpoint(&self, node: u64) {
-        let answer = post(self.address(node), "/snapshot", "");
+        let answer = snapshot(self.address(node), "");
         // 204: the log was purged as far as it may be.
         assert!(matches!(answer.status, 200 | 204), "{answer:?}");
     }

@@ -3,7 +3,7 @@
 use super::{ENDLESS, Scene};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::stock;
-use quire_tests::http::{Answer, get, ok, post, request};
+use quire_tests::http::{Answer, get, ok, post, request, snapshot};
 use serde_json::{Value, json};
 
 pub(super) fn document(scene: &Scene) {
@@ -331,11 +331,10 @@ fn snapshots(scene: &Scene) {
     let at = &scene.followers[1];
     ok(at, "/db/execute", r#"["INSERT INTO doc(id) VALUES(80)"]"#);
     scene.test.wait_applied("main");
-    let take = |query: &str| post(at, &format!("/snapshot{query}"), "");
+    let take = |query: &str| snapshot(at, query);
     scene.test.wait("a snapshot, and nothing new after it", || {
-        // A reader may be in the way of one.
         let answer = take("");
-        assert!(matches!(answer.status, 200 | 204 | 503) && answer.body.is_empty() || answer.status == 503);
+        assert!(matches!(answer.status, 200 | 204) && answer.body.is_empty(), "{answer:?}");
         answer.status == 204
     });
     let purged = get(at, "/status?key=store.raft.purged_index").json();
