@@ -78,7 +78,7 @@ mod queue;
 pub mod recovering;
 pub mod registry;
 #[cfg(test)]
-mod regressions;
+pub(crate) mod regressions;
 mod renewal;
 pub mod replace;
 pub mod schema;

@@ -1,30 +1,24 @@
 //! The files of all feeds, `DIR/changes/ID/FIRST`. The files of a database follow each other without a gap:
 //! where one would be, all of them are removed, and the feed begins anew. Above the configured size, the
 //! oldest files are removed, whichever database they are of. On a nearly full disk, that size is smaller.
-//!
-//! Somebody may remove, replace or damage files. Readers notice that when they reach such a file, and the
-//! writer at its next sync. The changes before it count as removed then.
-//!
-//! Changes are written at once, and synced before checkpoints and every second. An incomplete transaction at
-//! the end is cut off when the files are opened, as the log has it.
 
+mod kept;
 mod writer;
 
-use super::segment::{FeedRecord, HEADER, PREFIX, header};
 use crate::archive::images::Images;
 use crate::core::command::DbId;
-use crate::core::files::remove_if_there;
 use crate::core::lock::lock;
 use crate::db::registry::Registry;
 use crate::db::side_file::Durable;
 use crate::node::limits;
+pub(crate) use kept::{End, Kept, Over, next};
+pub(super) use kept::{FeedLookup, Segment};
 use serde::Serialize;
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Display;
-use std::fs::{File, create_dir_all, read_dir, remove_dir_all};
-use std::io::{self, BufReader, Read as _, Write as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{create_dir_all, read_dir, remove_dir_all};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -79,63 +73,6 @@ struct All {
     troubles: BTreeMap<DbId, String>,
     /// How often each feed has begun again.
     gaps: BTreeMap<DbId, u64>,
-}
-
-/// The progress of a feed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct End {
-    /// Its last transaction, or the entry after which it begins.
-    pub(crate) index: u64,
-    /// The time of that, in milliseconds since 1970.
-    pub(crate) time: u64,
-    /// Whether it has ended.
-    pub(crate) over: Option<Over>,
-}
-
-/// Why a feed has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Over {
-    /// The database was dropped by this entry.
-    Dropped(u64),
-    /// Changes after this entry are missing.
-    Gap,
-}
-
-/// A file of a feed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Segment {
-    /// The entry after which it begins.
-    pub(super) first: u64,
-    /// Its size, up to the end of the last transaction.
-    pub(super) bytes: u64,
-}
-
-/// The stored changes of a database, without a gap.
-#[derive(Debug)]
-pub(crate) struct Kept {
-    pub(crate) id: DbId,
-    directory: PathBuf,
-    files: Mutex<Files>,
-    end: watch::Sender<End>,
-    pub(super) readers: AtomicUsize,
-}
-
-/// The place of the changes after an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FeedLookup {
-    /// They begin in this file; `true` for the last file.
-    In(Segment, bool),
-    /// There are none yet.
-    Nowhere,
-    /// They were removed. The oldest stored changes are those after this entry.
-    Gone(u64),
-}
-
-#[derive(Debug, Default)]
-struct Files {
-    /// The entry after which all begins.
-    oldest: u64,
-    all: VecDeque<Segment>,
 }
 
 /// The feeds in `/status`.
@@ -336,7 +273,8 @@ impl Feeds {
 
     pub(crate) fn status(&self, registry: &Registry) -> FeedsStatus {
         let all = lock(&self.all);
-        let ids = all.kept.keys().chain(all.troubles.keys());
+        // After a gap, a feed may begin again only with its next transaction or reader.
+        let ids: BTreeSet<_> = all.kept.keys().chain(all.gaps.keys()).collect();
         let of = |id: &DbId| {
             let kept = all.kept.get(id);
             Some(FeedStatus {
@@ -349,178 +287,21 @@ impl Feeds {
                 trouble: all.troubles.get(id).cloned(),
             })
         };
-        FeedsStatus { index: *self.position.borrow(), databases: ids.filter_map(of).collect() }
+        FeedsStatus { index: *self.position.borrow(), databases: ids.into_iter().filter_map(of).collect() }
     }
-}
-
-impl Kept {
-    fn new(id: DbId, directory: &Path, files: Files, end: End) -> Kept {
-        let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
-        Kept { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
-    }
-
-    /// Begins after an entry.
-    fn begin(id: DbId, directory: &Path, first: u64) -> Kept {
-        let _ = remove_dir_all(directory);
-        let files = Files { oldest: first, all: VecDeque::new() };
-        Kept::new(id, directory, files, End { index: first, time: 0, over: None })
-    }
-
-    /// Finds the changes that were stored before the node's last end, if there are any.
-    fn open(id: DbId, directory: &Path) -> io::Result<Option<Kept>> {
-        let entries = match read_dir(directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            entries => entries?,
-        };
-        let mut all = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            let name = entry.file_name();
-            let name = name.to_str().filter(|name| name.len() == NAME);
-            let first = name.and_then(|name| u64::from_str_radix(name, 16).ok());
-            all.extend(first.map(|first| (first, entry)));
-        }
-        all.sort_unstable_by_key(|(first, _)| *first);
-        let segment = |(first, entry): &(u64, std::fs::DirEntry)| {
-            entry.metadata().map(|metadata| Segment { first: *first, bytes: metadata.len() })
-        };
-        let mut all = all.iter().map(segment).collect::<io::Result<VecDeque<_>>>()?;
-        let (Some(oldest), Some(last)) = (all.front().map(|segment| segment.first), all.back_mut()) else {
-            return Ok(None);
-        };
-        let (end, bytes) = mend(&path(directory, last.first), id, last.first)?;
-        last.bytes = bytes;
-        Ok(Some(Kept::new(id, directory, Files { oldest, all }, end)))
-    }
-
-    /// Its progress.
-    pub(crate) fn end(&self) -> End {
-        *self.end.borrow()
-    }
-
-    /// The same, as it moves.
-    pub(crate) fn watch(&self) -> watch::Receiver<End> {
-        self.end.subscribe()
-    }
-
-    /// The entry after which all changes are stored.
-    pub(crate) fn oldest(&self) -> u64 {
-        lock(&self.files).oldest
-    }
-
-    fn bytes(&self) -> u64 {
-        lock(&self.files).all.iter().map(|segment| segment.bytes).sum()
-    }
-
-    /// The same once the oldest file is removed.
-    fn second(&self) -> u64 {
-        lock(&self.files).all.get(1).map_or(self.end().index, |segment| segment.first)
-    }
-
-    /// Removes the oldest file. False: there is none.
-    fn remove_first(&self, files: &mut Files) -> bool {
-        let Some(oldest) = files.all.pop_front() else { return false };
-        files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
-        let path = path(&self.directory, oldest.first);
-        let _ = remove_if_there(&path).inspect_err(|error| warn!("{}: {error}", path.display()));
-        true
-    }
-
-    /// Removes a missing or damaged file from the feed, with all before it. If it was the last one, the feed
-    /// begins again.
-    pub(super) fn lose(&self, first: u64, why: &dyn Display) {
-        let mut files = lock(&self.files);
-        // Otherwise it was removed as one of the oldest.
-        let Some(at) = files.all.iter().position(|segment| segment.first == first) else { return };
-        warn!(
-            "{}: {why}; the changes up to there are no longer kept",
-            path(&self.directory, first).display()
-        );
-        if at + 1 < files.all.len() {
-            (0..=at).for_each(|_| _ = self.remove_first(&mut files));
-        } else {
-            drop(files);
-            self.end_with(Over::Gap);
-        }
-    }
-
-    /// Finds the changes after an entry.
-    pub(super) fn after(&self, index: u64) -> FeedLookup {
-        let files = lock(&self.files);
-        match files.all.iter().rposition(|segment| segment.first <= index) {
-            _ if index < files.oldest => FeedLookup::Gone(files.oldest),
-            Some(at) => FeedLookup::In(files.all[at], at + 1 == files.all.len()),
-            None => FeedLookup::Nowhere,
-        }
-    }
-
-    pub(super) fn open_file(&self, segment: Segment) -> io::Result<File> {
-        File::open(path(&self.directory, segment.first))
-    }
-
-    fn end_with(&self, over: Over) {
-        self.end.send_modify(|end| end.over = Some(over));
-    }
-}
-
-/// Letters in the name of a file.
-const NAME: usize = 16;
-
-fn path(directory: &Path, first: u64) -> PathBuf {
-    directory.join(format!("{first:016x}"))
-}
-
-/// Cuts off an incomplete transaction in a feed's last file, and returns the file's state.
-fn mend(path: &Path, id: DbId, first: u64) -> io::Result<(End, u64)> {
-    let file = File::options().read(true).write(true).open(path)?;
-    let length = file.metadata()?.len();
-    let mut end = (End { index: first, time: 0, over: None }, HEADER);
-    let mut from = BufReader::new(&file);
-    let mut head = vec![0; HEADER as usize];
-    if length < HEADER {
-        // It was just created.
-        (&file).write_all(&header(id.0, first))?;
-        return Ok(end);
-    }
-    from.read_exact(&mut head)?;
-    if head != header(id.0, first) {
-        let why = "it is damaged, or another version of Quire wrote it";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
-    }
-    let mut at = HEADER;
-    while let Some((record, length)) = next(&mut from, length - at)? {
-        at += length;
-        if !record.more {
-            end = (End { index: record.index, time: record.time, over: None }, at);
-        }
-    }
-    file.set_len(end.1)?;
-    Ok(end)
-}
-
-/// The next record and its length, if it is complete; `left` is the number of remaining bytes.
-pub(crate) fn next(from: &mut impl io::Read, left: u64) -> io::Result<Option<(FeedRecord, u64)>> {
-    let mut prefix = [0; PREFIX];
-    if left < PREFIX as u64 {
-        return Ok(None);
-    }
-    from.read_exact(&mut prefix)?;
-    let (length, crc) = FeedRecord::prefix(prefix);
-    if left - (PREFIX as u64) < length as u64 {
-        return Ok(None);
-    }
-    let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes)?;
-    Ok(FeedRecord::decode(bytes, crc).map(|record| (record, (PREFIX + length) as u64)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tail::{Tail, TailItem};
+    use super::kept::path;
     use super::*;
+    use crate::db::regressions::created;
     use crate::db::side_file::Stamp;
+    use crate::feed::segment::FeedRecord;
     use quire_raft::LogPosition;
     use quire_vfs::format::checksum::DbChecksum;
+    use std::fs::File;
 
     const ID: DbId = DbId(4);
 
@@ -633,6 +414,24 @@ mod tests {
         assert_eq!((kept.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
         write(&mut FeedWriter::new(kept.clone(), &feeds), 9, 10);
         assert_eq!(read(&mut Tail::new(kept, 8)), (vec![9], TailItem::Wait));
+    }
+
+    /// Status and metrics left out a feed between its gap and its next transaction, and the gap with it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_gap_stays_counted_while_the_database_is_quiet() {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, database) = created(dir.path()).await;
+        let feeds = Feeds::new(dir.path(), 64 << 20);
+        let status = || {
+            let all = feeds.status(&registry).databases;
+            all.into_iter().map(|feed| (feed.gaps, feed.trouble)).collect::<Vec<_>>()
+        };
+        feeds.gap(database.id, MISSING);
+        assert_eq!(status(), [(1, Some(MISSING.to_owned()))]);
+        feeds.retry();
+        assert_eq!(status(), [(1, None)]);
+        feeds.of(database.id, &database.stored()).unwrap();
+        assert_eq!(status(), [(1, None)]);
     }
 
     /// A reader waited for ever where the next file was missing, and was told that there is nothing.

@@ -1,6 +1,7 @@
 //! Writes the files of a feed, and notices when somebody removes or replaces them.
 
-use super::{Feeds, Kept, MISSING, Segment, path, segment};
+use super::kept::{Kept, Segment, path};
+use super::{Feeds, MISSING, segment};
 use crate::core::files::sync_dir;
 use crate::core::lock::lock;
 use crate::feed::segment::{FeedRecord, HEADER, header};
