@@ -156,18 +156,37 @@ fn a_reader_without_nodes_waits_and_says_so_once() {
 #[test]
 fn readers_go_on_after_somebody_has_removed_the_files() {
     let shop = Shop::start(1);
+    let remove = || std::fs::remove_dir_all(shop.test.node(1).dir.join("changes")).unwrap();
+    let await_beginning = |gaps: u64| {
+        let begun = retry(|| {
+            let feed = shop.test.node(1).feed();
+            ensure!(
+                feed["gaps"] == gaps && feed["trouble"].is_null(),
+                "no beginning after gap {gaps}: {feed}"
+            );
+            Ok(())
+        });
+        begun.unwrap();
+    };
     let follower = shop.follow(1, &["--follow"]);
     follower.begin();
-    shop.write("INSERT INTO item VALUES (1, 'tea')");
-    std::fs::remove_dir_all(shop.test.node(1).dir.join("changes")).unwrap();
-    follower.until(shop.write("INSERT INTO item VALUES (2, 'coffee')"));
-    let begins_anew = || {
-        let feed = shop.test.node(1).feed();
-        feed["gaps"] == 1 && feed["trouble"].is_null()
-    };
-    wait("another beginning", begins_anew).unwrap();
-    let lines = follower.until(shop.write("INSERT INTO item VALUES (3, 'cocoa')"));
-    assert_eq!(ids(&lines), [1, 2, 3]);
+    // Only then does the feed have a file to lose.
+    follower.until(shop.write("INSERT INTO item VALUES (1, 'tea')"));
+
+    // While nothing is written, a new reader notices, and one that has all changes goes on.
+    remove();
+    let newcomer = shop.follow(1, &["--follow", "--from", "0"]);
+    await_beginning(1);
+    drop(newcomer);
+    assert_eq!(ids(&follower.until(shop.write("INSERT INTO item VALUES (2, 'coffee')"))), [1, 2]);
+    drop(follower);
+
+    // Without readers, the node notices when it syncs. The changes up to there are gone.
+    remove();
+    let lost = shop.write("INSERT INTO item VALUES (3, 'cocoa')");
+    await_beginning(2);
+    let follower = shop.follow(1, &["--follow", "--from", &lost.to_string()]);
+    assert_eq!(ids(&follower.until(shop.write("INSERT INTO item VALUES (4, 'milk')"))), [4]);
 }
 
 /// It stayed until there was something to print.
