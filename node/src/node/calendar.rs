@@ -30,10 +30,10 @@ struct Dates {
     /// Entries with their times. Entries between them are up to [`APART`] later.
     all: VecDeque<(u64, u64)>,
     last: u64,
-    /// The log's time, and the instant at which it was right.
-    log: Option<(Instant, u64)>,
+    /// The log's time.
+    log: Option<SteadyClock>,
     /// The time as of the last comparison with other nodes' clocks.
-    compared: Option<(Instant, u64)>,
+    compared: Option<SteadyClock>,
     /// How far this node's clock was behind most others by then, in milliseconds.
     behind: i64,
     warned: Option<Instant>,
@@ -42,31 +42,38 @@ struct Dates {
 impl Dates {
     fn now(&self) -> u64 {
         match (self.compared, self.log) {
-            (Some(compared), _) => since(compared),
+            (Some(compared), _) => compared.now(),
             // The log's time continues until the first comparison.
-            (None, Some(log)) => unix_millis().min(since(log)),
+            (None, Some(log)) => unix_millis().min(log.now()),
             (None, None) => unix_millis(),
         }
     }
 }
 
-/// The present time, if it was `time` at `at`.
-fn since((at, time): (Instant, u64)) -> u64 {
-    time + clock::since(at).as_millis() as u64
+/// A time that continues evenly, whoever sets the wall clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SteadyClock {
+    began: Instant,
+    time: u64,
 }
 
-/// This node's wall clock, read once and continued evenly, so that setting it doesn't spoil a comparison.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SteadyClock((Instant, u64));
-
 impl SteadyClock {
+    fn starting_at(time: u64) -> SteadyClock {
+        SteadyClock { began: clock::now(), time }
+    }
+
+    /// This node's wall clock, read once, so that setting it doesn't spoil a comparison.
     pub(crate) fn read() -> SteadyClock {
-        SteadyClock((clock::now(), unix_millis()))
+        SteadyClock::starting_at(unix_millis())
+    }
+
+    fn now(self) -> u64 {
+        self.time + clock::since(self.began).as_millis() as u64
     }
 
     /// How far a time is ahead of this clock, in milliseconds.
     pub(crate) fn until(self, time: u64) -> i64 {
-        time as i64 - since(self.0) as i64
+        time as i64 - self.now() as i64
     }
 }
 
@@ -78,8 +85,8 @@ impl Calendar {
         let time = date.unwrap_or(now).max(dates.last);
         dates.last = time;
         // Only if it is ahead, as each new start loses a fraction of a millisecond.
-        if dates.log.is_none_or(|log| since(log) < time) {
-            dates.log = Some((clock::now(), time));
+        if dates.log.is_none_or(|log| log.now() < time) {
+            dates.log = Some(SteadyClock::starting_at(time));
         }
         if time > now + AHEAD && dates.warned.is_none_or(|at| clock::since(at) > WARN) {
             dates.warned = Some(clock::now());
@@ -105,7 +112,7 @@ impl Calendar {
 
     /// The time of the last transaction, continued from when this node took it.
     pub(crate) fn of_log(&self) -> Option<u64> {
-        lock(&self.0).log.map(since)
+        lock(&self.0).log.map(SteadyClock::now)
     }
 
     /// Whether this node's clock has been compared with others, and wasn't set since then.
@@ -118,7 +125,7 @@ impl Calendar {
     /// Corrects this node's clock, which is this many milliseconds behind most others.
     pub(crate) fn correct(&self, own: SteadyClock, behind: i64) {
         let mut dates = lock(&self.0);
-        dates.compared = Some((clock::now(), since(own.0).saturating_add_signed(behind)));
+        dates.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));
         let before = std::mem::replace(&mut dates.behind, behind);
         drop(dates);
         if before.abs_diff(behind) > AHEAD {
@@ -204,7 +211,7 @@ mod tests {
         calendar.correct(SteadyClock::read(), 0);
         assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
         // As if the clock had been set by a day.
-        lock(&calendar.0).compared = Some((clock::now(), unix_millis() - 86_400_000));
+        lock(&calendar.0).compared = Some(SteadyClock::starting_at(unix_millis() - 86_400_000));
         assert!(!calendar.is_compared() && calendar.now() + 50_000 < unix_millis());
         calendar.correct(SteadyClock::read(), 0);
         assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
@@ -215,7 +222,7 @@ mod tests {
     #[test]
     fn a_correction_applies_to_the_clock_that_was_compared() {
         let calendar = Calendar::default();
-        let compared = SteadyClock((clock::now(), unix_millis() - 7_200_000));
+        let compared = SteadyClock::starting_at(unix_millis() - 7_200_000);
         calendar.correct(compared, 7_200_000);
         assert!(calendar.now().abs_diff(unix_millis()) < 60_000);
         assert!(!calendar.is_compared(), "the new clock is compared anew");
