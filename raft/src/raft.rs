@@ -516,17 +516,27 @@ impl Raft {
     }
 
     /// The index for [`Raft::purge`] that frees as much disk as possible, while `retain_bytes` bytes of
-    /// records (as in [`Raft::bytes_after`]) stay after it and all entries above `durable` stay. So do the entries
-    /// after a snapshot that a member is getting, up to [`Limits::after_snapshot_bytes`](crate::Limits::after_snapshot_bytes).
+    /// records (as in [`Raft::bytes_after`]) stay after it and all entries above [`Raft::purgeable`] stay.
     ///
     /// Disk is given back in whole segments. So this is the last entry before the first one of a segment, and any
     /// higher index within the bounds would free nothing more. `None` when not even one segment would be freed. From memory;
     /// there are no errors.
     pub fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
+        self.inner.log.purge_point(self.purgeable(durable), retain_bytes)
+    }
+
+    /// The highest index up to `durable` that may be purged. The entries after a snapshot that a member is getting
+    /// stay, up to [`Limits::after_snapshot_bytes`](crate::Limits::after_snapshot_bytes).
+    pub fn purgeable(&self, durable: u64) -> u64 {
         let Inner { log, links, config, .. } = &*self.inner;
-        let offered =
-            links.offers.oldest(|index| log.bytes_after(*index) <= config.limits.after_snapshot_bytes);
-        log.purge_point(offered.map_or(durable, |index| index.min(durable)), retain_bytes)
+        let is_kept = |index: &u64| {
+            let is_kept = log.bytes_after(*index) <= config.limits.after_snapshot_bytes;
+            if !is_kept {
+                tracing::warn!(index, "writes outpace a transfer: the member will need another one");
+            }
+            is_kept
+        };
+        links.offers.oldest(is_kept).map_or(durable, |index| index.min(durable))
     }
 
     /// Sends a request to a member; its [`RequestHandler`] answers.
