@@ -52,6 +52,8 @@ use tracing::{debug, warn};
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
 pub(super) const BRIEF: Duration = Duration::from_millis(100);
+/// The pause before a checkpoint that somebody waits for is tried again. Each attempt pauses the worker, and may sync.
+const AGAIN: Duration = Duration::from_millis(50);
 /// A WAL with this many times the usual limit is checkpointed on the worker.
 const CLOSE_FACTOR: u64 = 4;
 
@@ -72,7 +74,12 @@ impl Database {
         self.checkpoint_if_fed(PATIENCE)
     }
 
-    /// The same, with other patience for the change feed.
+    /// The same, but waits for readers and other checkpoints until the deadline. Blocks.
+    pub fn checkpoint_by(self: &Arc<Self>, deadline: Instant) -> Result<bool, DbError> {
+        try_until(deadline, || self.checkpoint())
+    }
+
+    /// Makes a checkpoint, with this patience for the change feed.
     pub(super) fn checkpoint_if_fed(self: &Arc<Self>, patience: Duration) -> Result<bool, DbError> {
         self.state().growth.checkpoint_begins();
         if !self.durable().1 {
@@ -190,15 +197,11 @@ impl Database {
         if let Some(why) = self.unreadable() {
             return Err(self.io("hashing it", &format!("it {why}")));
         }
-        let deadline = Instant::now() + PATIENCE;
-        while !self.checkpoint_all()? {
-            if Instant::now() >= deadline {
-                return Err(self.io(
-                    "checkpointing it for a verification",
-                    "a reader of an old snapshot or another checkpoint is in the way",
-                ));
-            }
-            std::thread::sleep(Duration::from_millis(20));
+        if !try_until(Instant::now() + PATIENCE, || self.checkpoint_all())? {
+            return Err(self.io(
+                "checkpointing it for a verification",
+                "a reader of an old snapshot or another checkpoint is in the way",
+            ));
         }
         let size = self.holder.file_size()?;
         let expected = u64::from(self.pages()) * u64::from(self.page_size.get());
@@ -377,6 +380,17 @@ impl Database {
         let hash = self.files().side.read_hash(page)?;
         Ok(hash == page_hash(page, out))
     }
+}
+
+/// Repeats a checkpoint that something prevents. False: it is still prevented at the deadline.
+fn try_until(deadline: Instant, attempt: impl Fn() -> Result<bool, DbError>) -> Result<bool, DbError> {
+    while !attempt()? {
+        if Instant::now() >= deadline {
+            return Ok(false);
+        }
+        std::thread::sleep(AGAIN);
+    }
+    Ok(true)
 }
 
 /// Whether the database file has all frames of a WAL up to this one. False while a writer publishes, or after

@@ -28,6 +28,8 @@ const MAX_REPLAY: u64 = 256 << 20;
 const HELD_UP: Duration = Duration::from_secs(1);
 /// The pause after a checkpoint that failed: a full disk is not emptied in a second.
 const FAILED: Duration = Duration::from_secs(10);
+/// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
+const ON_REQUEST: Duration = Duration::from_secs(10);
 /// Most bytes of log that are kept for the change feed.
 const MAX_FEED: u64 = 1 << 30;
 
@@ -170,26 +172,32 @@ fn read(node: &Node) -> u64 {
     archived.into_iter().chain(fed).min().unwrap_or(u64::MAX)
 }
 
-/// Checkpoints all databases, stores the manifest, and returns the databases that could not be checkpointed. Blocks.
-pub(crate) fn checkpoint_all(node: &Node) -> Vec<Arc<Database>> {
-    let mut failed = node.registry().open_ones();
-    failed.retain(|database| !checkpoint(database).unwrap_or(false));
+/// Checkpoints all databases, and stores the manifest. Waits for readers and other checkpoints until the deadline.
+/// The error names the first database that was left out. Blocks.
+pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), String> {
+    let mut result = Ok(());
+    for database in node.registry().open_ones() {
+        let name = &database.name;
+        result = result.and(match database.checkpoint_by(deadline) {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(format!("{name} can't be checkpointed now: a long read may be in the way; try again"))
+            }
+            Err(error) => Err(format!("the checkpoint of {name} failed: {error}")),
+        });
+    }
     store_manifest(node);
-    failed
+    result
 }
 
 /// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
 /// `trailing` ones. False if there is nothing to purge.
 pub(crate) async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, String> {
-    let ours = node.clone();
-    let failed = spawn_blocking(move || checkpoint_all(&ours)).await;
-    let failed = failed.map_err(|_| "the checkpoint failed; the node's log says why".to_owned())?;
-    if let Some(database) = failed.first() {
-        let name = &database.name;
-        return Err(format!("{name} can't be checkpointed now: a reader is in the way; try again"));
-    }
+    let (ours, deadline) = (node.clone(), std::time::Instant::now() + ON_REQUEST);
+    let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
+    done.map_err(|_| "the checkpoint failed; the node's log says why")??;
     let durable = node.machine().durable().map_or(0, |position| position.index);
-    let upto = durable.min(read(node)).saturating_sub(trailing);
+    let upto = node.raft().purgeable(durable.min(read(node))).saturating_sub(trailing);
     if upto <= node.raft_status().purged_index.unwrap_or(0) {
         return Ok(false);
     }

@@ -399,9 +399,10 @@ fn an_archive_that_is_away_gets_what_it_missed() {
         archived.checkpoint(leader);
         if gaps > 0 {
             // The leader keeps what it is about to send to the node that was away.
-            let purged =
-                || archived.scene.test.node(leader).raft()["purged_index"].as_u64() >= Some(entries[0]);
-            archived.scene.test.wait("the log to be purged", purged);
+            archived.scene.test.wait("the log to be purged", || {
+                archived.checkpoint(leader);
+                archived.scene.test.node(leader).raft()["purged_index"].as_u64() >= Some(entries[0])
+            });
         }
         std::fs::remove_file(folder).unwrap();
         std::fs::rename(&away, folder).unwrap();

@@ -3,9 +3,11 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+use anyhow::ensure;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::patience;
+use quire_tests::http::post;
+use quire_tests::{patience, retry};
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -89,6 +91,41 @@ impl Reader {
         self.stop.store(true, Ordering::Relaxed);
         assert!(self.thread.join().unwrap() > 0);
     }
+}
+
+/// `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
+#[test]
+fn a_checkpoint_on_request_waits_for_a_read_to_end() {
+    let test = TestCluster::steady(1, &["--log info,quire_node::db::checkpoint=debug"]);
+    let (writer, reader) = (open(&test, 1), open(&test, 1));
+    create(&writer);
+    let begin_reading = || {
+        reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
+        fill(&writer, 1);
+    };
+    let address = &test.node(1).http;
+    let ask = || post(address, "/snapshot", "");
+
+    begin_reading();
+    let refused = ask();
+    assert!(refused.status == 503 && refused.body.contains("store can't be checkpointed now"), "{refused:?}");
+    reader.execute_batch("COMMIT").unwrap();
+
+    // On a busy machine, the node may give up before the read ends.
+    let waited = retry(|| {
+        begin_reading();
+        let attempts = || log(&test, 1).matches("done=false").count();
+        let before = attempts();
+        let answer = thread::scope(|scope| {
+            let asked = scope.spawn(ask);
+            test.wait("a first attempt", || attempts() > before || asked.is_finished());
+            reader.execute_batch("COMMIT").unwrap();
+            asked.join().unwrap()
+        });
+        ensure!(answer.status == 200, "{answer:?}");
+        Ok(())
+    });
+    waited.unwrap();
 }
 
 #[test]
