@@ -4,9 +4,10 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use anyhow::ensure;
+use nix::sys::signal::Signal;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::http::post;
+use quire_tests::http::{post, snapshot};
 use quire_tests::{patience, retry};
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::FileExt;
@@ -126,6 +127,37 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
         Ok(())
     });
     waited.unwrap();
+}
+
+/// `POST /snapshot` purged the entries that a member needed after its transfer, so it needed another one.
+#[test]
+fn a_purge_on_request_spares_what_follows_a_transfer() {
+    // On a busy machine, the transfer may end before the pause, or time out during it.
+    let spared = retry(|| {
+        let mut test = TestCluster::steady(1, &[]);
+        let writer = open(&test, 1);
+        create(&writer);
+        fill(&writer, 100);
+        let address = test.node(1).http.clone();
+        test.wait("a purge", || snapshot(&address, "").status == 204);
+
+        let new = test.cluster.add().unwrap();
+        test.node_mut(new).flags = test.node(1).flags.clone();
+        test.start_node(new);
+        let transfers = || log(&test, new).matches("receiving a snapshot").count();
+        test.wait("a transfer", || transfers() > 0);
+        test.node(new).signal(Signal::SIGSTOP).unwrap();
+        ensure!(!log(&test, new).contains("state of another node installed"), "the transfer has ended");
+        fill(&writer, 1);
+        snapshot(&address, "");
+        test.node(new).signal(Signal::SIGCONT).unwrap();
+
+        test.wait_voters(&[1, new]);
+        test.assert_identical(NAME, QUERIES);
+        ensure!(transfers() == 1, "{}", log(&test, new));
+        Ok(())
+    });
+    spared.unwrap();
 }
 
 #[test]
