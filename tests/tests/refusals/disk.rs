@@ -5,7 +5,7 @@ use quire_node::cli::local::LocalNode;
 use quire_tests::admin::quire;
 use quire_tests::cluster::{NodeState as _, STEADY, TestCluster};
 use quire_tests::hosts::{Host, Program, skip, stock};
-use quire_tests::http::get;
+use quire_tests::http::{get, snapshot};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -188,11 +188,14 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
     host.sql("CREATE TABLE t(a)").unwrap();
     host.sql("INSERT INTO t VALUES (1)").unwrap();
-    // Of the last MiB, half stays: what is small enough could still be written.
-    let left = nix::sys::statvfs::statvfs(&db).unwrap();
-    let left = left.blocks_available() * left.fragment_size();
     let ballast = db.join("ballast");
-    std::fs::write(&ballast, vec![1; left as usize - (512 << 10)]).unwrap();
+    // Of the last MiB, half stays: what is small enough could still be written.
+    let fill = || {
+        let left = nix::sys::statvfs::statvfs(&db).unwrap();
+        let left = left.blocks_available() * left.fragment_size();
+        std::fs::write(&ballast, vec![1; left as usize - (512 << 10)]).unwrap();
+    };
+    fill();
     let metrics = |line: &str| get(&test.node(1).http, "/metrics").body.contains(line);
     let is_full = || {
         let ready = get(&test.node(1).http, "/readyz");
@@ -216,6 +219,15 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     test.wait("the node to find room again", has_room);
     host.sql("INSERT INTO t VALUES (3)").unwrap();
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1", "3"]);
+
+    // `POST /snapshot` blamed a reader. This one only keeps the pages in the WAL until the disk is full.
+    let reader = test.open(1, "app");
+    reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
+    host.sql("INSERT INTO t VALUES (randomblob(900000))").unwrap();
+    fill();
+    reader.execute_batch("COMMIT").unwrap();
+    let refused = snapshot(&test.node(1).http, "");
+    assert!(refused.status == 503 && refused.body.contains("disk is full"), "{refused:?}");
 }
 
 /// What was received on a disk that is too small is kept; the rest comes once there is room, and meanwhile the source
