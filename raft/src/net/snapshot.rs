@@ -62,7 +62,6 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let index = snapshot.meta.last_log_id.map(|l| l.index());
-    tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
     let stalled = || {
         let action = RPCTypes::InstallSnapshot;
         StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL })
@@ -72,6 +71,7 @@ pub(crate) async fn send(
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
         let (mut send, mut recv) = opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
         // Only now, as a member that is down needs nothing yet.
+        tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
         within(TRANSFER, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
