@@ -240,7 +240,8 @@ impl<'a> Nemesis<'a> {
                 }
                 Begun::Removing { id, slot } => self.replace(id, slot)?,
                 Begun::Replica(id) => {
-                    self.nodes.until("a read replica to be a member", |nodes| member(nodes, id))?;
+                    self.nodes
+                        .until("a read replica to be a member", |nodes| is_member(nodes, id) == Some(true))?;
                     self.gone(id)?;
                 }
             }
@@ -251,11 +252,11 @@ impl<'a> Nemesis<'a> {
     /// Removes a member, which may have been removed already, and its process.
     fn gone(&mut self, id: u64) -> anyhow::Result<()> {
         self.nodes.until(&format!("node {id} to be removed"), |nodes| {
-            let is_member = member(nodes, id);
-            if is_member {
+            let is_gone = is_member(nodes, id) == Some(false);
+            if !is_gone {
                 ask_to_remove(nodes, id);
             }
-            !is_member
+            is_gone
         })?;
         self.nodes.forget(id)
     }
@@ -287,11 +288,10 @@ fn ask_to_remove(nodes: &Nodes, id: u64) {
     let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, Duration::from_secs(20)));
 }
 
-/// Whether a node is a member, as the leader has it; also if nobody can be asked.
-fn member(nodes: &Nodes, id: u64) -> bool {
-    let leader = nodes.leader().and_then(|leader| nodes.cluster.node(leader).ok());
-    let members = leader.map(|leader| leader.store()["nodes"].take()).unwrap_or_default();
-    members.as_array().is_none_or(|all| all.iter().any(|node| node["id"] == id.to_string().as_str()))
+/// Whether a node is a member, as the leader has it. `None` while no leader answers.
+fn is_member(nodes: &Nodes, id: u64) -> Option<bool> {
+    let store = nodes.cluster.node(nodes.leader()?).ok()?.store();
+    Some(store["nodes"].as_array()?.iter().any(|node| node["id"] == id.to_string().as_str()))
 }
 
 /// Sends a signal to an app; false if it doesn't run.
