@@ -78,7 +78,7 @@ mod queue;
 pub mod recovering;
 pub mod registry;
 #[cfg(test)]
-pub(crate) mod regressions;
+mod regressions;
 mod renewal;
 pub mod replace;
 pub mod schema;

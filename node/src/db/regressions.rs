@@ -55,7 +55,7 @@ pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 }
 
 /// A registry with a database that was created by entry 1.
-pub(crate) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
+pub(super) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
     let keep = Keep { most: 16, idle: Duration::from_secs(60) };
     let registry = Arc::new(Registry::new(dir, context(), keep).unwrap());
     assert!(registry.create(at(1), "x", SIZE).unwrap());

@@ -296,12 +296,15 @@ mod tests {
     use super::super::tail::{Tail, TailItem};
     use super::kept::path;
     use super::*;
-    use crate::db::regressions::created;
+    use crate::db::context::Context;
+    use crate::db::registry::Keep;
     use crate::db::side_file::Stamp;
     use crate::feed::segment::FeedRecord;
     use quire_raft::LogPosition;
+    use quire_vfs::format::PageSize;
     use quire_vfs::format::checksum::DbChecksum;
     use std::fs::File;
+    use std::time::Duration;
 
     const ID: DbId = DbId(4);
 
@@ -420,17 +423,20 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_gap_stays_counted_while_the_database_is_quiet() {
         let dir = tempfile::tempdir().unwrap();
-        let (registry, database) = created(dir.path()).await;
+        crate::db::sql::register().unwrap();
+        let keep = Keep { most: 1, idle: Duration::from_secs(60) };
+        let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
+        assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT).unwrap());
         let feeds = Feeds::new(dir.path(), 64 << 20);
         let status = || {
             let all = feeds.status(&registry).databases;
             all.into_iter().map(|feed| (feed.gaps, feed.trouble)).collect::<Vec<_>>()
         };
-        feeds.gap(database.id, MISSING);
+        feeds.gap(ID, MISSING);
         assert_eq!(status(), [(1, Some(MISSING.to_owned()))]);
         feeds.retry();
         assert_eq!(status(), [(1, None)]);
-        feeds.of(database.id, &database.stored()).unwrap();
+        feeds.of(ID, &stored(4)).unwrap();
         assert_eq!(status(), [(1, None)]);
     }
 

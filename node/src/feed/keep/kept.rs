@@ -54,7 +54,7 @@ pub(in crate::feed) struct Segment {
 pub(crate) struct Kept {
     pub(crate) id: DbId,
     pub(super) directory: PathBuf,
-    pub(super) files: Mutex<Files>,
+    pub(super) files: Mutex<KeptFiles>,
     pub(super) end: watch::Sender<End>,
     pub(in crate::feed) readers: AtomicUsize,
 }
@@ -71,14 +71,14 @@ pub(in crate::feed) enum FeedLookup {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(super) struct KeptFiles {
     /// The entry after which all begins.
     oldest: u64,
     pub(super) all: VecDeque<Segment>,
 }
 
 impl Kept {
-    fn new(id: DbId, directory: &Path, files: Files, end: End) -> Kept {
+    fn new(id: DbId, directory: &Path, files: KeptFiles, end: End) -> Kept {
         let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
         Kept { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
     }
@@ -86,7 +86,7 @@ impl Kept {
     /// Begins after an entry.
     pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> Kept {
         let _ = remove_dir_all(directory);
-        let files = Files { oldest: first, all: VecDeque::new() };
+        let files = KeptFiles { oldest: first, all: VecDeque::new() };
         Kept::new(id, directory, files, End { index: first, time: 0, over: None })
     }
 
@@ -114,7 +114,7 @@ impl Kept {
         };
         let (end, bytes) = mend(&path(directory, last.first), id, last.first)?;
         last.bytes = bytes;
-        Ok(Some(Kept::new(id, directory, Files { oldest, all }, end)))
+        Ok(Some(Kept::new(id, directory, KeptFiles { oldest, all }, end)))
     }
 
     /// Its progress.
@@ -142,7 +142,7 @@ impl Kept {
     }
 
     /// Removes the oldest file. False: there is none.
-    pub(super) fn remove_first(&self, files: &mut Files) -> bool {
+    pub(super) fn remove_first(&self, files: &mut KeptFiles) -> bool {
         let Some(oldest) = files.all.pop_front() else { return false };
         files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
         let path = path(&self.directory, oldest.first);
