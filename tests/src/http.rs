@@ -83,7 +83,7 @@ pub fn post(address: &str, path: &str, body: &str) -> Answer {
     request(address, "POST", path, &[], body.as_bytes()).unwrap()
 }
 
-/// Has a node checkpoint its databases and purge its log. Asks again if the node has waited in vain, as on a busy machine.
+/// Has a node checkpoint its databases and purge its log. Retries if the checkpoint times out, as on a busy machine.
 pub fn snapshot(address: &str, query: &str) -> Answer {
     let taken = crate::retry(|| {
         let answer = post(address, &format!("/snapshot{query}"), "");

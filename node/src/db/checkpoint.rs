@@ -34,7 +34,7 @@ use super::sql;
 use super::view::Rest;
 use crate::core::lock::try_lock;
 use crate::core::text::hex;
-use crate::core::{blocking, holds};
+use crate::core::{blocking, clock, holds};
 use quire_vfs::fault;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::wal::Salts;
@@ -52,8 +52,10 @@ use tracing::{debug, warn};
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
 pub(super) const BRIEF: Duration = Duration::from_millis(100);
-/// The pause before a checkpoint that somebody waits for is tried again. Each attempt pauses the worker, and may sync.
+/// The pause between attempts at a checkpoint beside commits. Each attempt pauses the worker, and may sync.
 const AGAIN: Duration = Duration::from_millis(50);
+/// The same on the worker, where writers wait meanwhile.
+const AGAIN_ON_WORKER: Duration = Duration::from_millis(20);
 /// A WAL with this many times the usual limit is checkpointed on the worker.
 const CLOSE_FACTOR: u64 = 4;
 
@@ -76,7 +78,7 @@ impl Database {
 
     /// The same, but waits for readers and other checkpoints until the deadline. Blocks.
     pub fn checkpoint_by(self: &Arc<Self>, deadline: Instant) -> Result<bool, DbError> {
-        try_until(deadline, || self.checkpoint())
+        try_until(deadline, AGAIN, || self.checkpoint())
     }
 
     /// Makes a checkpoint, with this patience for the change feed.
@@ -197,7 +199,7 @@ impl Database {
         if let Some(why) = self.unreadable() {
             return Err(self.io("hashing it", &format!("it {why}")));
         }
-        if !try_until(Instant::now() + PATIENCE, || self.checkpoint_all())? {
+        if !try_until(clock::now() + PATIENCE, AGAIN_ON_WORKER, || self.checkpoint_all())? {
             return Err(self.io(
                 "checkpointing it for a verification",
                 "a reader of an old snapshot or another checkpoint is in the way",
@@ -383,12 +385,16 @@ impl Database {
 }
 
 /// Repeats a checkpoint that something prevents. False: it is still prevented at the deadline.
-fn try_until(deadline: Instant, attempt: impl Fn() -> Result<bool, DbError>) -> Result<bool, DbError> {
+fn try_until(
+    deadline: Instant,
+    pause: Duration,
+    attempt: impl Fn() -> Result<bool, DbError>,
+) -> Result<bool, DbError> {
     while !attempt()? {
-        if Instant::now() >= deadline {
+        if clock::now() >= deadline {
             return Ok(false);
         }
-        std::thread::sleep(AGAIN);
+        blocking::sleep(pause);
     }
     Ok(true)
 }

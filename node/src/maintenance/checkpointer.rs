@@ -5,6 +5,7 @@
 //! A checkpoint that couldn't begin is tried again after a pause. One that failed isn't tried earlier, even
 //! on request, as a full disk doesn't change that fast.
 
+use crate::core::clock;
 use crate::core::command::DbId;
 use crate::db::DbError;
 use crate::db::database::Database;
@@ -183,7 +184,10 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
             Ok(false) => {
                 Err(format!("{name} can't be checkpointed now: a long read may be in the way; try again"))
             }
-            Err(error) => Err(format!("the checkpoint of {name} failed: {error}")),
+            Err(error) => {
+                warn!(database = name, "checkpoint: {error}");
+                Err(format!("the checkpoint of {name} failed: {error}"))
+            }
         });
     }
     store_manifest(node);
@@ -193,7 +197,7 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
 /// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
 /// `trailing` ones. False if there is nothing to purge.
 pub(crate) async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, String> {
-    let (ours, deadline) = (node.clone(), std::time::Instant::now() + ON_REQUEST);
+    let (ours, deadline) = (node.clone(), clock::now() + ON_REQUEST);
     let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
     done.map_err(|_| "the checkpoint failed; the node's log says why")??;
     let durable = node.machine().durable().map_or(0, |position| position.index);

@@ -50,7 +50,7 @@ impl Dates {
     }
 }
 
-/// A time that continues evenly, whoever sets the wall clock.
+/// A monotonic clock, in milliseconds since 1970. Setting the wall clock leaves it unchanged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SteadyClock {
     began: Instant,

@@ -508,7 +508,7 @@ impl World {
         if let Some(live) = self.live(id) {
             note!(self, "node {id} checkpoints");
             let node = live.node.clone();
-            live.context.run_blocking(move || _ = checkpoint_all(&node, std::time::Instant::now()));
+            live.context.run_blocking(move || _ = checkpoint_all(&node, crate::core::clock::now()));
         }
     }
 
