@@ -136,7 +136,7 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 
 #[test]
 fn golden_frames() {
-    let names: [&[u8]; 3] = [b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
+    let names: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
     assert_eq!(crate::net::tls::ALPN, names, "frames of another form need another name");
     let hellos: Vec<u8> =
         [StreamKind::Call, StreamKind::Append, StreamKind::Request, StreamKind::Bulk, StreamKind::Snapshot]

@@ -166,6 +166,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// purged entries. Called on a runtime thread, so it copies no data.
     fn snapshot(&self) -> std::io::Result<(AppliedState, Bytes)>;
 
+    /// Converts a description from [`StateMachine::snapshot`] for a member that speaks version `protocol` of
+    /// the protocol between nodes. Called on a runtime thread, before each offer.
+    fn snapshot_for(&self, snapshot: Bytes, protocol: u8) -> std::io::Result<Bytes> {
+        let _ = protocol;
+        Ok(snapshot)
+    }
+
     /// Fetches from node `from` the parts of the described state that this node lacks, and stores them
     /// durably for [`StateMachine::install`]. It may also use them at once, as all of them are committed. It
     /// may take long, and may be dropped and called again at any time, so it should not fetch a part twice.

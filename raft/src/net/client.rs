@@ -208,7 +208,8 @@ impl RaftNetworkV2<C> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        snapshot::send(&self.bulk, &self.offers, (self.node, self.target), vote, snapshot, cancel).await
+        let nodes = (self.node, self.target);
+        snapshot::send(&self.bulk, &self.offers, &*self.machine, nodes, vote, snapshot, cancel).await
     }
 }
 

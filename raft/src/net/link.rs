@@ -273,7 +273,8 @@ impl Link {
         self.open_on(&connection, kind).await
     }
 
-    async fn open_on(
+    /// Opens a stream of a kind on a connection of this link.
+    pub(crate) async fn open_on(
         &self,
         connection: &Connection,
         kind: StreamKind,

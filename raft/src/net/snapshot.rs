@@ -14,8 +14,9 @@ use super::codec::{SnapshotAnswer, StreamKind, offer, read_offer, read_snapshot_
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Link;
 use super::server::{Server, gone, within};
-use crate::NodeId;
+use super::tls;
 use crate::types::{C, Snapshot, Vote};
+use crate::{NodeId, StateMachine};
 
 /// Longest offer: what describes a state, in bytes.
 const OFFER_BYTES: usize = 64 << 20;
@@ -56,9 +57,10 @@ impl Offers {
 pub(crate) async fn send(
     link: &Arc<Link>,
     offers: &Offers,
+    machine: &dyn StateMachine,
     (node, target): (NodeId, NodeId),
     vote: Vote,
-    snapshot: Snapshot,
+    mut snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let index = snapshot.meta.last_log_id.map(|l| l.index());
@@ -67,9 +69,19 @@ pub(crate) async fn send(
         StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL })
     };
     let exchange = async {
-        let opened = tokio::time::timeout(STALL, link.open(StreamKind::Snapshot)).await;
+        let opening = async {
+            let connection = link.connection().await?;
+            let stream = link.open_on(&connection, StreamKind::Snapshot).await?;
+            Ok::<_, String>((stream, tls::version(&connection)))
+        };
+        let opened = tokio::time::timeout(STALL, opening).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
-        let (mut send, mut recv) = opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
+        let ((mut send, mut recv), protocol) =
+            opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
+        snapshot.snapshot = machine.snapshot_for(snapshot.snapshot, protocol).map_err(|error| {
+            tracing::warn!(peer = target, protocol, %error, "snapshot can't be converted for the member");
+            StreamingError::from(Unreachable::from_string(error))
+        })?;
         // Only now, as a member that is down needs nothing yet.
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));

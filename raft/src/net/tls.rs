@@ -30,9 +30,10 @@ use crate::{ClusterKey, NodeId};
 /// |---|---|
 /// | 2 | packed appends (`pack.rs`), and the requests of nodes that came with them |
 /// | 3 | requests only |
+/// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]) |
 ///
 /// Each request of the node's says since which version it is known ([`crate::Message`]).
-pub(crate) const ALPN: [&[u8]; 3] = [b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
+pub(crate) const ALPN: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
 /// Since when appends are packed.
 const PACKED: u8 = 2;
 /// The name that every node's certificate has.
@@ -186,10 +187,10 @@ mod tests {
     #[test]
     fn certificates_name_their_node() {
         let key = ClusterKey::from_bytes([7; 32]);
-        let tls = Tls::new(&key, 42, 3).unwrap();
-        let again = Tls::new(&key, 43, 3).unwrap();
+        let tls = Tls::new(&key, 42, 4).unwrap();
+        let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(number_of), [3, 2, 1]);
+        assert_eq!(ALPN.map(number_of), [4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 

@@ -200,7 +200,7 @@ async fn only_holders_of_the_key_get_an_answer() {
     until("node 1 leads", || node.raft.status().state == ServerState::Leader).await;
     let good = request(9, b"ping");
 
-    let newest = client(issued("node-9.quire"), "quire-raft/3");
+    let newest = client(issued("node-9.quire"), "quire-raft/4");
     let nine = client(issued("node-9.quire"), "quire-raft/1");
     for endpoint in [&newest, &nine] {
         let answer = send(endpoint, node.addr, &good).await.unwrap();
@@ -228,7 +228,7 @@ async fn only_holders_of_the_key_get_an_answer() {
         ("one that names two", cluster(&["node-9.quire", "node-8.quire"], EVER), "quire-raft/1"),
         ("one that names node 0", cluster(&["node-0.quire"], EVER), "quire-raft/1"),
         ("the node's own certificate, without its key", Shows::Borrowed(theirs[0].to_vec()), "quire-raft/1"),
-        ("another protocol version", issued("node-9.quire"), "quire-raft/4"),
+        ("another protocol version", issued("node-9.quire"), "quire-raft/5"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
         let answer = send(&client(shows, alpn), node.addr, &good).await;
