@@ -6,6 +6,10 @@ pub mod abridged;
 pub mod command;
 #[path = "../../node/src/core/files.rs"]
 pub mod files;
+#[path = "../../node/src/core/head.rs"]
+pub mod head;
+#[path = "../../node/src/core/head_table.rs"]
+pub mod head_table;
 #[path = "../../node/src/core/lease.rs"]
 pub mod lease;
 #[path = "../../node/src/core/name.rs"]
@@ -14,5 +18,17 @@ pub mod name;
 pub mod recovery;
 #[path = "../../node/src/core/rows/mod.rs"]
 pub mod rows;
+#[path = "../../node/src/core/rule.rs"]
+pub mod rule;
+#[path = "../../node/src/core/run.rs"]
+pub mod run;
 #[path = "../../node/src/core/text.rs"]
 pub mod text;
+
+/// Only the simulation takes rules away.
+macro_rules! holds {
+    ($rule:ident) => {
+        true
+    };
+}
+pub(crate) use holds;

@@ -6,6 +6,7 @@ mod files;
 use crate::cluster::leases::message as writers;
 use crate::cluster::{PeerRequest, PeerResponse};
 use crate::core::command::{Command, DbId, Described, TransactionHead, date, date_of};
+use crate::core::head_table::HeadTable;
 use crate::core::lease::{Lease, Sign};
 use crate::db::incoming::{Incoming, Staging, Target, incoming_path};
 use crate::db::side_file::{Durable, Record, SideFile, Stamp, side_path};
@@ -97,17 +98,21 @@ fn golden_manifest() {
         ],
         removed: BTreeSet::new(),
         ahead: true,
+        heads: None,
     };
     let kept = golden("manifest-2", &manifest.encode());
     assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
     let manifest = Manifest { removed: BTreeSet::from([2, 6]), ..manifest };
     let kept = golden("manifest-3", &manifest.encode());
     assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
-    for (version, said) in [(4, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
+    let manifest = Manifest { heads: Some(HeadTable::example()), ..manifest };
+    let kept = golden("manifest-4", &manifest.encode());
+    assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
+    for (version, said) in [(5, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
         let mut other = kept.clone();
         other[8] = version;
         let why = Manifest::decode(&other).unwrap_err().to_string();
-        let found = format!("the manifest has version {version}, this build of Quire reads version 3: ");
+        let found = format!("the manifest has version {version}, this build of Quire reads version 4: ");
         assert!(why.contains(&found) && why.contains(said), "{why}");
     }
 }

@@ -32,7 +32,7 @@ use crate::gate::server::{self, SocketError};
 use crate::gate::takeover;
 use crate::maintenance::checkpointer::{self, checkpoint};
 use crate::maintenance::full_disk;
-use crate::maintenance::repair;
+use crate::maintenance::{repair, runs, seeds};
 use crate::node::access::{Access, AccessError};
 use crate::node::archived;
 use crate::node::identity::Identity;
@@ -285,6 +285,8 @@ pub(crate) fn begin(node: &Arc<Node>) {
     let _ = node.context().leases.set(leases);
     node.spawn(follow_leadership(node.clone()));
     node.spawn(become_ready(node.clone()));
+    node.spawn(seeds::verify(node.clone()));
+    node.spawn(runs::void_abandoned(node.clone()));
 }
 
 /// Makes the node part of a cluster, if it isn't: a new one, or the one it is told to join.

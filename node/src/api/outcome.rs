@@ -50,7 +50,7 @@ fn json(id: TxnId, outcome: TxnOutcome) -> Value {
 mod tests {
     use super::*;
     use crate::cluster::outcome::{Evidence, look_up};
-    use crate::core::head::Fate;
+    use crate::core::heads::Fate;
 
     fn told(fate: Option<Fate>) -> Value {
         told_with(None, fate)

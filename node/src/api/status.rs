@@ -6,6 +6,7 @@ use super::{Params, RQLITE_VERSION, body};
 use crate::cluster::{self, PeerRequest, PeerResponse, read_index, report};
 use crate::core::clock;
 use crate::core::leadership::NO_QUORUM;
+use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;
@@ -66,6 +67,9 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     line("store", (!node.is_ready()).then(|| "is reading the log again".to_owned()));
     for (name, why) in node.registry().faults() {
         line(&format!("database {name}"), Some(why));
+    }
+    for name in node.registry().unverified() {
+        line(&format!("database {name}"), Some(UNVERIFIED.to_owned()));
     }
     for (name, _) in node.registry().arriving() {
         line(&format!("database {name}"), Some("has yet to come from another node".to_owned()));

@@ -10,7 +10,7 @@ mod whole;
 
 use super::chain::header;
 use super::compact;
-use super::judge::{ArchiveJudge, Effect};
+use super::cursor::{Cursor, Effect};
 use super::store::{Archive, ArchiveHead, abort_unfinished};
 use super::survey::Survey;
 use super::upload::{Batch, upload_end};
@@ -263,7 +263,7 @@ async fn feed(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError>
 #[derive(Debug)]
 struct Chain {
     name: String,
-    judge: ArchiveJudge,
+    cursor: Cursor,
     /// The last uploaded entry.
     archived: u64,
     /// The last entry that is uploaded or being uploaded; 0: the next file has all pages.
@@ -324,7 +324,7 @@ impl Chain {
     fn new(name: &str, last: u64, archived: u64) -> Chain {
         Chain {
             name: name.to_owned(),
-            judge: ArchiveJudge::new(last),
+            cursor: Cursor::new(last),
             archived,
             sent: archived,
             is_uploading: false,
@@ -478,7 +478,7 @@ impl<'a> Feeder<'a> {
     async fn take(&mut self, entry: Committed) -> Result<(), ArchiveError> {
         let position = entry.position;
         let Payload::Command(bytes) = &entry.payload else {
-            self.chains.values_mut().for_each(|chain| chain.judge.new_term(position.term));
+            self.chains.values_mut().for_each(|chain| chain.cursor.new_term(position.term));
             return Ok(());
         };
         let malformed =
@@ -497,7 +497,7 @@ impl<'a> Feeder<'a> {
                 self.check(head.database).await?;
                 let time = time();
                 let Some(chain) = self.chains.get_mut(&head.database) else { return Ok(()) };
-                match chain.judge.transaction(position, &head, &txn) {
+                match chain.cursor.transaction(node.decision(position.index), position, &head, &txn) {
                     Effect::Nothing => {}
                     Effect::Change(parts) => {
                         chain.newest = (position.index, chain.time(position.index, time));
@@ -526,12 +526,12 @@ impl<'a> Feeder<'a> {
                 let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
                 self.check(head.database).await?;
                 if let Some(chain) = self.chains.get_mut(&head.database) {
-                    chain.judge.part(position, &head, &txn);
+                    chain.cursor.part(node.decision(position.index), position, &txn);
                 }
             }
             Command::Void { database, transaction } => {
                 if let Some(chain) = self.chains.get_mut(&database) {
-                    chain.judge.void(transaction);
+                    chain.cursor.void(transaction);
                 }
             }
             Command::DropDatabase { database } => {
@@ -562,7 +562,7 @@ impl<'a> Feeder<'a> {
         // second may be missing.
         let complete = files.complete_after(chain.archived, id.0);
         if complete > chain.archived.max(id.0) {
-            chain.judge = ArchiveJudge::new(complete);
+            chain.cursor = Cursor::new(complete);
             (chain.archived, chain.sent) = (complete, complete);
         }
         chain.is_checked = true;

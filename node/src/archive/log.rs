@@ -2,7 +2,7 @@
 //! past state that were not uploaded yet.
 
 use super::ArchiveError;
-use super::judge::{ArchiveJudge, Effect};
+use super::cursor::{Cursor, Effect};
 use super::past::{Local, Past};
 use crate::core::command::{Command, date_of};
 use crate::node::Node;
@@ -46,7 +46,7 @@ pub(super) async fn add_recent(
     if node.raft().bytes_after(recorded) > MOST {
         return Ok(false);
     }
-    let (mut judge, mut next) = (ArchiveJudge::new(past.index.max(id.0)), recorded + 1);
+    let (mut cursor, mut next) = (Cursor::new(past.index.max(id.0)), recorded + 1);
     while next <= through {
         let entries = node.raft().entries(next, through + 1).await.map_err(|error| failed(next)(&error))?;
         if entries.first().is_none_or(|first| first.position.index != next) {
@@ -55,14 +55,14 @@ pub(super) async fn add_recent(
         for Committed { position, payload } in entries {
             next = position.index + 1;
             let Payload::Command(bytes) = payload else {
-                judge.new_term(position.term);
+                cursor.new_term(position.term);
                 continue;
             };
             let failed = failed(position.index);
             match Command::decode(&bytes).map_err(|error| failed(&error))? {
                 Command::Transaction { head, body } if head.database == id => {
                     let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
-                    match judge.transaction(position, &head, &txn) {
+                    match cursor.transaction(node.decision(position.index), position, &head, &txn) {
                         Effect::Nothing => {}
                         Effect::Gap => return Ok(false),
                         Effect::Change(parts) => {
@@ -80,9 +80,9 @@ pub(super) async fn add_recent(
                 }
                 Command::Part { head, body } if head.database == id => {
                     let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
-                    judge.part(position, &head, &txn);
+                    cursor.part(node.decision(position.index), position, &txn);
                 }
-                Command::Void { database, transaction } if database == id => judge.void(transaction),
+                Command::Void { database, transaction } if database == id => cursor.void(transaction),
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@
 //! | `outbox`, `patience`, `unfinished`, `directory` | files on their way there, however long that takes; in a directory |
 //! | `download` | files on their way from there |
 //! | `ltx`, `journal`, `reader` | the two kinds of files |
-//! | `judge` | finds out from log entries what changed a database |
+//! | `cursor` | follows a database's commits through the log |
 //! | `feeder`, `upload` | have the leader upload what is new |
 //! | `ending` | has the last node to stop upload what is left |
 //! | `chain`, `locate` | which files lead to a state, and which state a moment means |
@@ -34,6 +34,7 @@ pub mod chain;
 pub mod changes;
 mod client;
 mod compact;
+pub(crate) mod cursor;
 pub mod diff;
 mod directory;
 mod download;
@@ -42,7 +43,6 @@ mod expire;
 pub(crate) mod feeder;
 pub(crate) mod images;
 pub mod journal;
-pub(crate) mod judge;
 mod last;
 mod listing;
 pub mod locate;

@@ -24,9 +24,9 @@ use crate::cluster::serve::nonce;
 use crate::core::clock;
 use crate::core::command::{Command, DbId, date};
 use crate::core::consensus::replaced;
-use crate::core::lease::{Lease, SessionId, Who};
+use crate::core::lease::{Lease, SessionId, Sign, Who};
 use crate::db::context::Leases;
-use crate::db::database::{Database, Work};
+use crate::db::database::Database;
 use crate::db::gate::{Asked, Route, ahead};
 use crate::db::lessor::Bid;
 use crate::node::Node;
@@ -329,18 +329,22 @@ impl Leases for Node {
     }
 
     fn look(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
-        self.clone().spawn(async move {
-            let request = LeaseRequest::Look { database: database.id, token, session: who.session };
-            let answered = self.consensus().request(who.node, request.message(), PROMPT).await;
-            let sign = match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
-                Ok(Some(LeaseAnswer::Sign(sign))) => Some(sign),
-                answer => {
-                    debug!(database = database.name, node = who.node, "no sign of its writer: {answer:?}");
-                    None
-                }
-            };
-            database.has_sign(token, sign);
-        });
+        self.clone()
+            .spawn(async move { database.has_sign(token, probe(&self, database.id, who, token).await) });
+    }
+}
+
+/// Asks the node of a lease's holder whether the holder is alive. `None`: that node doesn't answer, or knows no such
+/// lease.
+pub async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<Sign> {
+    let request = LeaseRequest::Look { database, token, session: who.session };
+    let answered = node.consensus().request(who.node, request.message(), PROMPT).await;
+    match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
+        Ok(Some(LeaseAnswer::Sign(sign))) => Some(sign),
+        answer => {
+            debug!(%database, node = who.node, "no sign of its writer: {answer:?}");
+            None
+        }
     }
 }
 
@@ -452,7 +456,7 @@ pub async fn settle(
     }
 }
 
-/// Finds out the fate of an app's transaction: waits until the database's worker has seen every entry that
+/// Finds out the fate of an app's transaction: waits until the database has been handed every entry that
 /// could contain it, and ends the app's wait if none did. Its lease, if known, ends with that.
 pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
     let mut complained = None::<Instant>;
@@ -462,7 +466,7 @@ pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, tok
             Ok(index) => {
                 node.wait_taken(index).await;
                 database.has_concluded(id);
-                return database.enqueue(Work::Conclude(id));
+                return database.conclude(id).await;
             }
             // This goes on even if the app is gone, as the database grants no lease while the transaction is
             // pending.

@@ -3,7 +3,7 @@
 
 use crate::cluster::leases;
 use crate::core::command::DbId;
-use crate::core::head::Fate;
+use crate::core::heads::Fate;
 use crate::node::Node;
 use quire_vfs::format::transaction::TxnId;
 use std::sync::Arc;

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs an app that runs on one at a time |
-//! | [`head`] | what the log says of a database, ahead of its files |
+//! | [`head`] | what the log says of a database, and what the next entry does to it |
+//! | [`heads`], [`head_table`] | the same for all databases, decided once; as manifests store it |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
 //! | [`run`] | which runs of entries make a large transaction |
-//! | [`judge`] | what the next entry does to a database, by both |
 //! | [`recovery`] | what a restarted node makes of the files that it finds |
 //! | [`rows`] | which rows differ between two states of a database |
 
@@ -21,7 +21,8 @@ pub mod command;
 pub mod consensus;
 pub mod files;
 pub mod head;
-pub mod judge;
+pub mod head_table;
+pub mod heads;
 pub mod leadership;
 pub mod lease;
 pub(crate) mod lock;

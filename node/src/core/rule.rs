@@ -35,12 +35,11 @@ pub enum Verdict {
     Apply,
     /// It was written on another state of the database.
     Conflict,
-    /// It was written on an entry that this node lacks, so this replica is incomplete. (A base is always
-    /// committed, so every node with all entries has it.)
+    /// It was written on a later entry. A base is always committed, so `last` is stale.
     Missing,
     /// It was appended by the leader of another term than its lease's.
     LateTerm,
-    /// The database contains it already: the log is being read again.
+    /// The database contains it already.
     Known,
 }
 

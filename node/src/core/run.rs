@@ -13,12 +13,10 @@
 //! begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or incomplete is
 //! skipped, everywhere: its transaction is definitely refused. Parts that belong to no open run are skipped, too.
 //!
-//! Every node judges the same entries in the same order, and reaches the same results. So does a node that
-//! reads the log again, as it begins before the first part of the open run: its database's durable entry is
-//! the run's base or an earlier one.
+//! The open run is part of the database's head ([`super::head`]), so every node reaches the same results, whichever
+//! parts its replica has.
 
-use super::command::TransactionHead;
-use super::rule::{Candidate, Verdict};
+use super::rule::Candidate;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId};
 
@@ -27,8 +25,6 @@ use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId};
 pub struct Part {
     pub id: TxnId,
     pub sequence: u32,
-    pub base: u64,
-    pub lease_term: u64,
     /// Size of the database after the transaction, in pages.
     pub db_size: u32,
     /// Number of its pages, fills included.
@@ -41,20 +37,11 @@ pub struct Part {
 
 impl Part {
     /// The same for an entry with these pages; `None` if it isn't a part.
-    pub fn new(head: &TransactionHead, txn: &Transaction<'_>) -> Option<Part> {
+    pub fn of(txn: &Transaction<'_>) -> Option<Part> {
         let Piece::Part { sequence } = txn.piece() else { return None };
         let (first, last) = txn.bounds();
-        Some(Part {
-            id: txn.id(),
-            sequence,
-            base: head.base,
-            lease_term: head.lease_term,
-            db_size: txn.db_size(),
-            pages: txn.page_count() as u32,
-            fills: txn.fill_count(),
-            first,
-            last,
-        })
+        let (pages, fills) = (txn.page_count() as u32, txn.fill_count());
+        Some(Part { id: txn.id(), sequence, db_size: txn.db_size(), pages, fills, first, last })
     }
 }
 
@@ -78,22 +65,19 @@ impl LastPart {
     }
 }
 
+/// The parts of a large transaction so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Its newest part.
-    pub newest: Part,
+    pub id: TxnId,
+    pub base: u64,
+    /// The term of its lease.
+    pub term: u64,
+    /// Size of the database after the transaction, in pages.
+    pub db_size: u32,
+    /// The last page of its newest part.
+    pub last: PageNo,
     /// The number of parts and pages, including the newest part.
     pub before: Before,
-}
-
-/// The effect of a part on the runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
-    /// It begins a run; one that was open is void.
-    Begun,
-    /// It continues the open run.
-    Continued,
-    Skipped(&'static str),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,78 +85,80 @@ pub struct Runs {
     open: Option<Run>,
 }
 
+impl From<Option<Run>> for Runs {
+    fn from(open: Option<Run>) -> Runs {
+        Runs { open }
+    }
+}
+
+impl Run {
+    /// Whether pages from `first` on can follow in this entry.
+    fn is_continued_by(&self, entry: &Candidate, db_size: u32, first: PageNo) -> bool {
+        (self.base, self.term, self.db_size) == (entry.base, entry.lease_term, db_size) && self.last < first
+    }
+}
+
 impl Runs {
     pub fn open(&self) -> Option<&Run> {
         self.open.as_ref()
     }
 
-    /// Takes the next part in log order; `verdict` is the commit rule's on it.
-    pub fn part(&mut self, verdict: Verdict, part: &Part) -> Taken {
-        match verdict {
-            Verdict::Apply => {}
-            Verdict::Known => return Taken::Skipped("it is known already"),
-            Verdict::LateTerm => return Taken::Skipped("the leader changed after it was written"),
-            _ => return Taken::Skipped("it was written on another state of the database"),
+    /// Takes the next part in log order, which the commit rule has accepted. True if it begins a run or
+    /// continues the open one.
+    pub fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
+        let &Part { id, sequence, db_size, pages, fills, first, last } = part;
+        if sequence == 0 {
+            let before = Before { parts: 1, pages, fills };
+            self.open = Some(Run { id, base: entry.base, term: entry.lease_term, db_size, last, before });
+            return true;
         }
-        if part.sequence == 0 {
-            let before = Before { parts: 1, pages: part.pages, fills: part.fills };
-            self.open = Some(Run { newest: *part, before });
-            return Taken::Begun;
-        }
-        let Some(Run { newest, before }) = self.open.as_mut().filter(|run| run.newest.id == part.id) else {
-            return Taken::Skipped("the parts before it are void");
-        };
-        let lease_and_size = |part: &Part| (part.base, part.lease_term, part.db_size);
-        if lease_and_size(part) != lease_and_size(newest)
-            || part.sequence != before.parts
-            || part.first <= newest.last
-        {
+        let Some(run) = self.open.as_mut().filter(|run| run.id == id) else { return false };
+        if sequence != run.before.parts || !run.is_continued_by(entry, db_size, first) {
             self.open = None;
-            return Taken::Skipped("it does not continue the parts before it");
+            return false;
         }
         // No overflow: pages ascend and are all within the database's size.
-        before.parts += 1;
-        before.pages += part.pages;
-        before.fills += part.fills;
-        *newest = *part;
-        Taken::Continued
+        run.before.parts += 1;
+        run.before.pages += pages;
+        run.before.fills += fills;
+        run.last = last;
+        true
     }
 
     /// Whether all parts before a last part are there. The commit rule has already accepted it.
     pub fn is_complete(&self, entry: &Candidate, last: &LastPart) -> bool {
-        self.open.is_some_and(|Run { newest, before }| {
-            (newest.id, before, newest.db_size) == (last.id, last.before, last.db_size)
-                && (newest.base, newest.lease_term) == (entry.base, entry.lease_term)
-                && newest.last < last.first
+        self.open.is_some_and(|run| {
+            (run.id, run.before) == (last.id, last.before)
+                && run.is_continued_by(entry, last.db_size, last.first)
         })
     }
 
     /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another
     /// base is void then.
     pub fn moved_to(&mut self, last: u64) {
-        self.open = self.open.filter(|run| run.newest.base == last);
+        self.open = self.open.filter(|run| run.base == last);
     }
 
     /// Notes that an entry of this term has committed.
     pub fn new_term(&mut self, term: u64) {
-        self.open = self.open.filter(|run| run.newest.lease_term >= term);
+        self.open = self.open.filter(|run| run.term >= term);
     }
 
     /// Notes that a large transaction has ended without a commit.
     pub fn void(&mut self, id: TxnId) {
-        self.open = self.open.filter(|run| run.newest.id != id);
+        self.open = self.open.filter(|run| run.id != id);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::rule::judge;
+    use super::super::rule::{Verdict, judge};
     use super::*;
     use proptest::prelude::*;
 
     #[derive(Clone, Copy, Debug)]
     enum Entry {
-        Part(Part),
+        Part { part: Part, base: u64, lease_term: u64 },
         Last { last: LastPart, base: u64, lease_term: u64 },
         Whole { base: u64, lease_term: u64 },
         Void(TxnId),
@@ -200,9 +186,11 @@ mod tests {
                 self.runs.new_term(term);
             }
             match entry {
-                Entry::Part(part) => {
-                    let candidate = Candidate { index, term, base: part.base, lease_term: part.lease_term };
-                    self.runs.part(judge(self.last, &candidate), part);
+                Entry::Part { part, base, lease_term } => {
+                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    if judge(self.last, &candidate) == Verdict::Apply {
+                        self.runs.part(&candidate, part);
+                    }
                 }
                 Entry::Last { last, base, lease_term } => {
                     let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
@@ -243,24 +231,18 @@ mod tests {
             let lease_term = term - slip(2).min(term);
             let run = db.runs.open().copied().filter(|_| wrong != 3);
             let before = run.map_or(Before::default(), |run| run.before);
-            let first = PageNo(run.map_or(1, |run| run.newest.last.0 + 1) - slip(4) as u32);
+            let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - slip(4) as u32);
             let db_size = 1000 + slip(5) as u32;
             let id = match run {
-                Some(run) if wrong != 6 => run.newest.id,
+                Some(run) if wrong != 6 => run.id,
                 _ => id(who),
             };
             let entry = match what {
-                0..=4 => Entry::Part(Part {
-                    id,
-                    sequence: before.parts + slip(7) as u32,
-                    base,
-                    lease_term,
-                    db_size,
-                    pages: 2,
-                    fills: u32::from(who),
-                    first,
-                    last: PageNo(first.0 + 3),
-                }),
+                0..=4 => {
+                    let (sequence, last) = (before.parts + slip(7) as u32, PageNo(first.0 + 3));
+                    let part = Part { id, sequence, db_size, pages: 2, fills: u32::from(who), first, last };
+                    Entry::Part { part, base, lease_term }
+                }
                 5 | 6 => Entry::Last { last: LastPart { id, before, db_size, first }, base, lease_term },
                 7 => Entry::Whole { base, lease_term },
                 8 => Entry::Void(id),
@@ -319,12 +301,12 @@ mod tests {
                 for (back, (term, entry)) in entries[..n].iter().enumerate().rev() {
                     if wanted == 0 { break; }
                     prop_assert!(back as u64 >= *base, "reaches back beyond its base");
-                    let Entry::Part(part) = entry else { continue };
+                    let Entry::Part { part, base: its_base, lease_term: its_term } = entry else { continue };
                     // A part that the commit rule skipped is nothing, whatever it says.
-                    if part.id != last.id || part.base != *base || term != &part.lease_term { continue; }
+                    if part.id != last.id || its_base != base || term != its_term { continue; }
                     if part.sequence + 1 != wanted { continue; }
                     prop_assert!(part.last < next);
-                    prop_assert_eq!((part.lease_term, part.db_size), (*lease_term, last.db_size));
+                    prop_assert_eq!((*its_term, part.db_size), (*lease_term, last.db_size));
                     wanted -= 1;
                     pages -= part.pages;
                     next = part.first;
@@ -345,32 +327,18 @@ mod tests {
     }
 
     fn part(id: TxnId, sequence: u32, first: u32) -> Part {
-        Part {
-            id,
-            sequence,
-            base: 7,
-            lease_term: 3,
-            db_size: 100,
-            pages: 2,
-            fills: 1,
-            first: PageNo(first),
-            last: PageNo(first + 4),
-        }
+        Part { id, sequence, db_size: 100, pages: 2, fills: 1, first: PageNo(first), last: PageNo(first + 4) }
     }
 
     #[test]
     fn a_run_case_by_case() {
         let entry = Candidate { index: 12, term: 3, base: 7, lease_term: 3 };
         let mut runs = Runs::default();
-        assert_eq!(
-            runs.part(Verdict::Apply, &part(id(1), 1, 5)),
-            Taken::Skipped("the parts before it are void")
-        );
-        assert_eq!(runs.part(Verdict::Apply, &part(id(1), 0, 5)), Taken::Begun);
-        assert_eq!(runs.part(Verdict::Apply, &part(id(1), 1, 10)), Taken::Continued);
-        // What belongs to nobody, or is late, harms nobody.
-        assert!(matches!(runs.part(Verdict::Apply, &part(id(2), 4, 50)), Taken::Skipped(_)));
-        assert!(matches!(runs.part(Verdict::LateTerm, &part(id(2), 0, 50)), Taken::Skipped(_)));
+        assert!(!runs.part(&entry, &part(id(1), 1, 5)));
+        assert!(runs.part(&entry, &part(id(1), 0, 5)));
+        assert!(runs.part(&entry, &part(id(1), 1, 10)));
+        // What belongs to nobody harms nobody.
+        assert!(!runs.part(&entry, &part(id(2), 4, 50)));
         runs.void(id(2));
         runs.new_term(3);
         runs.moved_to(7);
@@ -404,18 +372,18 @@ mod tests {
             assert!(!runs.is_complete(&entry, &last));
         }
         for broken in [
-            part(id(1), 1, 10),
-            part(id(1), 3, 15),
-            part(id(1), 2, 14),
-            Part { base: 6, ..part(id(1), 2, 15) },
-            Part { lease_term: 2, ..part(id(1), 2, 15) },
-            Part { db_size: 99, ..part(id(1), 2, 15) },
+            (entry, part(id(1), 1, 10)),
+            (entry, part(id(1), 3, 15)),
+            (entry, part(id(1), 2, 14)),
+            (Candidate { base: 6, ..entry }, part(id(1), 2, 15)),
+            (Candidate { lease_term: 2, ..entry }, part(id(1), 2, 15)),
+            (entry, Part { db_size: 99, ..part(id(1), 2, 15) }),
         ] {
             let mut runs = runs;
-            assert!(matches!(runs.part(Verdict::Apply, &broken), Taken::Skipped(_)), "{broken:?}");
+            assert!(!runs.part(&broken.0, &broken.1), "{broken:?}");
             assert_eq!(runs.open(), None, "{broken:?}");
         }
-        assert_eq!(runs.part(Verdict::Apply, &part(id(2), 0, 1)), Taken::Begun, "another takes its place");
+        assert!(runs.part(&entry, &part(id(2), 0, 1)), "another takes its place");
         assert!(!runs.is_complete(&entry, &last));
     }
 }

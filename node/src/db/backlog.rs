@@ -149,7 +149,7 @@ mod tests {
         while next < first + MANY && timeout(patience, context.room()).await.is_ok() {
             let base = if next == first { base } else { next - 1 };
             let (head, body) = transaction(database.id, next, base);
-            database.take(Entry::Transaction(Logged { position: at(next), head, body }));
+            database.take(Entry::Transaction(Logged { position: at(next), head, body }), None);
             let queued = database.state().queue.bytes();
             assert!(queued < context.settings.queue_bytes + (1 << 20), "{queued} bytes wait");
             next += 1;
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(last, next + MANY, "an app that stands still holds up the log");
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
-        other.take(Entry::Transaction(Logged { position: at(last), head, body }));
+        other.take(Entry::Transaction(Logged { position: at(last), head, body }), None);
         timeout(LONG, other.settled()).await.unwrap();
         assert_eq!((other.fenced(), other.dealt_with()), (None, last));
     }
@@ -229,7 +229,7 @@ mod tests {
         let target = WalTarget { salts: Default::default(), frame: quire_vfs::format::FrameNo(PAGES) };
         let txn = Transaction::decode(&body).unwrap();
         let begun = busy.begin_commit(session, token, target, &txn).unwrap();
-        busy.take(Entry::Transaction(Logged { position: at(3), head: begun.head, body: body.clone() }));
+        busy.take(Entry::Transaction(Logged { position: at(3), head: begun.head, body: body.clone() }), None);
         assert!(matches!(begun.answer.await, Ok(Outcome::Committed(3))));
         let next = hand_over(&context, &busy, 4, 3, 3 * LOOK).await;
         assert!(busy.is_stuck());

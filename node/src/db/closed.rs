@@ -1,5 +1,5 @@
 //! A closed database: no app on this node uses it, and its file has everything that was committed. It takes
-//! no descriptor, lock or thread. Memory only has its description, and the outcomes of its last transactions.
+//! no descriptor, lock or thread. Memory only has its description.
 //!
 //! While it is closed, a process without the quire VFS can write it. The node notices that when it opens the
 //! database again, and takes the change over, as after a start (`super::found`). If the change is in a WAL
@@ -15,16 +15,13 @@ use super::lag::behind_path;
 use super::side_file::{Durable, ScrubMark, SideFile};
 use crate::core::command::Described;
 use crate::core::files::remove_if_there;
-use crate::core::head::Head;
+use crate::core::heads::HeadAt;
 use quire_raft::LogPosition;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use tracing::{debug, warn};
-
-/// How many transactions a closed database remembers.
-const REMEMBERED: usize = 64;
 
 /// A closed database, without its files.
 #[derive(Clone, Debug)]
@@ -33,7 +30,6 @@ pub(super) struct Closed {
     pub durable: Durable,
     /// How far the background scrub has come.
     pub scrub: ScrubMark,
-    pub head: Head,
     pub verifications: VecDeque<Verification>,
     /// Why the last attempt to open it failed.
     pub trouble: Option<String>,
@@ -42,8 +38,7 @@ pub(super) struct Closed {
 impl Closed {
     /// A database whose file has exactly the durable state.
     pub(super) fn new(database: Described, durable: Durable, scrub: ScrubMark) -> Closed {
-        let (head, verifications) = (Head::new(durable.position.index), VecDeque::new());
-        Closed { database, durable, scrub, head, verifications, trouble: None }
+        Closed { database, durable, scrub, verifications: VecDeque::new(), trouble: None }
     }
 
     /// A database whose files the entry at `position` creates, before they are there.
@@ -74,23 +69,25 @@ impl Closed {
         Ok(Some(Closed::new(database.clone(), durable, scrub)))
     }
 
+    /// Whether its file has the state of the head, as far as that is known.
+    pub(super) fn matches(&self, head: Option<HeadAt>) -> bool {
+        let Durable { position, checksum, .. } = self.durable;
+        head.is_none_or(|head| head.difference(position.index, Some(checksum)).is_none())
+    }
+
     /// Handles an entry that changes nothing. False: the database has to be opened for it.
     pub(super) fn knows(&mut self, entry: &Entry) -> bool {
-        let durable = self.durable.position.index;
         match entry {
-            Entry::Transaction(logged) if logged.position.index <= durable => {
-                let _ = super::lessor::judge(&mut self.head, logged);
-                true
+            Entry::Transaction(logged) | Entry::Part(logged) => {
+                logged.position.index <= self.durable.position.index
             }
-            Entry::Part(logged) => logged.position.index <= durable,
-            // Closed databases have no open run that it could end.
-            Entry::Void { .. } | Entry::Term(_) => true,
+            Entry::Skipped { .. } | Entry::Void { .. } => true,
             Entry::Verify { index, files: false, scrub: false } => {
                 let Durable { position, checksum, pages, .. } = self.durable;
                 remember(&mut self.verifications, Verification::new(*index, position.index, checksum, pages));
                 true
             }
-            _ => false,
+            Entry::Verify { .. } => false,
         }
     }
 
@@ -122,7 +119,7 @@ impl Database {
         let is_quiet =
             state.is_quiet() && state.pending.is_none() && state.writers.is_idle() && state.lessor.is_idle();
         let is_whole = state.applied.is_whole()
-            && state.head.last() == Some(state.applied.last())
+            && state.head.is_none_or(|at| at.head.last == state.applied.last())
             && state.behind.is_none()
             && state.large.parts() == 0;
         is_quiet
@@ -135,13 +132,10 @@ impl Database {
     /// The part that stays in memory when it is closed.
     pub(super) fn summary(&self) -> Closed {
         let state = self.state();
-        let mut head = state.head.clone();
-        head.shrink(REMEMBERED);
         Closed {
             database: Described { id: self.id, name: self.name.clone(), page_size: self.page_size },
             durable: state.applied.durable,
             scrub: state.scrub,
-            head,
             verifications: state.verifications.clone(),
             trouble: None,
         }
@@ -149,11 +143,7 @@ impl Database {
 
     /// Continues from the remembered state.
     pub(super) fn resume(&self, closed: Closed) {
-        let mut state = self.state();
-        if state.head.last() == closed.head.last() {
-            state.head = closed.head;
-        }
-        state.verifications = closed.verifications;
+        self.state().verifications = closed.verifications;
     }
 
     /// Closes an idle database. Returns it instead if another process has it open: a stock reader, or an app

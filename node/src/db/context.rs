@@ -6,11 +6,13 @@ use super::fed::Fed;
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
+use crate::core::heads::Heads;
 use crate::core::leadership::Leadership;
 use crate::core::lease::{LeaseTimeouts, SessionId, Who};
+use crate::core::lock::lock;
 use quire_raft::{Commands, NodeId};
 use std::fmt::Debug;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -37,6 +39,8 @@ pub trait Leases: Debug + Send + Sync {
 pub struct Context {
     pub node_id: u64,
     pub leadership: Leadership,
+    /// Locked last, and briefly.
+    pub(crate) heads: Mutex<Heads>,
     /// Where workers run.
     pub runtime: tokio::runtime::Handle,
     /// Databases whose WAL has grown long.
@@ -102,6 +106,7 @@ impl Context {
         let context = Context {
             node_id,
             leadership: Leadership::default(),
+            heads: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
             checkpoints,
             repairs,
@@ -124,6 +129,11 @@ impl Context {
     /// fewer than one in a microsecond. Only the start of a process depends on the wall clock, which may step back.
     pub(crate) fn first_token(&self) -> u64 {
         self.started.0 + clock::since(self.started.1).as_micros() as u64
+    }
+
+    /// The heads of all databases.
+    pub fn heads(&self) -> MutexGuard<'_, Heads> {
+        lock(&self.heads)
     }
 
     /// Starts a task of the node.

@@ -3,7 +3,7 @@
 //! ```text
 //! app ──acquire──► lease, grant ──► app writes its WAL ──commit──► pending ──propose──► Raft
 //!                                                                          │
-//! Raft ──entries, in order──► queue ──► worker: judge, check ──┬─ pending: tell the app; it publishes
+//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: tell the app; it publishes
 //!                                                              └─ else: the applier publishes
 //! ```
 //!
@@ -18,28 +18,26 @@ use super::alive::LongWriter;
 use super::applied::Applied;
 use super::applier::Wal;
 use super::context::Context;
-use super::entry::Entry;
 use super::fence::Fence;
 use super::gate::Writers;
 use super::growth::Growth;
 use super::install::{InstallError, Received};
 use super::lag::Behind;
 use super::lessor::Lessor;
-use super::parts::{Large, PartWork};
+use super::parts::Large;
 use super::pending::Pending;
-use super::publish::Unpublished;
+use super::publish::{Commit, Unpublished};
 use super::queue::Queue;
 use super::recovering::Remembered;
 use super::side_file::{Record, ScrubMark, SideFile};
 use super::touched::Placement;
 use crate::core::command::DbId;
-use crate::core::head::Head;
+use crate::core::heads::HeadAt;
 use crate::core::lease::SessionId;
 use crate::core::lock::lock;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::checksum::DbChecksum;
-use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::gate::lock::GateLock;
 use quire_vfs::holder::Holder;
@@ -53,15 +51,16 @@ use tokio::sync::{oneshot, watch};
 
 #[derive(Debug)]
 pub enum Work {
-    Entry(Entry),
-    /// A committed part of a large transaction, whose pages stay in the log.
-    Part(PartWork),
-    /// Marks discarded entries up to this one (`super::lag`).
+    /// Applies a committed transaction.
+    Commit(Commit),
+    /// Marks entries up to this one that change nothing, or were discarded (`super::lag`).
     Skipped(u64),
-    /// A judged, committed transaction that no app publishes.
+    /// A verified transaction that no app publishes.
     Publish(Unpublished),
-    /// Concludes a transaction: every entry that could contain it has been applied.
-    Conclude(TxnId),
+    /// Compares the replica with a head.
+    Check(HeadAt),
+    /// Records the checksum for the verification at an entry.
+    Verify { index: u64, files: bool, scrub: bool },
     /// Repairs the wal-index after a writer that has died.
     Tidy,
     /// Notifies when all earlier work is done.
@@ -78,17 +77,13 @@ pub enum Work {
     /// Tells waiting apps that the database was dropped.
     Drop,
     /// Install a state of another node, and tell the entry up to which the database has all then.
-    Install {
-        received: Received,
-        done: oneshot::Sender<Result<u64, InstallError>>,
-    },
+    Install { received: Received, done: oneshot::Sender<Result<u64, InstallError>> },
 }
 
 impl Work {
     pub(super) fn entry(&self) -> Option<u64> {
         match self {
-            Work::Entry(entry) => entry.changes_at(),
-            Work::Part(part) => Some(part.entry.index),
+            Work::Commit(commit) => Some(commit.logged.position.index),
             Work::Skipped(index) => Some(*index),
             _ => None,
         }
@@ -97,8 +92,7 @@ impl Work {
     /// Bytes that it keeps in memory while it waits, if it is an entry.
     pub(super) fn held_bytes(&self) -> usize {
         match self {
-            Work::Entry(entry) if entry.changes_at().is_some() => size_of::<Work>() + entry.bytes(),
-            Work::Part(part) => size_of::<Work>() + part.held_bytes(),
+            Work::Commit(commit) => size_of::<Work>() + commit.bytes(),
             _ => 0,
         }
     }
@@ -177,15 +171,15 @@ pub(super) struct State {
     /// Whether entries were discarded, so that the database needs another node's state.
     pub(super) behind: Option<Behind>,
     pub running: bool,
-    /// The database in the log, ahead of `applied`.
-    pub head: Head,
+    /// The head after the last entry that it was handed, ahead of `applied`; `None` while a replay hasn't reached it.
+    pub head: Option<HeadAt>,
     /// The leader's part.
     pub lessor: Lessor,
     /// The apps of this node.
     pub writers: Writers,
     pub pending: Option<Pending>,
     pub publishing: Option<Publishing>,
-    /// Unfinished large transactions.
+    /// The parts of the open run.
     pub large: Large,
     /// The last transactions.
     pub recent: VecDeque<Record>,
@@ -202,22 +196,6 @@ impl State {
     /// Whether nothing waits to be applied, nor is being published.
     pub(super) fn is_quiet(&self) -> bool {
         self.queue.is_empty() && !self.running && self.publishing.is_none()
-    }
-
-    /// Continues the view of the log from another last entry.
-    pub(super) fn judge_again(&mut self) {
-        let State { head, applied, large, queue, .. } = self;
-        head.moved_to(applied.last(), large.runs, |head| {
-            for work in queue.iter() {
-                match work {
-                    Work::Entry(Entry::Transaction(logged)) => _ = super::lessor::judge(head, logged),
-                    Work::Part(part) => _ = head.judge.part(&part.entry, &part.part),
-                    Work::Entry(Entry::Void { id, .. }) => head.judge.runs.void(*id),
-                    Work::Entry(Entry::Term(term)) => head.judge.runs.new_term(*term),
-                    _ => {}
-                }
-            }
-        });
     }
 
     fn is_durable(&self) -> bool {
@@ -393,9 +371,10 @@ impl Database {
         self.state().transfer = progress;
     }
 
-    /// Waits until all present work in the queue is done.
+    /// Waits until all present work in the queue is done, and the replica was compared with the head.
     pub async fn settled(self: &Arc<Self>) {
         let (done, settled) = oneshot::channel();
+        self.check_head(&mut self.state());
         self.enqueue(Work::Signal(done));
         let _ = settled.await;
     }
@@ -405,11 +384,15 @@ impl Database {
         self.state().is_quiet()
     }
 
-    /// Waits until readers see every entry that was handed to this database.
+    /// Waits until readers see every entry that was handed to this database, or it is fenced for lack of one.
     pub async fn caught_up(self: &Arc<Self>) {
-        if !self.is_idle() {
-            self.settled().await;
+        {
+            let mut state = self.state();
+            if state.is_quiet() {
+                return self.check_head(&mut state);
+            }
         }
+        self.settled().await;
     }
 
     /// The last entry that was handled.

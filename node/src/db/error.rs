@@ -22,6 +22,8 @@ pub enum DbError {
     Sqlite { path: PathBuf, what: &'static str, error: rusqlite::Error },
     #[error("{}: entry {index} stands on entry {base}, but the last one here is {last}: some are missing", path.display())]
     Missing { path: PathBuf, index: u64, base: u64, last: u64 },
+    #[error("{}: entry {index} commits a large transaction, whose first parts are missing here", path.display())]
+    MissingParts { path: PathBuf, index: u64 },
     #[error("{}: after entry {index} the checksum is {found}, the log says {expected}", path.display())]
     Diverged {
         path: PathBuf,

@@ -41,6 +41,7 @@ impl Database {
         let fence = why.into();
         error!(database = self.name, "fenced: {fence}");
         state.fenced = Some(fence);
+        self.report_unpublishable(state);
         self.ask_repair();
     }
 

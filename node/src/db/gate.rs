@@ -21,6 +21,7 @@ use crate::core::clock;
 use crate::core::command::TransactionHead;
 use crate::core::lease::{Lease, SessionId, Who};
 use crate::core::rule::Candidate;
+use crate::core::run::LastPart;
 use ahead::Ahead;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
@@ -418,6 +419,9 @@ impl Database {
         let Arrived { session, ticket, lease, lessor } = arrived;
         let is_wanted = state.writers.attempt(session, ticket).is_some();
         let last = state.applied.last();
+        if state.is_quiet() {
+            self.check_head(state);
+        }
         if is_wanted && let Some(refusal) = self.is_closed(state) {
             state.writers.arrived = None;
             if let Some(waiting) = state.writers.grants.remove(&session) {
@@ -581,7 +585,9 @@ impl Database {
         let route = self.may_send(&mut state, session, token, txn)?;
         let Lease { head: base, term, .. } = route.lease;
         let entry = Candidate { index: u64::MAX, term, base, lease_term: term };
-        let before = state.large.before(&entry, txn)?;
+        let is_complete = |last| state.head.is_some_and(|at| at.head.runs.is_complete(&entry, &last));
+        let before = state.large.before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
+        let before = before.ok_or("the parts before its last one are void")?;
         // The VFS sends every page by which the database grew, all but the lock-byte page.
         let pages = txn.before().pages as usize + txn.page_count();
         if txn.db_size().saturating_sub(state.applied.pages()) as usize > pages + 1 {

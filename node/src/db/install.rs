@@ -55,7 +55,7 @@ pub struct Received {
 
 impl Database {
     /// Installs a state, on the worker.
-    pub(super) fn install(&self, received: &Received) -> Result<(), InstallError> {
+    pub(super) fn install(self: &Arc<Self>, received: &Received) -> Result<(), InstallError> {
         let Received { incoming, since, read, .. } = received;
         let mut state = self.state();
         let Target { position, as_of, .. } = incoming.target;
@@ -123,11 +123,11 @@ impl Database {
     }
 
     /// Moves the database to the installed state.
-    fn adopt(&self, state: &mut State, incoming: &Incoming) {
+    fn adopt(self: &Arc<Self>, state: &mut State, incoming: &Incoming) {
         let position = incoming.target.position;
         let why = "this node got the database's state from another one, without this transaction's outcome";
         state.decide(Outcome::Unknown(why.into()));
-        take_over(state, incoming);
+        state.applied.take_over(incoming);
         state.applied.published = position.index;
         state.fenced = None;
         state.queue.hold = None;
@@ -137,6 +137,7 @@ impl Database {
         if state.applied.lacks().is_none() {
             self.holder.admit_readers();
         }
+        self.check_head(state);
     }
 
     /// Copies the last installed state into the database file, so that its own file is free for the next one.
@@ -166,13 +167,6 @@ impl Database {
         drop(state);
         incoming.remove()
     }
-}
-
-/// Updates the state in memory after an installation.
-pub(super) fn take_over(state: &mut State, incoming: &Incoming) {
-    state.applied.take_over(incoming);
-    state.large.update(|runs| runs.moved_to(incoming.target.position.index));
-    state.judge_again();
 }
 
 /// At the start: writes an incoming state to the database file, which no process has open. Returns the

@@ -80,7 +80,8 @@ impl State {
         self.stalled_for().is_some()
     }
 
-    fn skip(&mut self, index: Option<u64>) {
+    /// Notes entries up to this one that the worker doesn't apply.
+    pub(super) fn skip(&mut self, index: Option<u64>) {
         let Some(index) = index else { return };
         if let Some(behind) = &mut self.behind {
             behind.last = behind.last.max(index);

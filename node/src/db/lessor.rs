@@ -10,16 +10,12 @@
 
 use super::alive::LeaseHolder;
 use super::database::{Database, State};
-use super::entry::Logged;
 use super::gate::Arrived;
+use super::head::UNVERIFIED;
 use crate::core::clock;
 use crate::core::command::{Command, DbId, TransactionHead};
-use crate::core::head::{Fate, Head};
 use crate::core::holds;
-use crate::core::judge::Judged;
 use crate::core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
-use crate::core::rule::Candidate;
-use crate::core::run::{LastPart, Part};
 use bytes::Bytes;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -59,6 +55,26 @@ pub(super) struct Lessor {
     /// The proposal in flight.
     proposal: Option<Proposal>,
     last_proposal: u64,
+    /// The token of the lease under which the last part was written.
+    run_token: Option<u64>,
+}
+
+/// What an accepted proposal was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proposed {
+    Part,
+    Commit,
+}
+
+/// The writer of an open run, as the lessor knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunWriter {
+    /// Its lease has ended.
+    Gone,
+    /// Its next entry is in flight, or it has the lease on this node.
+    Active,
+    /// It has the lease with this token, on another node.
+    Remote(Who, u64),
 }
 
 impl Lessor {
@@ -72,6 +88,11 @@ impl Lessor {
             && self.proposal.is_none()
             && self.lease.holder().is_none()
             && self.lease.waiting() == 0
+    }
+
+    /// Notes the first entry of a term: older proposals that aren't in the log never will be.
+    pub(super) fn end_proposals_before(&mut self, term: u64) {
+        self.proposal.take_if(|proposal| proposal.term < term);
     }
 
     /// Resolves once Raft has the proposal in flight. `None` if none is on its way to Raft.
@@ -119,11 +140,12 @@ impl Database {
             return Err(Refusal::new(RefusalCode::Unavailable, why));
         }
         let term = self.context.leadership.leading()?;
-        let lacking = || {
-            let why = format!("the leader lacks entries of {} and is getting them; try again", self.name);
-            Refusal::new(RefusalCode::Unavailable, why)
+        let why = match state.head {
+            Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
+            Some(_) => format!("on the leader, {} {UNVERIFIED}; try again", self.name),
+            None => format!("the leader lacks entries of {} and is getting them; try again", self.name),
         };
-        Ok(GrantCondition { term, head: state.head.last().ok_or_else(lacking)? })
+        Err(Refusal::new(RefusalCode::Unavailable, why))
     }
 
     /// Takes the request of a writer of this node, if this node leads.
@@ -389,46 +411,30 @@ impl Database {
         }
     }
 
-    /// Takes the next entry, a transaction: updates the last entry and the lease.
-    pub(super) fn judge(&self, state: &mut State, logged: &Logged) {
-        let Some((id, judged)) = judge(&mut state.head, logged) else { return };
-        if let Some(proposal) = state.lessor.proposal.take_if(|proposal| proposal.id == id) {
-            trace!(database = self.name, transaction = %id, ?judged, "decided");
-            if judged == Judged::Counts {
-                state.lessor.lease.release(proposal.token, false, clock::now());
-            } else {
-                state.lessor.lease.progress(proposal.token, clock::now());
-            }
+    /// Ends the flight of a proposal whose entry has come; `None` if that wasn't accepted. A commit ends its lease.
+    pub(super) fn end_proposal(&self, state: &mut State, id: TxnId, accepted: Option<Proposed>) {
+        let Some(Proposal { token, .. }) = state.lessor.proposal.take_if(|proposal| proposal.id == id) else {
+            return;
+        };
+        trace!(database = self.name, transaction = %id, ?accepted, "decided");
+        if accepted == Some(Proposed::Commit) {
+            state.lessor.lease.release(token, false, clock::now());
+            return;
+        }
+        if accepted == Some(Proposed::Part) {
+            state.lessor.run_token = Some(token);
+        }
+        state.lessor.lease.progress(token, clock::now());
+    }
+
+    /// Who writes the open run.
+    pub fn run_writer(&self) -> RunWriter {
+        let lessor = &self.state().lessor;
+        match lessor.lease.holder().filter(|(_, lease)| Some(lease.token) == lessor.run_token) {
+            _ if lessor.proposal.is_some() => RunWriter::Active,
+            None => RunWriter::Gone,
+            Some((who, _)) if who.node == self.context.node_id => RunWriter::Active,
+            Some((who, lease)) => RunWriter::Remote(who, lease.token),
         }
     }
-
-    pub(super) fn judge_part(&self, state: &mut State, entry: &Candidate, part: &Part) {
-        state.head.judge.part(entry, part);
-        if let Some(proposal) = state.lessor.proposal.take_if(|proposal| proposal.id == part.id) {
-            state.lessor.lease.progress(proposal.token, clock::now());
-        }
-    }
-
-    /// Takes the first entry of a term: older proposals that aren't in the log never will be.
-    pub(super) fn judge_term(&self, state: &mut State, term: u64) {
-        state.head.judge.runs.new_term(term);
-        state.lessor.proposal.take_if(|proposal| proposal.term < term);
-    }
-
-    /// The fate of a transaction in this node's log; `None` if unknown.
-    pub fn fate(&self, id: TxnId) -> Option<Fate> {
-        self.state().head.fate(id)
-    }
-
-    /// Whether this node would remember a committed transaction on the entry `base`.
-    pub fn reaches(&self, base: u64) -> bool {
-        self.state().head.reaches(base)
-    }
-}
-
-/// Judges the next transaction in log order.
-pub(super) fn judge(head: &mut Head, logged: &Logged) -> Option<(TxnId, Judged)> {
-    let txn = Transaction::decode(&logged.body).ok()?;
-    let entry = Candidate::new(logged.position, &logged.head);
-    Some((txn.id(), head.transaction(&entry, txn.id(), LastPart::of(&txn).as_ref())))
 }

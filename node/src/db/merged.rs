@@ -1,14 +1,13 @@
 //! Publishes transactions of other nodes that wait in the queue together, as one transaction of this node's WAL with the
 //! last image of each page. A follower gets commits in batches, whose transactions mostly write the same pages.
 //!
-//! Each transaction is judged and verified by itself; readers skip the states in between. The side file records the last
+//! Each transaction is verified by itself; readers skip the states in between. The side file records the last
 //! one only. So transactions of this node's apps are never merged: an app may ask for the outcome of its own by that
 //! record.
 
 use super::DbError;
 use super::database::{Database, State, Work};
-use super::entry::{Entry, Logged};
-use super::publish::Unpublished;
+use super::publish::{Commit, Unpublished};
 use super::side_file::Record;
 use quire_vfs::format::transaction::{Piece, Transaction};
 use std::collections::BTreeMap;
@@ -19,7 +18,7 @@ const MAX_BYTES: usize = 1 << 20;
 
 impl Database {
     /// Publishes a transaction together with those behind it, on the worker. False: it has to be published by itself.
-    pub(super) fn publish_merged(self: &Arc<Self>, first: &Logged) -> bool {
+    pub(super) fn publish_merged(self: &Arc<Self>, first: &Commit) -> bool {
         let mut state = self.state();
         let is_usual = state.fenced.is_none() && state.applied.found.is_none();
         let has_company = self.can_merge(first) && self.is_next_mergeable(&state);
@@ -27,19 +26,17 @@ impl Database {
             return false;
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut judged = (first.position.index, self.advance_by(&mut state, first));
-        // A transaction that has no effect, or fails, ends the batch. It is handled once the batch is visible.
+        let mut advanced = (first.logged.position.index, self.advance_by(&mut state, first));
+        // A transaction that the files have already, or that fails, ends the batch. It is handled once the batch is visible.
         let last = loop {
-            let (_, Ok(Some(entry))) = judged else { break Some(judged) };
+            let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
             bytes += entry.body.len();
             batch.push(entry);
             let goes_on = bytes < MAX_BYTES && self.is_next_mergeable(&state);
-            let Some(Work::Entry(Entry::Transaction(next))) =
-                goes_on.then(|| state.queue.pop(false)).flatten()
-            else {
+            let Some(Work::Commit(next)) = goes_on.then(|| state.queue.pop(false)).flatten() else {
                 break None;
             };
-            judged = (next.position.index, self.advance_by(&mut state, &next));
+            advanced = (next.logged.position.index, self.advance_by(&mut state, &next));
         };
         self.queue_changed(&mut state);
         drop(state);
@@ -50,19 +47,19 @@ impl Database {
         if let Some((index, written)) = written {
             self.settle_applied(&mut state, index, written);
         }
-        if let Some((index, judged)) = last {
-            self.admitted(&mut state, index, judged);
+        if let Some((index, advanced)) = last {
+            self.admitted(&mut state, index, advanced);
         }
         true
     }
 
-    fn can_merge(&self, logged: &Logged) -> bool {
+    fn can_merge(&self, Commit { logged, .. }: &Commit) -> bool {
         logged.head.origin != self.context.node_id
             && Transaction::decode(&logged.body).is_ok_and(|txn| txn.piece() == Piece::Whole)
     }
 
     fn is_next_mergeable(&self, state: &State) -> bool {
-        matches!(state.queue.iter().next(), Some(Work::Entry(Entry::Transaction(next))) if self.can_merge(next))
+        matches!(state.queue.iter().next(), Some(Work::Commit(next)) if self.can_merge(next))
     }
 
     /// With the gate lock: writes the pages that the transactions leave into the WAL, and publishes them.
@@ -86,7 +83,8 @@ impl Database {
 mod tests {
     use super::*;
     use crate::core::command::{DbId, TransactionHead};
-    use crate::db::regressions::{at, created, hashes, pages};
+    use crate::db::entry::Logged;
+    use crate::db::regressions::{at, created, hand_over, hashes, pages};
     use quire_vfs::format::PageNo;
     use quire_vfs::format::transaction::{TxnId, encode_head};
     use std::sync::mpsc::sync_channel;
@@ -121,7 +119,7 @@ mod tests {
                 all = after;
             }
             let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin };
-            database.take(Entry::Transaction(Logged { position: at(index), head, body: body.into() }));
+            hand_over(&database, Logged { position: at(index), head, body: body.into() });
         }
         drop(go_on);
         database.settled().await;

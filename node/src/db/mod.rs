@@ -21,7 +21,7 @@
 //! |---|---|
 //! | [`entry`] | an entry of the log that is one database's |
 //! | `queue`, [`worker`] | what is yet to be done, and the thread that does it |
-//! | [`publish`] | judges a transaction and makes it visible, by its app or by the applier |
+//! | [`publish`] | makes a committed transaction visible, by its app or by the applier |
 //! | `merged` | publishes transactions of other nodes that wait together as one |
 //! | [`applier`] | writes a transaction into the WAL beside its readers |
 //! | [`parts`] | keeps track of the parts of large transactions, and reads them back from the log |
@@ -36,6 +36,7 @@
 //! | `found` | takes over changes that were made to a file while no node ran |
 //! | `touched`, `renewal`, `mending` | find what is done to files that are open, replace them, and mend what keeps a database from being opened |
 //! | [`scrub`] | reads pages and compares them with their hashes |
+//! | [`head`] | compares the replica with the database's head in the log |
 //! | `fence` | keeps everybody from a database that isn't what the log says |
 //! | [`incoming`], [`install`] | `NAME.db-incoming`, a state on its way from another node; makes it this node's own |
 //! | [`view`], [`export`], [`replace`] | the whole database at one entry; as an ordinary SQLite file; in the place of another one |
@@ -62,6 +63,7 @@ mod fence;
 pub(crate) mod found;
 pub mod gate;
 mod growth;
+pub mod head;
 pub mod incoming;
 pub mod install;
 pub(crate) mod lag;

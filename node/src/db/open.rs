@@ -10,7 +10,7 @@ use super::found::{self, FileCondition};
 use super::gate::{MAX_ASKING, Writers};
 use super::growth::Growth;
 use super::incoming::Incoming;
-use super::install::{install_into_file, take_over};
+use super::install::install_into_file;
 use super::lag::{Behind, behind_path};
 use super::lessor::Lessor;
 use super::parts::Large;
@@ -20,7 +20,6 @@ use super::side_file::{Contents, RING_LEN, Record, SideFile};
 use super::touched::Placement;
 use super::{checkpoint, scrub};
 use crate::core::command::Described;
-use crate::core::head::Head;
 use crate::core::holds;
 use crate::core::recovery::{self, WalPlan};
 use quire_vfs::format::transaction::TxnId;
@@ -186,7 +185,7 @@ impl Database {
             stuck: None,
             behind: is_behind.then_some(Behind { last: 0, is_recorded: true }),
             running: false,
-            head: Head::new(durable.position.index),
+            head: None,
             lessor: Lessor::new(context.first_token(), context.settings.lease_timeout),
             writers: Writers::new(context.first_token()),
             pending: None,
@@ -205,7 +204,7 @@ impl Database {
         }
         if let Some(incoming) = incoming {
             if has_state {
-                take_over(&mut state, &incoming);
+                state.applied.take_over(&incoming);
             } else if durable.position.index == incoming.target.position.index {
                 state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
             }

@@ -1,35 +1,34 @@
 //! Keeps track of the parts of large transactions on this node, from their entries until the last part's.
 //!
 //! ```text
-//! log ──part──► hashes ──► queue ──► worker: judge (core::run) ──► open run ──last part──► publish: pages from the log
+//! log ──accepted part──► hashes ──► open run ──last part──► queue ──► worker: publish, with pages from the log
 //! ```
 //!
 //! A part's pages stay in the log, and each takes 16 bytes of memory. The log keeps them until the database file has
-//! them, as a restart needs them, too. Only a database that is behind ([`super::lag`]) loses them, and that one gets its
-//! state from another node.
+//! them, as a restart needs them, too. A replica that lacks a part of a committed transaction is fenced, and gets
+//! its state from another node.
 
 use super::DbError;
 use super::applier::{TakePage, Wal};
-use super::database::{Database, Work};
+use super::database::{Database, State};
 use super::entry::Logged;
 use super::gate::Begun;
-use super::pending::{self, Pending};
+use super::lessor::Proposed;
+use super::pending;
 use super::publish::Unpublished;
 use crate::core::command::Command;
 use crate::core::lease::SessionId;
-use crate::core::rule::{self, Candidate, Verdict};
-use crate::core::run::{LastPart, Part, Runs, Taken};
+use crate::core::run::Run;
 use quire_raft::Commands;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes, page_hash};
-use quire_vfs::format::transaction::{Piece, Transaction};
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::gate::proto::Outcome;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use tracing::{debug, warn};
 
 /// The pages of a part, without their content.
 #[derive(Debug)]
@@ -44,6 +43,11 @@ pub(super) struct PartPages {
 impl PartPages {
     fn new(index: u64, part: &Transaction<'_>) -> PartPages {
         PartPages { index, pages: hashes(part).collect(), fills: part.fill_count() }
+    }
+
+    /// Bytes that it keeps in memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.pages.len() * size_of::<(PageNo, u64)>()
     }
 
     /// Reads the pages back from the log, and checks them against their hashes. Errors name the `database`.
@@ -77,42 +81,31 @@ pub(super) fn sweep(directory: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// The large transactions of one database.
+/// The parts of the open run that this replica has got.
 #[derive(Debug, Default)]
 pub(super) struct Large {
-    /// As far as they have been judged.
-    pub(super) runs: Runs,
-    /// The parts of the open run.
+    id: TxnId,
     pages: Vec<Arc<PartPages>>,
 }
 
 impl Large {
-    /// Number of parts in the open run.
     pub(super) fn parts(&self) -> u32 {
-        self.runs.open().map_or(0, |run| run.before.parts)
+        self.pages.len() as u32
     }
 
-    /// Does something that may end the open run; then its parts are needed no more.
-    pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut Runs) -> T) -> T {
-        let done = change(&mut self.runs);
-        if self.runs.open().is_none() {
-            self.pages.clear();
+    /// Forgets the parts, unless they belong to this run.
+    pub(super) fn retain(&mut self, open: Option<&Run>) {
+        if open.is_none_or(|run| run.id != self.id) {
+            self.pages = Vec::new();
         }
-        done
     }
 
-    /// Returns the parts before a transaction's last one; none, if it has only one piece. Fails if some are
-    /// missing. The commit rule has already accepted the transaction.
-    pub(super) fn before(
-        &self,
-        entry: &Candidate,
-        txn: &Transaction<'_>,
-    ) -> Result<Vec<Arc<PartPages>>, &'static str> {
-        let Some(last) = LastPart::of(txn) else { return Ok(Vec::new()) };
-        if self.runs.is_complete(entry, &last) {
-            return Ok(self.pages.clone());
+    /// Returns the parts before a transaction's last one; none, if it has only one piece. `None`: some are missing.
+    pub(super) fn before(&self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
+        match txn.before().parts {
+            0 => Some(Vec::new()),
+            parts => (self.id == txn.id() && self.parts() == parts).then(|| self.pages.clone()),
         }
-        Err("the parts before its last one are void")
     }
 }
 
@@ -126,77 +119,36 @@ pub(super) fn delta(before: &[Arc<PartPages>], txn: &Transaction<'_>) -> HashDel
     HashDelta::from_hashes(txn.db_size(), pages)
 }
 
-/// A part on its way to the worker.
-#[derive(Debug)]
-pub struct PartWork {
-    pub(super) entry: Candidate,
-    pub(super) part: Part,
-    pages: Arc<PartPages>,
-}
-
-impl PartWork {
-    /// Bytes that it keeps in memory.
-    pub(super) fn held_bytes(&self) -> usize {
-        self.part.pages as usize * size_of::<(PageNo, u64)>()
-    }
-}
-
 impl Database {
-    /// Takes the next committed part.
-    pub(super) fn take_part(self: &Arc<Self>, logged: Logged) {
-        let Some(work) = self.part_work(logged) else { return };
-        let mut state = self.state();
-        self.judge_part(&mut state, &work.entry, &work.part);
-        self.keep(&mut state, Work::Part(work));
-        self.advance(&mut state);
-        self.wake(&mut state);
-    }
-
-    /// Hashes a part's pages. `None` if they aren't a valid part: every node skips it, which ends
-    /// its run.
-    fn part_work(&self, Logged { position, head, body }: Logged) -> Option<PartWork> {
-        let txn = Transaction::decode(&body).ok().filter(|txn| txn.page_size() == self.page_size);
-        if txn.is_none() {
-            warn!(database = self.name, %position, "a part that isn't one of this database");
-        }
-        let txn = txn?;
-        let (part, pages) = (Part::new(&head, &txn)?, Arc::new(PartPages::new(position.index, &txn)));
+    /// Hashes a part's pages. `None` if they aren't pages of this database.
+    pub(super) fn hash_part(&self, logged: &Logged) -> Option<PartPages> {
+        let pages = PartPages::new(logged.position.index, &self.decode(&logged.body).ok()?);
         fault::point("part.hashed");
-        Some(PartWork { entry: Candidate::new(position, &head), part, pages })
+        Some(pages)
     }
 
-    /// Handles a committed part, on the worker.
-    pub(super) fn part(&self, PartWork { entry, part, pages }: &PartWork) {
-        let mut state = self.state();
-        // A fenced database doesn't know its last entry. It tracks the run nevertheless, which counts if the
-        // database has the run's base when the last part comes.
-        let verdict = match rule::judge(state.applied.last(), entry) {
-            _ if state.fenced.is_some() && entry.lease_term == entry.term => Verdict::Apply,
-            verdict => verdict,
-        };
-        let large = &mut state.large;
-        let taken = large.update(|runs| runs.part(verdict, part));
-        if taken == Taken::Begun {
-            large.pages.clear();
+    /// Takes the next part of the open run.
+    pub(super) fn take_part(&self, state: &mut State, logged: &Logged, pages: Option<PartPages>) {
+        let Ok(txn) = Transaction::decode(&logged.body) else { return };
+        let (id, Piece::Part { sequence }) = (txn.id(), txn.piece()) else { return };
+        self.end_proposal(state, id, Some(Proposed::Part));
+        if sequence == 0 {
+            state.large = Large { id, pages: Vec::new() };
         }
-        if !matches!(taken, Taken::Skipped(_)) {
-            large.pages.push(pages.clone());
-        }
-        if let Taken::Skipped(why) = taken {
-            debug!(database = self.name, index = entry.index, transaction = %part.id, sequence = part.sequence, why, "part skipped");
+        if (state.large.id, state.large.parts()) == (id, sequence) {
+            state.large.pages.extend(pages.map(Arc::new));
         }
         fault::point("part.judged");
-        let is_pending = |pending: &Pending| {
-            pending.id == part.id && matches!(pending.piece, pending::Piece::Part(it) if it == part.sequence)
-        };
-        if state.pending.as_ref().is_some_and(is_pending) {
-            match (taken, state.fenced.as_ref().map(|fence| fence.why.clone())) {
-                (Taken::Skipped(why), _) => state.refuse(why),
-                (_, Some(why)) => state.refuse(&format!("{} is fenced on this node: {why}", self.name)),
-                (Taken::Begun | Taken::Continued, None) => state.decide(Outcome::Committed(entry.index)),
-            }
+        let pending = state.pending.as_ref().filter(|pending| pending.id == id);
+        if pending.is_some_and(|pending| matches!(pending.piece, pending::Piece::Part(it) if it == sequence))
+        {
+            state.decide(match &state.fenced {
+                Some(fence) => {
+                    Outcome::Refused(format!("{} is fenced on this node: {}", self.name, fence.why))
+                }
+                None => Outcome::Committed(logged.position.index),
+            });
         }
-        self.has_dealt_with(&mut state, entry.index);
     }
 
     /// Accepts a part for proposal. The receiver gets the part's entry once it is in the log and counts, or
@@ -214,9 +166,9 @@ impl Database {
         let delta = PageHashes::delta(txn.db_size(), txn.pages());
         let mut state = self.state();
         let route = self.may_send(&mut state, session, token, txn)?;
-        let before = match state.large.runs.open() {
+        let before = match state.head.and_then(|at| at.head.runs.open().copied()) {
             _ if sequence == 0 => 0,
-            Some(run) if run.newest.id == txn.id() && run.before.parts == sequence => run.before.pages,
+            Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
             _ => return Err("the parts before it are void: the leader has changed".into()),
         };
         let bytes = (u64::from(before) + txn.page_count() as u64) * u64::from(self.page_size.get());
@@ -270,7 +222,7 @@ mod tests {
     use quire_raft::simulation::{Disk, Log};
     use quire_raft::{Committed, LogPosition, Payload};
     use quire_vfs::format::PageSize;
-    use quire_vfs::format::transaction::{TxnId, encode_piece};
+    use quire_vfs::format::transaction::encode_piece;
 
     fn part(numbers: &[u32]) -> Bytes {
         let page_size = PageSize::new(512).unwrap();

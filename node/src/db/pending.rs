@@ -1,13 +1,23 @@
 //! Tracks an app's transaction, or a part of a large one, from the proposal until the outcome is known. A
 //! database has at most one at a time, and admits no other app until then.
+//!
+//! The outcome comes from the log ([`crate::core::heads`]), never from what this replica has applied: a replica
+//! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
+//! takes proof; without that, the outcome is unknown.
 
 use super::database::{Database, State};
+use crate::core::head::Decision;
+use crate::core::heads::Fate;
 use crate::core::lease::SessionId;
 use quire_vfs::format::checksum::HashDelta;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tracing::debug;
+
+/// The reason for an unknown outcome that this node's log doesn't show.
+const NOT_REMEMBERED: &str = "this node lacks entries that tell its outcome; ask another one with `quire tx`";
 
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
@@ -98,6 +108,69 @@ impl Database {
         self.advance(&mut state);
     }
 
+    /// Ends the wait for a transaction, once every entry that could contain it has been handed over.
+    pub async fn conclude(self: &Arc<Self>, id: TxnId) {
+        if self.commit_index(id).is_some() {
+            // The worker tells the app.
+            self.settled().await;
+        }
+        let mut state = self.state();
+        if state.pending.as_ref().is_some_and(|pending| pending.id == id) {
+            self.end_pending(&mut state, "it is not in the log");
+        }
+        self.advance(&mut state);
+    }
+
+    /// Ends the pending transaction, which no later entry can commit, with the outcome that the log shows.
+    pub(super) fn end_pending(&self, state: &mut State, why: &str) {
+        match &state.pending {
+            Some(pending) if pending.is_commit() => {
+                state.decide(self.final_outcome(pending.id, pending.base, why))
+            }
+            _ => state.refuse(why),
+        }
+    }
+
+    /// The outcome of a transaction that no later entry can commit, for an app that can't publish it any more.
+    fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
+        let heads = self.context.heads();
+        match heads.fate(self.id, id) {
+            Some(Fate::Committed(index)) => committed_without_app(index),
+            Some(Fate::Refused(_)) => Outcome::Refused(why.to_owned()),
+            Some(Fate::Absent(_)) if heads.reaches(self.id, base) => Outcome::Refused(why.to_owned()),
+            Some(Fate::Absent(_)) | None => Outcome::Unknown(NOT_REMEMBERED.into()),
+        }
+    }
+
+    /// The entry that has committed a transaction, if this node remembers one.
+    pub(super) fn commit_index(&self, id: TxnId) -> Option<u64> {
+        match self.context.heads().fate(self.id, id) {
+            Some(Fate::Committed(index)) => Some(index),
+            _ => None,
+        }
+    }
+
+    /// Answers the pending transaction of a fenced replica if it has committed: its app must not publish it.
+    pub(super) fn report_unpublishable(&self, state: &mut State) {
+        let pending = state.pending.as_ref().filter(|pending| pending.is_commit());
+        if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
+            let why = format!("it is committed at index {index}, but {} is fenced on this node", self.name);
+            state.decide(Outcome::Unknown(why));
+        }
+    }
+
+    /// Takes the entry of a transaction or a part that wasn't accepted.
+    pub(super) fn take_skipped(&self, state: &mut State, entry: (u64, TxnId, bool), decision: Decision) {
+        let (index, id, is_part) = entry;
+        debug!(database = self.name, index, transaction = %id, is_part, ?decision, "skipped");
+        if state.pending.as_ref().is_some_and(|pending| pending.id == id && pending.is_commit() != is_part) {
+            match decision {
+                Decision::Rejected(why) => state.refuse(&why.to_string()),
+                _ => state.decide(Outcome::Unknown(NOT_REMEMBERED.into())),
+            }
+        }
+    }
+
     /// Whether this transaction, or a part of it, is pending.
     pub fn is_open(&self, id: TxnId) -> bool {
         self.state().pending.as_ref().is_some_and(|pending| pending.id == id)
@@ -118,19 +191,18 @@ impl Database {
     /// Answers an app that asks for its transaction, as it lost its connection within COMMIT.
     pub fn resolve(&self, session: SessionId, base: u64, target: WalTarget, id: TxnId) -> Resolution {
         let mut state = self.state();
-        if let Some(record) = state.recent.iter().find(|r| r.txn == id) {
+        let published = state.recent.iter().find(|r| r.txn == id).map(|record| record.publication.index);
+        let is_over = |index: &u64| *index <= self.dealt_with() || state.fenced.is_some();
+        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_over)) {
             // Only the applier can have published it, after the app had released the lock.
-            return Resolution::Known(Outcome::Unknown(format!(
-                "it is committed at index {} and its node publishes it",
-                record.publication.index
-            )));
+            return Resolution::Known(committed_without_app(index));
         }
         let resolution = if let Some(pending) = state.commit_of(id) {
             let (tx, rx) = oneshot::channel();
             (pending.session, pending.waiter) = (session, Some(tx));
             Resolution::Pending(rx)
         } else if state.pending.is_some() {
-            return Resolution::Known(Outcome::Refused("another transaction took its place".into()));
+            return Resolution::Known(self.final_outcome(id, base, "another transaction took its place"));
         } else {
             // Its term is unknown, but can't be later than the present one.
             let term = self.context.leadership.status().map(|status| status.term);
@@ -140,6 +212,11 @@ impl Database {
         self.changed.notify_all();
         resolution
     }
+}
+
+/// The outcome for an app whose transaction has committed, and must not be published a second time.
+fn committed_without_app(index: u64) -> Outcome {
+    Outcome::Unknown(format!("it is committed at index {index} and its node publishes it"))
 }
 
 #[cfg(test)]

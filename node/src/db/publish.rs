@@ -6,7 +6,7 @@
 //! | the worker, through the applier | no app of this node waits for it, or the app died between being told and publishing |
 //! | the worker, with others as one ([`super::merged`]) | several transactions of other nodes wait |
 //!
-//! Before that, a transaction is judged by the commit rule, and must make the checksum that the log names. The gate lock
+//! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
 //! keeps the two from publishing at the same time: an app has it until it has published, and the kernel releases it if
 //! the app dies.
 //!
@@ -17,16 +17,17 @@
 
 use super::DbError;
 use super::database::{Database, Files, Publishing, State, Work, remember};
-use super::entry::{Entry, Logged};
+use super::entry::Logged;
 use super::found::Found;
+use super::lessor::Proposed;
 use super::parts::{self, PartPages};
 use super::pending;
 use super::side_file::Record;
 use crate::core::blocking;
 use crate::core::clock;
+use crate::core::head::Rejection;
 use crate::core::holds;
 use crate::core::recovery::Publication;
-use crate::core::rule::{self, Candidate, Verdict};
 use bytes::Bytes;
 use quire_vfs::fault;
 use quire_vfs::format::FormatError;
@@ -35,7 +36,22 @@ use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
+
+/// A committed transaction on its way to the worker.
+#[derive(Debug)]
+pub struct Commit {
+    pub(super) logged: Logged,
+    /// The parts before the last one; `None` if this replica lacks some.
+    before: Option<Vec<Arc<PartPages>>>,
+}
+
+impl Commit {
+    /// Bytes that it keeps in memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.logged.body.len() + self.before.iter().flatten().map(|part| part.bytes()).sum::<usize>()
+    }
+}
 
 /// A transaction that is in the database's state, but not in its files yet.
 #[derive(Clone, Debug)]
@@ -52,7 +68,7 @@ pub struct Unpublished {
     pub(super) before: Vec<Arc<PartPages>>,
 }
 
-/// What is to be published of a transaction that was judged: nothing if it has no effect, or is in the files already.
+/// What is to be published of a commit: nothing if the replica is fenced, or has it in its files already.
 pub(super) type Advanced = Result<Option<Unpublished>, DbError>;
 
 /// How often a worker tries to get the gate lock.
@@ -62,40 +78,47 @@ const LOCK_COMPLAINT: Duration = Duration::from_secs(5);
 
 impl Database {
     /// Takes the next committed transaction.
-    pub(super) fn take_transaction(self: &Arc<Self>, logged: Logged) {
-        let mut state = self.state();
-        self.judge(&mut state, &logged);
-        // A fenced database's entries may have to wait for its repair.
-        let idle = state.is_quiet() && state.fenced.is_none();
-        // A large transaction takes too long for this thread.
-        let awaited = |state: &State| {
-            let txn = Transaction::decode(&logged.body);
-            txn.is_ok_and(|txn| txn.piece() == Piece::Whole && state.is_awaited(txn.id()))
+    pub(super) fn take_transaction(self: &Arc<Self>, state: &mut State, logged: Logged) {
+        let (index, base) = (logged.position.index, logged.head.base);
+        let txn = match Transaction::decode(&logged.body) {
+            Ok(txn) => txn,
+            Err(error) => return self.fence(state, &DbError::Format { path: self.path().to_owned(), error }),
         };
-        if idle
-            && awaited(&state)
+        let (id, is_large) = (txn.id(), txn.piece() != Piece::Whole);
+        let before = std::mem::take(&mut state.large).before(&txn);
+        let commit = Commit { logged, before };
+        self.end_proposal(state, id, Some(Proposed::Commit));
+        if state.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
+            state.refuse(&Rejection::Conflict.to_string());
+        }
+        if state.fenced.is_some() {
+            self.report_unpublishable(state);
+        }
+        // A large transaction takes too long for this thread, and a fenced database's entries may have to
+        // wait for its repair.
+        if state.is_quiet()
+            && state.fenced.is_none()
+            && !is_large
+            && state.is_awaited(id)
             && let Ok(mut files) = self.files.try_lock()
         {
-            if let Some(entry) = self.admit(&mut state, &logged)
-                && !self.tell(&mut state, &mut files, &entry)
+            if let Some(entry) = self.admit(state, &commit)
+                && !self.tell(state, &mut files, &entry)
             {
                 state.queue.push(Work::Publish(entry));
             }
         } else {
-            state.queue.make_room(logged.position.index, logged.body.len());
-            self.keep(&mut state, Work::Entry(Entry::Transaction(logged)));
+            state.queue.make_room(index, commit.bytes());
+            self.keep(state, Work::Commit(commit));
         }
-        // Others may have waited for it, here or on other nodes.
-        self.advance(&mut state);
-        self.wake(&mut state);
     }
 
     /// Handles a committed transaction, on the worker.
-    pub(super) fn transaction(self: &Arc<Self>, logged: &Logged) {
-        if self.publish_merged(logged) {
+    pub(super) fn transaction(self: &Arc<Self>, commit: &Commit) {
+        if self.publish_merged(commit) {
             return;
         }
-        let admitted = self.admit(&mut self.state(), logged);
+        let admitted = self.admit(&mut self.state(), commit);
         if let Some(entry) = admitted {
             self.publish(&entry);
         }
@@ -152,10 +175,10 @@ impl Database {
         seen
     }
 
-    /// Judges a transaction and makes it part of the database's state. Returns what is to be published.
-    fn admit(&self, state: &mut State, logged: &Logged) -> Option<Unpublished> {
-        let advanced = self.advance_by(state, logged);
-        self.admitted(state, logged.position.index, advanced)
+    /// Makes a transaction part of the database's state. Returns what is to be published.
+    fn admit(&self, state: &mut State, commit: &Commit) -> Option<Unpublished> {
+        let advanced = self.advance_by(state, commit);
+        self.admitted(state, commit.logged.position.index, advanced)
     }
 
     /// Ends the work on an entry, unless it is to be published.
@@ -168,54 +191,36 @@ impl Database {
         None
     }
 
-    pub(super) fn advance_by(&self, state: &mut State, logged: &Logged) -> Advanced {
-        let Logged { position, head, body } = logged;
-        if state.fenced.is_some() {
-            if let Ok(txn) = self.decode(body) {
-                state.large.update(|runs| runs.void(txn.id()));
+    pub(super) fn advance_by(&self, state: &mut State, commit: &Commit) -> Advanced {
+        let Logged { position, head, body } = &commit.logged;
+        let (index, base, last) = (position.index, head.base, state.applied.last());
+        let verify = |state: &State, found| {
+            if found == head.checksum || index < state.applied.consistent_from {
+                return Ok(());
             }
+            Err(DbError::Diverged { path: self.path().to_owned(), index, found, expected: head.checksum })
+        };
+        if state.fenced.is_some() || index < last {
             return Ok(None);
         }
-        let txn = self.decode(body)?;
-        let (id, index, base) = (txn.id(), position.index, head.base);
-        let candidate = Candidate::new(*position, head);
-        let is_pending = state.commit_of(id).is_some();
-        const OTHER: &str = "another transaction came first";
-        let before = match rule::judge(state.applied.last(), &candidate) {
-            Verdict::Apply => state.large.before(&candidate, &txn),
-            Verdict::Conflict | Verdict::LateTerm => Err(OTHER),
-            Verdict::Known => return Ok(None),
-            Verdict::Missing => {
-                let last = state.applied.last();
-                return Err(DbError::Missing { path: self.path().to_owned(), index, base, last });
-            }
-        };
-        let before = match before {
-            Ok(before) => before,
-            Err(why) => {
-                debug!(database = self.name, index, transaction = %id, why, "skipped");
-                if is_pending {
-                    state.refuse(why);
-                }
-                return Ok(None);
-            }
-        };
-        if !is_pending && state.pending.as_ref().is_some_and(|pending| pending.base == base) {
-            state.refuse(OTHER);
+        if index == last {
+            return verify(state, state.applied.hashes().checksum()).map(|()| None);
         }
+        if base != last {
+            return Err(DbError::Missing { path: self.path().to_owned(), index, base, last });
+        }
+        let before = commit.before.clone();
+        let before = before.ok_or_else(|| DbError::MissingParts { path: self.path().to_owned(), index })?;
+        let txn = self.decode(body)?;
+        let id = txn.id();
         let known = state.commit_of(id).and_then(|pending| match &mut pending.piece {
             pending::Piece::Commit { delta, .. } => delta.take(),
             pending::Piece::Part(_) => None,
         });
         let delta = known.unwrap_or_else(|| parts::delta(&before, &txn));
-        let found = state.applied.hashes().checksum_after(&delta);
-        if found != head.checksum && index >= state.applied.consistent_from {
-            let expected = head.checksum;
-            return Err(DbError::Diverged { path: self.path().to_owned(), index, found, expected });
-        }
+        verify(state, state.applied.hashes().checksum_after(&delta))?;
         let old_size = state.applied.pages();
         state.applied.advance(*position, &delta);
-        state.large.update(|runs| runs.moved_to(index));
         if !before.is_empty() {
             fault::point("run.admitted");
         }

@@ -18,16 +18,17 @@ pub use for_scrub::Scrubbable;
 use super::DbError;
 use super::closed::Closed;
 use super::context::Context;
-use super::creation::{create_files, has_files};
+use super::creation::{create_files, empty, has_files};
 use super::database::{Database, database_path};
 use super::dropping::{self, Tombstone};
 use super::entry::Entry;
 use super::parts;
-use super::side_file::ScrubMark;
+use super::side_file::{Durable, ScrubMark};
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::{DbId, Described};
 use crate::core::files::sync_dir;
+use crate::core::heads::Heads;
 use crate::core::lock::lock;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
@@ -182,10 +183,20 @@ impl Registry {
         }
     }
 
-    /// Hands an entry, which follows `before` in the log, to its database, if that exists. Doesn't wait for
-    /// files.
-    pub fn hand(self: &Arc<Self>, id: DbId, before: Option<LogPosition>, entry: Entry) {
+    /// Decides an entry, which follows `before` in the log, and hands it to its database, if that exists.
+    /// Doesn't wait for files.
+    pub fn hand(
+        self: &Arc<Self>,
+        id: DbId,
+        before: Option<LogPosition>,
+        decide: impl FnOnce(&mut Heads) -> Entry,
+    ) {
+        // With the lock, so that a database that is just being opened gets the entry before the head after it.
         let mut slots = lock(&self.slots);
+        let (entry, head) = {
+            let mut heads = self.context.heads();
+            (decide(&mut heads), heads.current(id))
+        };
         if let Some(last) = entry.changes_at().filter(|_| slots.has(id)) {
             let before = before.filter(|_| slots.is_durable(id));
             slots.needs.handed(id, before, last);
@@ -193,9 +204,10 @@ impl Registry {
         if let Some(database) = slots.take(id) {
             slots.is_used(id);
             drop(slots);
-            return database.take(entry);
+            return database.take(entry, head);
         }
-        if slots.closed(id).is_some_and(|closed| closed.trouble.is_none() && closed.knows(&entry)) {
+        let can_stay_closed = |closed: &mut Closed| closed.trouble.is_none() && closed.matches(head);
+        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.knows(&entry)) {
             return;
         }
         slots.is_used(id);
@@ -206,21 +218,24 @@ impl Registry {
     /// Hands a verification to all databases.
     pub fn verify(self: &Arc<Self>, index: u64, files: bool, scrub: bool) {
         for id in self.ids() {
-            self.hand(id, None, Entry::Verify { index, files, scrub });
+            self.hand(id, None, |_| Entry::Verify { index, files, scrub });
         }
     }
 
     /// Notes that the next entry is the first of this term.
     pub fn take_term(&self, term: u64) {
-        let open = {
-            let mut slots = lock(&self.slots);
-            // It can only end runs among the waiting entries.
-            let waiting = slots.all_moving().filter(|(_, moving)| !moving.waiting.is_empty());
-            let waiting: Vec<_> = waiting.map(|(id, _)| id).collect();
-            waiting.into_iter().for_each(|id| slots.keep(id, Entry::Term(term)));
-            slots.open_ones()
-        };
-        open.iter().for_each(|database| database.take(Entry::Term(term)));
+        self.open_ones().iter().for_each(|database| database.take_term(term));
+    }
+
+    /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
+    pub fn sync_head(self: &Arc<Self>, id: DbId) {
+        let mut slots = lock(&self.slots);
+        let head = self.context.heads().current(id);
+        match slots.get(id) {
+            Some(Slot::Open(open)) => open.database.sync_head(),
+            Some(Slot::Closed(closed)) if !closed.matches(head) => self.want(&mut slots, id),
+            _ => {}
+        }
     }
 
     /// Starts to open a database, if it is closed.
@@ -286,7 +301,7 @@ impl Registry {
             database.resume(moving.closed);
         }
         let Waiting { entries, has_lost, .. } = moving.waiting;
-        entries.into_iter().for_each(|entry| database.take(entry));
+        entries.into_iter().for_each(|entry| database.take(entry, None));
         if has_lost {
             database.fence(
                 &mut database.state(),
@@ -295,6 +310,7 @@ impl Registry {
         } else if database.fenced().is_some() {
             database.ask_repair();
         }
+        database.sync_head();
         let used = if slots.for_scrub == Some(id) { self.began } else { clock::now() };
         slots.put(id, Slot::Open(Open { database, used }));
     }
@@ -379,7 +395,22 @@ impl Registry {
 
     /// Applies the entry at `position`, which creates a database, as a closed one. Its files may exist
     /// already, from a snapshot or because the log is read again. False if an older database has the name.
-    pub fn create(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
+    pub fn create(
+        self: &Arc<Self>,
+        position: LogPosition,
+        name: &str,
+        page_size: PageSize,
+    ) -> Result<bool, DbError> {
+        let exists = self.register(position, name, page_size)?;
+        if exists {
+            let (.., Durable { checksum, .. }) = empty(position, page_size);
+            self.context.heads().create(position, checksum);
+            self.sync_head(DbId(position.index));
+        }
+        Ok(exists)
+    }
+
+    fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
         let id = DbId(position.index);
         let mut slots = self.wait_arrived(|arrival| arrival.database.name == name);
         slots.admit(id);

@@ -120,7 +120,15 @@ fn take_some(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, 
     let checksum = hashes(pages).checksum();
     let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1 };
     let body = transaction(index, &pages[..written], pages.len()).into();
-    database.take(Entry::Transaction(Logged { position: at(index), head, body }));
+    database.take(Entry::Transaction(Logged { position: at(index), head, body }), None);
+}
+
+/// Has the database's head decide an entry, and hands it over.
+pub(super) fn hand_over(database: &Arc<Database>, logged: Logged) {
+    let body = logged.body.clone();
+    let entry = Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
+    let head = database.context.heads().current(database.id);
+    database.take(entry, head);
 }
 
 fn transaction(index: u64, pages: &[(PageNo, Vec<u8>)], size: usize) -> Vec<u8> {

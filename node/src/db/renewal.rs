@@ -16,7 +16,7 @@
 
 use super::DbError;
 use super::creation::{empty, move_aside};
-use super::database::{Database, Files, State};
+use super::database::{Database, Files};
 use super::side_file::{Durable, SideFile, Stamp, side_path};
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::core::lock::lock;
@@ -49,25 +49,22 @@ const RENEWING: &str = "-renewing";
 type Frames = BTreeMap<PageNo, Vec<FrameNo>>;
 
 impl Database {
-    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns what they lack, if
-    /// anything. Blocks; only the caller may have the database opened meanwhile.
+    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns the page that they lack, if
+    /// any; entries that they lack show when they are compared with the head. Blocks; only the caller may have the database opened meanwhile.
     pub(super) fn renew(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
         let deadline = Instant::now() + PATIENCE;
         while (!self.is_idle() || self.dealt_with() < last) && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
-        let is_late = !self.is_idle() || self.dealt_with() < last;
         let _no_checkpoint = lock(&self.checkpointing);
-        let (position, hashes, durable, dirty, fenced, unpublished, is_current) = {
+        let (position, hashes, durable, dirty, unpublished) = {
             let mut state = self.state();
             let why = "the files of the database were touched by somebody, and are being written anew";
             state.decide(Outcome::Unknown(why.into()));
             let unpublished = state.publishing.as_ref().map(|publishing| publishing.entry.clone());
-            let State { applied, fenced, .. } = &*state;
-            // A fenced database skips entries.
-            let is_current = state.head.last() == Some(applied.last()) && state.behind.is_none();
+            let applied = &state.applied;
             let (hashes, dirty) = (applied.hashes().clone(), applied.dirty.clone());
-            (applied.position, hashes, applied.durable, dirty, fenced.clone(), unpublished, is_current)
+            (applied.position, hashes, applied.durable, dirty, unpublished)
         };
         let (path, part) = (beside(self.path(), RENEWED), beside(self.path(), RENEWING));
         let frames = self.frames()?;
@@ -105,15 +102,10 @@ impl Database {
         info!(database = self.name, index, pages, missing = missing.len(), "has new files");
         // Nobody may use them any more, even with a reference.
         self.state().applied.discard_hashes(self.page_size);
-        Ok(match (missing.first(), fenced) {
-            (None, _) if !is_late && is_current => None,
-            (None, Some(fence)) => Some(fence.why),
-            (None, None) => Some("an app kept entries from being applied when its files were touched".into()),
-            (Some(page), _) if in_log => {
-                Some(format!("page {page} was only in its WAL; a restart of the node reads it from the log"))
-            }
-            (Some(page), _) => Some(format!("page {page} was lost")),
-        })
+        Ok(missing.first().map(|page| match in_log {
+            true => format!("page {page} was only in its WAL; a restart of the node reads it from the log"),
+            false => format!("page {page} was lost"),
+        }))
     }
 
     /// Lists the frames of the WAL, also of transactions that don't count, as the hashes show which are

@@ -39,7 +39,7 @@ impl Database {
             "last {}, head {:?}, {lessor:?}, {writers:?}, pending {pending:?}, publishing {publishing:?}, {} queued, \
              running {running}",
             state.applied.last(),
-            state.head.last(),
+            state.head,
             queue.len()
         )
     }

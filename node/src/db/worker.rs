@@ -4,7 +4,6 @@
 //! that has work. While an app publishes there is no work: the worker ends, and starts again when the app is done.
 
 use super::database::{Database, Hashed, Scrubbed, Verification, Work, remember};
-use super::entry::Entry;
 use super::scrub;
 use crate::core::blocking;
 use std::sync::Arc;
@@ -42,11 +41,11 @@ impl Database {
 
     fn work(self: &Arc<Self>, work: Work) {
         match work {
-            Work::Entry(entry) => self.entry(entry),
-            Work::Part(part) => self.part(&part),
+            Work::Commit(commit) => self.transaction(&commit),
             Work::Skipped(index) => self.has_dealt_with(&mut self.state(), index),
             Work::Publish(entry) => self.publish(&entry),
-            Work::Conclude(id) => self.abort(id, "it is not in the log"),
+            Work::Check(head) => self.compare_with(&mut self.state(), &head),
+            Work::Verify { index, files, scrub } => self.verify(index, files, scrub),
             Work::Signal(done) => _ = done.send(()),
             Work::Pause { paused, resume } => {
                 if paused.send(()).is_ok() {
@@ -75,28 +74,6 @@ impl Database {
                     self.fence(&mut self.state(), &error);
                 }
             }
-        }
-    }
-
-    fn entry(self: &Arc<Self>, entry: Entry) {
-        match entry {
-            Entry::Transaction(logged) => self.transaction(&logged),
-            // It comes as `Work::Part`, without its pages.
-            Entry::Part(_) => {}
-            Entry::Void { index, id } => {
-                let mut state = self.state();
-                state.large.update(|runs| runs.void(id));
-                self.has_dealt_with(&mut state, index);
-            }
-            // Older proposals that aren't here by now never come.
-            Entry::Term(term) => {
-                let mut state = self.state();
-                state.large.update(|runs| runs.new_term(term));
-                if state.pending.as_ref().is_some_and(|p| p.term.is_some_and(|t| t < term)) {
-                    state.refuse("the leader changed before it committed");
-                }
-            }
-            Entry::Verify { index, files, scrub } => self.verify(index, files, scrub),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::before::{Before, FeedState};
 use super::event::Events;
 use super::keep::{FeedWriter, Feeds, Kept};
-use crate::archive::judge::{ArchiveJudge, Effect};
+use crate::archive::cursor::{Cursor, Effect};
 use crate::archive::log;
 use crate::archive::written::{NextPages, Shared};
 use crate::core::command::TransactionHead;
@@ -27,7 +27,7 @@ fn not_kept(why: io::Error) -> anyhow::Error {
 /// A database between two transactions.
 #[derive(Debug)]
 pub(super) struct FeedBase {
-    pub(super) judge: ArchiveJudge,
+    pub(super) cursor: Cursor,
     /// Changes up to this entry are written already, or unknown.
     silent: u64,
     before: Before,
@@ -42,7 +42,7 @@ impl FeedBase {
     pub(super) fn new(database: &Database, kept: Arc<Kept>, feeds: &Arc<Feeds>, images: Shared) -> FeedBase {
         let (stored, end) = (database.stored(), kept.end());
         FeedBase {
-            judge: ArchiveJudge::new(stored.position.index),
+            cursor: Cursor::new(stored.position.index),
             silent: end.index,
             before: Before::new(images, stored.position.index, stored.pages),
             changed: Changed::default(),
@@ -60,9 +60,9 @@ impl FeedBase {
         body: &Bytes,
     ) -> anyhow::Result<()> {
         let txn = Transaction::decode(body)?;
-        let parts = match self.judge.transaction(at, head, &txn) {
+        let parts = match self.cursor.transaction(node.decision(at.index), at, head, &txn) {
             Effect::Nothing => return Ok(()),
-            Effect::Gap => bail!("the log no longer has all that came before"),
+            Effect::Gap => bail!("the feed lacks entries that came before"),
             Effect::Change(parts) => parts,
         };
         let mut next = NextPages::default();
@@ -99,6 +99,6 @@ impl FeedBase {
     /// Forgets pages that the database file has by now. Returns whether none are left.
     pub(super) fn rest(&mut self, durable: u64) -> bool {
         self.before.is_durable(durable);
-        self.before.is_empty() && self.judge.needs().is_none()
+        self.before.is_empty() && self.cursor.needs().is_none()
     }
 }

@@ -164,7 +164,7 @@ impl Reader {
     fn entry(&mut self, entry: Committed, open: &mut BTreeMap<DbId, Arc<Database>>) -> io::Result<()> {
         let position = entry.position;
         let Payload::Command(bytes) = &entry.payload else {
-            self.chains.values_mut().for_each(|chain| chain.judge.new_term(position.term));
+            self.chains.values_mut().for_each(|chain| chain.cursor.new_term(position.term));
             return Ok(());
         };
         match Command::decode(bytes).map_err(io::Error::other)? {
@@ -177,14 +177,15 @@ impl Reader {
                 });
             }
             Command::Part { head, body } => {
+                let decision = self.node.decision(position.index);
                 self.with(head.database, open, |chain, _| {
-                    chain.judge.part(position, &head, &Transaction::decode(&body)?);
+                    chain.cursor.part(decision, position, &Transaction::decode(&body)?);
                     Ok(())
                 });
             }
             Command::Void { database, transaction } => {
                 if let Some(chain) = self.chains.get_mut(&database) {
-                    chain.judge.void(transaction);
+                    chain.cursor.void(transaction);
                 }
             }
             Command::DropDatabase { database } => {

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Limit for telling the leader that a large transaction won't end. If that fails, the next transaction ends
-/// it.
+/// Limit for telling the leader that a large transaction won't end. If that fails, the leader voids it by
+/// itself.
 const FORGET: Duration = Duration::from_secs(5);
 
 /// A large transaction of which parts were sent, and no Commit succeeded.
@@ -72,8 +72,7 @@ impl Session {
     }
 
     /// Called when the app has given back its lease or is gone. If it leaves an unfinished large transaction,
-    /// all nodes are told to remove its parts. Otherwise they do so when the leader changes, or with the next
-    /// transaction.
+    /// all nodes are told to remove its parts. If that fails, the leader does it a little later.
     pub(super) fn forget_unfinished(&mut self, database: &Arc<Database>) {
         let Some(Unfinished { id: transaction, .. }) = self.unfinished.take() else { return };
         let (node, database) = (self.node.clone(), database.clone());

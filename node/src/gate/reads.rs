@@ -3,6 +3,7 @@
 use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
+use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed::{self, Confirmed};
 use crate::node::leader;
@@ -67,7 +68,7 @@ async fn reach(
     let index = confirmed.index;
     let has_all = timeout_at(deadline, async {
         node.wait_taken(index).await;
-        database.caught_up().await;
+        database.fresh().await;
     });
     let is_late = has_all.await.is_err();
     if database.is_dropped() {
@@ -82,6 +83,8 @@ async fn reach(
         let (name, taken) = (&database.name, node.taken());
         return Err(late(if taken < index {
             format!("the log has not come here up to entry {index}, only up to {taken},")
+        } else if database.is_unverified() {
+            format!("{name} {UNVERIFIED}, and has not")
         } else {
             format!("{name} has not been brought up to entry {index} on this node")
         }));

@@ -469,7 +469,7 @@ impl Session {
             // The proposal goes on even if the app ends.
             self.node.spawn(work);
         }
-        result.unwrap_or_else(|| Outcome::Refused("it was not proposed: the leader is changing".into()))
+        result.unwrap_or_else(|| Outcome::Unknown("this node has stopped waiting for it".into()))
     }
 
     async fn resolve(&self, database: &Arc<Database>, base: u64, target: WalTarget, id: TxnId) -> Outcome {

@@ -1,7 +1,7 @@
 //! The state machine: takes committed entries from Raft and hands each to its database's own queue, so that
 //! no database waits for another. Keeps the manifest.
 //!
-//! `apply` only queues entries. The manifest names the *durable* position, up to which all databases have
+//! `apply` decides each entry ([`crate::core::heads`]) and queues it. The manifest names the *durable* position, up to which all databases have
 //! everything in their files. After a restart, later entries come again, and each database skips those that
 //! it has.
 //!
@@ -15,6 +15,9 @@ mod fetch;
 use crate::core::blocking;
 use crate::core::command::{Command, DbId, Described, date_of};
 use crate::core::consensus::Consensus;
+use crate::core::head::Head;
+use crate::core::head_table::HeadTable;
+use crate::core::heads::Heads;
 use crate::core::lock::lock;
 use crate::db::DbError;
 use crate::db::context::Context;
@@ -27,17 +30,21 @@ use fetch::Fetches;
 use futures_util::future::BoxFuture;
 use quire_raft::{AppliedState, Commands, Committed, LogPosition, NodeId, Payload, StateMachine, members_of};
 use quire_vfs::format::FormatError;
-use quire_vfs::format::transaction::Transaction;
+use quire_vfs::format::checksum::DbChecksum;
+use quire_vfs::format::transaction::{Piece, Transaction};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 /// Limit for the log to have an entry on disk that the manifest is to name.
 const FLUSH: Duration = Duration::from_secs(10);
+
+/// The first version of the protocol between nodes whose snapshots have heads.
+const PROTOCOL_WITH_HEADS: u8 = 4;
 
 /// The state machine can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +107,7 @@ impl Machine {
         let (taken, removed) = (manifest.position, manifest.removed.clone());
         let state = State { taken, manifest, memberships: Vec::new(), removed, dropped };
         let taken = watch::Sender::new(state.taken.map(|p| p.index));
-        Ok(Machine {
+        let machine = Machine {
             manifest_path,
             registry,
             context,
@@ -110,7 +117,38 @@ impl Machine {
             calendar: Calendar::default(),
             consensus: OnceLock::new(),
             fetches: Mutex::default(),
-        })
+        };
+        machine.restore_heads(&lock(&machine.state));
+        Ok(machine)
+    }
+
+    /// Continues with the manifest's heads, or with seeds if it has none.
+    fn restore_heads(&self, state: &State) {
+        let table = state.manifest.heads.clone().unwrap_or_else(|| self.seeds(state.taken));
+        self.replace_heads(state, table);
+    }
+
+    /// Heads as this node's replicas have them. The log creates later databases, and their heads.
+    fn seeds(&self, at: Option<LogPosition>) -> HeadTable {
+        let LogPosition { term, index, .. } = at.unwrap_or_default();
+        let replicas = self.registry.last_entries().into_iter().filter(|(id, _)| id.0 <= index);
+        let heads = replicas.map(|(id, last)| (id, Head::seeded(last))).collect();
+        HeadTable { term, decided: index, since: index, heads, ..HeadTable::default() }
+    }
+
+    fn replace_heads(&self, state: &State, table: HeadTable) {
+        let taken = state.taken.map_or(0, |at| at.index);
+        *self.context.heads() = Heads::new(self.context.node_id, table, taken);
+        self.registry.ids().into_iter().for_each(|id| self.registry.sync_head(id));
+    }
+
+    /// Verifies a seeded head by the state of the members' replicas; see [`Heads::agree`].
+    pub(crate) fn agree(&self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
+        // With the lock, no entry is on its way to a database.
+        let _state = lock(&self.state);
+        let is_agreed = self.context.heads().agree(id, since, last, checksum);
+        self.registry.sync_head(id);
+        is_agreed
     }
 
     /// Called once Raft has started.
@@ -152,11 +190,21 @@ impl Machine {
         &self.calendar
     }
 
+    /// Notes the term of the next entry.
+    fn take_term(&self, term: u64) {
+        if self.context.leadership.saw_term(term) {
+            self.context.heads().new_term(term);
+            self.registry.take_term(term);
+        }
+    }
+
     fn take(&self, state: &mut State, entry: Committed) -> Result<(), DbError> {
         let Committed { position, payload } = entry;
-        if self.context.leadership.saw_term(position.term) {
-            self.registry.take_term(position.term);
+        if self.context.heads().is_contradicted_by(position) {
+            warn!(%position, "the log differs from the one that the last snapshot was made of");
+            self.replace_heads(state, self.seeds(state.taken));
         }
+        self.take_term(position.term);
         let malformed =
             |error| DbError::Format { path: PathBuf::from(format!("log entry {position}")), error };
         match payload {
@@ -174,17 +222,20 @@ impl Machine {
                 state.memberships.push((position.index, bytes.to_vec()));
             }
             Payload::Command(bytes) => match Command::decode(&bytes) {
-                Ok(Command::Transaction { head, body }) => {
-                    self.calendar.take(position.index, date_of(&bytes));
-                    let logged = Logged { position, head, body };
-                    self.registry.hand(head.database, state.taken, Entry::Transaction(logged));
+                Ok(Command::Transaction { head, body } | Command::Part { head, body }) => {
+                    let txn = Transaction::decode(&body).map_err(malformed)?;
+                    if !matches!(txn.piece(), Piece::Part { .. }) {
+                        self.calendar.take(position.index, date_of(&bytes));
+                    }
+                    let logged = Logged { position, head, body: body.clone() };
+                    self.registry
+                        .hand(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
                 }
-                Ok(Command::Part { head, body }) => {
-                    let logged = Logged { position, head, body };
-                    self.registry.hand(head.database, state.taken, Entry::Part(logged));
-                }
-                Ok(Command::Void { database, transaction: id }) => {
-                    self.registry.hand(database, state.taken, Entry::Void { index: position.index, id });
+                Ok(Command::Void { database, transaction }) => {
+                    self.registry.hand(database, state.taken, |heads| {
+                        heads.void(position, database, transaction);
+                        Entry::Void { index: position.index }
+                    });
                 }
                 Ok(Command::CreateDatabase { name, page_size }) => {
                     let is_taken = state.dropped.iter().any(|gone| gone.has_name(&name, position.index));
@@ -199,6 +250,7 @@ impl Machine {
                     if let Some(name) = self.registry.drop_database(database)? {
                         state.dropped.push(Dropped { id: database, by: Some(position.index), name });
                     }
+                    self.context.heads().remove(database);
                     // So that a manifest without it is stored.
                     let _ = self.context.checkpoints.send(database);
                 }
@@ -209,6 +261,7 @@ impl Machine {
                 Err(error) => return Err(malformed(error)),
             },
         }
+        self.context.heads().advance(position);
         state.taken = Some(position);
         Ok(())
     }
@@ -216,18 +269,20 @@ impl Machine {
     /// Moves the manifest to the last position that all databases have in their files.
     pub fn store_manifest(&self) -> io::Result<()> {
         let _one = blocking::lock(&self.storing);
-        let manifest = {
+        let purged = self.context.leadership.status().and_then(|status| status.purged_index);
+        self.context.heads().forget(purged.unwrap_or_default());
+        let (manifest, taken) = {
             let state = lock(&self.state);
             match self.next_manifest(&state) {
-                Some(manifest) if manifest != state.manifest => manifest,
+                Some(manifest) if manifest != state.manifest => (manifest, state.taken),
                 _ => return Ok(()),
             }
         };
-        // The manifest must not name an entry that this log can still lose.
-        let index = manifest.position.map_or(0, |position| position.index);
-        if !self.context.wait_flushed(index, FLUSH) {
+        // Neither the position nor a head may come from an entry that this log can still lose.
+        if !self.context.wait_flushed(taken.map_or(0, |at| at.index), FLUSH) {
             return Ok(());
         }
+        let index = manifest.position.map_or(0, |position| position.index);
         manifest.store(&self.manifest_path)?;
         self.registry.manifest_names(&manifest.ids());
         let mut state = lock(&self.state);
@@ -265,6 +320,7 @@ impl Machine {
             dropped,
             removed: state.removed.clone(),
             ahead: false,
+            heads: Some(self.context.heads().table().clone()),
         })
     }
 }
@@ -296,6 +352,14 @@ impl StateMachine for Machine {
     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
         let state = lock(&self.state);
         Ok((state.manifest.applied(), state.manifest.encode().into()))
+    }
+
+    fn snapshot_for(&self, snapshot: Bytes, protocol: u8) -> io::Result<Bytes> {
+        if protocol >= PROTOCOL_WITH_HEADS {
+            return Ok(snapshot);
+        }
+        let manifest = Manifest::decode(&snapshot).map_err(io::Error::other)?;
+        Ok(Manifest { heads: None, ..manifest }.encode().into())
     }
 
     fn abridge(&self, command: &Bytes) -> Option<Bytes> {

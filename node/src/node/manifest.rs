@@ -2,20 +2,25 @@
 //! themselves. Little-endian, replaced as a whole.
 //!
 //! ```text
-//!  0  "QUIREMAN", u32 version: 3, or 2 where no member was removed
+//!  0  "QUIREMAN", u32 version 4
 //! 12  u64 term, u64 leader, u64 index of the last entry whose effects are all on disk (all 1s: none)
 //! 36  u32 flags: 1 = ahead of the log, as a snapshot was installed
 //! 40  u32 length, membership in Raft's own encoding
 //!     u32 number of databases; for each: u64 id, u32 page size, u16 length, name
 //!     u32 number of drops; for each: u64 id, u64 index of the entry that drops it (all 1s: not known), u16 length, name
-//!     version 3 only: u32 number of ids of members that were removed, at least 1; each u64, ascending
+//!     u32 number of ids of members that were removed; each u64, ascending
+//!     the heads of the databases (`core/head_table.rs`)
 //!     u32 crc32 of everything before
 //! ```
 //!
 //! Entries after that position are read again from the log at the next start.
+//!
+//! Version 3 has no heads, and at least one removed member. Version 2 has neither field. Both are still written
+//! for snapshots that go to nodes of earlier versions.
 
 use crate::core::command::{DbId, Described};
 use crate::core::files::replace_file;
+use crate::core::head_table::HeadTable;
 use quire_raft::{AppliedState, LogPosition, NodeId};
 use quire_vfs::format::{FormatError, PageSize, VersionError};
 use std::collections::BTreeSet;
@@ -23,8 +28,10 @@ use std::io;
 use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"QUIREMAN";
-const VERSION: u32 = 3;
-/// Without the ids of members that were removed.
+const VERSION: u32 = 4;
+/// Without heads.
+const WITHOUT_HEADS: u32 = 3;
+/// Also without the ids of members that were removed.
 const WITHOUT_REMOVED: u32 = 2;
 /// Largest manifest that is accepted, in bytes.
 const MAX_SIZE: u64 = 64 << 20;
@@ -43,6 +50,8 @@ pub struct Manifest {
     pub removed: BTreeSet<NodeId>,
     /// Whether the position comes from a snapshot that the log may not know yet.
     pub ahead: bool,
+    /// As of the position or a later entry; `None` in earlier versions.
+    pub heads: Option<HeadTable>,
 }
 
 /// A dropped database. If earlier entries are read again, they must find its name taken, as they did the
@@ -69,7 +78,7 @@ pub enum ManifestError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("{0}; restore the file, or remove this node and join it anew")]
+    #[error("{0}; remove this node from its cluster, and let it join again with an empty directory")]
     Format(#[from] FormatError),
 }
 
@@ -86,7 +95,11 @@ impl Manifest {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        let version = if self.removed.is_empty() { WITHOUT_REMOVED } else { VERSION };
+        let version = match self.heads {
+            Some(_) => VERSION,
+            None if self.removed.is_empty() => WITHOUT_REMOVED,
+            None => WITHOUT_HEADS,
+        };
         out.extend_from_slice(&version.to_le_bytes());
         let words = self.position.map_or([u64::MAX; 3], |p| [p.term, p.leader, p.index]);
         words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
@@ -107,24 +120,26 @@ impl Manifest {
             out.extend_from_slice(&(name.len() as u16).to_le_bytes());
             out.extend_from_slice(name.as_bytes());
         }
-        if version == VERSION {
+        if version != WITHOUT_REMOVED {
             out.extend_from_slice(&(self.removed.len() as u32).to_le_bytes());
             self.removed.iter().for_each(|id| out.extend_from_slice(&id.to_le_bytes()));
         }
+        self.heads.iter().for_each(|heads| heads.encode(&mut out));
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
-        let has_removed = bytes.get(8..12) != Some(&WITHOUT_REMOVED.to_le_bytes());
-        if has_removed {
+        let is_it = |version: &u32| bytes.get(8..12) == Some(&version.to_le_bytes());
+        let earlier = [WITHOUT_REMOVED, WITHOUT_HEADS].into_iter().find(is_it);
+        if earlier.is_none() {
             VersionError::check("manifest", bytes, MAGIC, VERSION)?;
         }
-        Ok(Manifest::decode_this_version(bytes, has_removed)?)
+        Ok(Manifest::decode_version(bytes, earlier.unwrap_or(VERSION))?)
     }
 
-    fn decode_this_version(bytes: &[u8], has_removed: bool) -> Result<Manifest, FormatError> {
+    fn decode_version(bytes: &[u8], version: u32) -> Result<Manifest, FormatError> {
         let err = |offset: usize, reason: &str| FormatError {
             what: "manifest",
             offset: offset as u64,
@@ -168,7 +183,7 @@ impl Manifest {
             dropped.push(Dropped { id, by, name: name(take(usize::from(len))?)? });
         }
         let mut removed = BTreeSet::new();
-        if has_removed {
+        if version != WITHOUT_REMOVED {
             for _ in 0..u32(take(4)?) {
                 let id = u64(take(8)?);
                 if removed.last().is_some_and(|last| *last >= id) {
@@ -176,14 +191,16 @@ impl Manifest {
                 }
                 removed.insert(id);
             }
-            if removed.is_empty() {
+            if removed.is_empty() && version == WITHOUT_HEADS {
                 return Err(err(at, "no ids of removed members, but the version that has them"));
             }
         }
-        if at != body.len() {
-            return Err(err(at, "something follows"));
-        }
-        Ok(Manifest { position, membership, databases, dropped, removed, ahead })
+        let heads = match version {
+            VERSION => Some(HeadTable::decode(&body[at..]).ok_or_else(|| err(at, "malformed heads"))?),
+            _ if at != body.len() => return Err(err(at, "something follows")),
+            _ => None,
+        };
+        Ok(Manifest { position, membership, databases, dropped, removed, ahead, heads })
     }
 
     /// Reads the manifest; the default if there is none.
@@ -227,12 +244,17 @@ mod tests {
             ],
             removed: BTreeSet::from([3, 8]),
             ahead: true,
+            heads: Some(HeadTable::example()),
         };
         manifest.store(&path).unwrap();
         assert_eq!(Manifest::load(&path).unwrap(), manifest);
-        let before = Manifest { removed: BTreeSet::new(), ..manifest.clone() };
-        assert_eq!((before.encode()[8], manifest.encode()[8]), (2, 3));
-        assert_eq!(Manifest::decode(&before.encode()).unwrap(), before);
+        let three = Manifest { heads: None, ..manifest.clone() };
+        let two = Manifest { removed: BTreeSet::new(), ..three.clone() };
+        let four = Manifest { removed: BTreeSet::new(), ..manifest.clone() };
+        for (version, other) in [(2, two), (3, three), (4, four)] {
+            assert_eq!(other.encode()[8], version);
+            assert_eq!(Manifest::decode(&other.encode()).unwrap(), other);
+        }
         Manifest::default().store(&path).unwrap();
         assert_eq!(Manifest::load(&path).unwrap(), Manifest::default());
         let bytes = manifest.encode();

@@ -13,6 +13,7 @@ pub mod manifest;
 
 use crate::config::{Config, Limits};
 use crate::core::consensus::Consensus;
+use crate::core::head::Decision;
 use crate::core::leadership::Leadership;
 use crate::core::lease::SessionId;
 use crate::core::lock::lock;
@@ -246,6 +247,11 @@ impl Node {
     pub async fn wait_taken(&self, index: u64) {
         let mut taken = self.parts.machine.taken();
         let _ = taken.wait_for(|at| at.is_some_and(|at| at >= index)).await;
+    }
+
+    /// What was decided about the transaction or part at an entry that has been handed over.
+    pub(crate) fn decision(&self, index: u64) -> Decision {
+        self.parts.context.heads().table().decision(index)
     }
 
     /// The last entry that has been handed to the databases' queues.

@@ -6,6 +6,7 @@ use super::service::{ELECTION, NO_LEADER, Reply, Serving};
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
 use crate::db::database::Database;
+use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;
@@ -85,11 +86,14 @@ async fn reached(asked: Serving<'_>, database: &Arc<Database>, index: u64) -> Re
         if node.taken() < index {
             node.wait_taken(index).await;
         }
-        database.caught_up().await;
+        database.fresh().await;
     };
     let is_late = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     if let Some(why) = database.fenced() {
         return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
+    }
+    if is_late && database.is_unverified() {
+        return Err(Reply::unavailable(format!("{} {UNVERIFIED}", database.name)));
     }
     if is_late {
         return Err(Reply::unavailable(format!("this node has not applied entry {index} in time")));

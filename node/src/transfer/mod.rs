@@ -4,19 +4,24 @@
 //! The source sends from a view ([`crate::db::view`]), so that its writers and readers continue. The receiver
 //! stages the pages ([`crate::db::incoming`]). After an interruption it asks again, with the hashes of all
 //! that it has by then.
+//!
+//! The receiver holds the offered state to its own head ([`crate::core::head`]), so that a stale source damages no
+//! other replica.
 
 pub(crate) mod frames;
 mod receive;
 mod serve;
 
+pub(crate) use receive::probe;
 pub use serve::serve;
 
 use crate::core::consensus::Consensus;
 use crate::db::DbError;
 use crate::db::database::Database;
+use crate::db::head::UNVERIFIED;
 use crate::db::install::InstallError;
 use quire_raft::{NodeId, RequestError};
-use receive::receive;
+use receive::{Purpose, receive};
 use std::sync::Arc;
 
 /// Hashes in one frame.
@@ -33,6 +38,10 @@ pub enum TransferError {
     Refused { peer: NodeId, why: String },
     #[error("node {peer} sent a malformed {what}")]
     Malformed { peer: NodeId, what: &'static str },
+    #[error("the database {UNVERIFIED}")]
+    Unverified,
+    #[error("this node's log has not come to entry {0}, which the state has to be checked against")]
+    LogBehind(u64),
     #[error(transparent)]
     Db(#[from] DbError),
     #[error(transparent)]
@@ -41,7 +50,7 @@ pub enum TransferError {
     Stopping,
 }
 
-/// Gets the state of a database from `peer`, one that contains the entry `at_least`, and installs it. Returns the entry up to
+/// Repairs a database: gets its state from `peer`, one that contains the entry `at_least`, and installs it. Returns the entry up to
 /// which the database has all then.
 pub async fn get(
     consensus: &dyn Consensus,
@@ -49,6 +58,17 @@ pub async fn get(
     peer: NodeId,
     at_least: u64,
 ) -> Result<u64, TransferError> {
-    let received = receive(consensus, database, peer, at_least).await?;
+    let received = receive(consensus, database, peer, at_least, Purpose::Repair).await?;
+    Ok(database.install_incoming(received).await?)
+}
+
+/// The same for a Raft snapshot, whose state this node's log hasn't come to. It is checked when the log has.
+pub async fn get_for_snapshot(
+    consensus: &dyn Consensus,
+    database: &Arc<Database>,
+    peer: NodeId,
+    at_least: u64,
+) -> Result<u64, TransferError> {
+    let received = receive(consensus, database, peer, at_least, Purpose::Snapshot).await?;
     Ok(database.install_incoming(received).await?)
 }

@@ -1,9 +1,11 @@
 //! The receiver of a transfer.
 
-use super::frames::{Frame, TransferRequest, decode_pages, encode_hashes};
+use super::frames::{Frame, Offer, TransferRequest, decode_pages, encode_hashes};
 use super::{BACKLOG, HASHES, TransferError};
 use crate::core::blocking;
+use crate::core::command::DbId;
 use crate::core::consensus::{Consensus, Frames};
+use crate::core::head::Head;
 use crate::db::DbError;
 use crate::db::database::{Database, Progress};
 use crate::db::incoming::{Staging, Target};
@@ -18,6 +20,78 @@ use tracing::{info, warn};
 
 /// How often progress is logged.
 const REPORT: Duration = Duration::from_secs(5);
+/// For this node's log to come to the state that a source offers.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Repair,
+    Snapshot,
+}
+
+/// Asks `peer` for the state of its replica, as of the entry `at_least` or later, without its pages.
+pub(crate) async fn probe(
+    consensus: &dyn Consensus,
+    database: DbId,
+    peer: NodeId,
+    at_least: u64,
+) -> Result<Offer, TransferError> {
+    let mut stream = consensus.open_bulk(peer).await?;
+    request(&mut *stream, peer, database, at_least, &[]).await
+}
+
+/// Sends the hashes of the pages that this node has, and returns the source's offer.
+async fn request(
+    stream: &mut dyn Frames,
+    peer: NodeId,
+    database: DbId,
+    at_least: u64,
+    hashes: &[u64],
+) -> Result<Offer, TransferError> {
+    stream.send(vec![TransferRequest { hashes: hashes.len() as u32, database, at_least }.encode()]).await?;
+    for some in hashes.chunks(HASHES) {
+        stream.send(vec![encode_hashes(some)]).await?;
+    }
+    match next(stream, peer).await? {
+        Frame::Offer(offer) if offer.fits(hashes.len()) && offer.as_of >= at_least => Ok(offer),
+        _ => Err(TransferError::Malformed { peer, what: "state" }),
+    }
+}
+
+/// Fails unless the offered state is that of `head`, which the database had at the request, or a later one that the
+/// log has.
+async fn check(
+    database: &Database,
+    head: Head,
+    offer: &Offer,
+    (peer, purpose): (NodeId, Purpose),
+) -> Result<(), TransferError> {
+    let (index, heads) = (offer.position.index, || database.context.heads());
+    let is_valid = if index <= head.last {
+        (index, Some(offer.checksum)) == (head.last, head.checksum)
+    } else if purpose == Purpose::Snapshot {
+        true
+    } else {
+        let caught_up = async {
+            while heads().taken() < index {
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
+            .await
+            .map_err(|_| TransferError::LogBehind(index))?;
+        heads().had_state(database.id, index, offer.checksum)
+    };
+    if is_valid {
+        return Ok(());
+    }
+    let (checksum, last) = (offer.checksum, head.last);
+    let why = format!(
+        "its replica (entry {index}, checksum {checksum}) is not what the log has since entry {last}"
+    );
+    Err(TransferError::Refused { peer, why })
+}
 
 /// Gets a database's state from `peer`, with at least the entry `at_least`. For a fenced database, this node
 /// hashes its files, and later entries wait; otherwise it uses the hashes in memory.
@@ -26,7 +100,12 @@ pub(super) async fn receive(
     database: &Arc<Database>,
     peer: NodeId,
     at_least: u64,
+    purpose: Purpose,
 ) -> Result<Received, TransferError> {
+    let verified_head = || database.context.heads().get(database.id).filter(Head::is_verified);
+    if purpose == Purpose::Repair && verified_head().is_none() {
+        return Err(TransferError::Unverified);
+    }
     let turn = database.transfers.clone().lock_owned().await;
     let fenced = database.fenced().is_some();
     let ours = database.clone();
@@ -50,6 +129,7 @@ pub(super) async fn receive(
             }
             Err(error) => return Err(error),
         };
+        ours.keep_if_overruled(&view)?;
         let read = fenced || !view.consistent;
         let mut hashes = if read { ours.true_hashes(&view) } else { view.hashes.clone() };
         // Pages that the file may not have as the view has them are to be sent again, so that what is sent leads to the new
@@ -69,20 +149,19 @@ pub(super) async fn receive(
     let mut have = hashes.clone();
     staging.overlay(&mut have);
 
+    let head = verified_head();
+    let at_least = at_least.max(head.map_or(0, |head| head.last));
     let mut stream = consensus.open_bulk(peer).await?;
     let stream = &mut *stream;
-    let ask = TransferRequest { hashes: have.len() as u32, database: database.id, at_least };
-    stream.send(vec![ask.encode()]).await?;
-    for some in have.chunks(HASHES) {
-        stream.send(vec![encode_hashes(some)]).await?;
-    }
-    let asked = have.len();
+    let offer = request(stream, peer, database.id, at_least, &have).await?;
     drop(have);
-    let malformed = |what| TransferError::Malformed { peer, what };
-    let Frame::Offer(offer) = next(stream, peer).await? else { return Err(malformed("state")) };
-    let sound = offer.page_size == database.page_size.get() && offer.fits(asked);
-    if !sound || offer.as_of < at_least {
-        return Err(malformed("state"));
+    if offer.page_size != database.page_size.get() {
+        return Err(TransferError::Malformed { peer, what: "state" });
+    }
+    match (head, purpose) {
+        (Some(head), _) => check(database, head, &offer, (peer, purpose)).await?,
+        (None, Purpose::Repair) => return Err(TransferError::Unverified),
+        (None, Purpose::Snapshot) => {}
     }
     let total = u64::from(offer.differing);
     info!(

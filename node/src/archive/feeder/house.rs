@@ -109,7 +109,7 @@ impl Feeder<'_> {
         let now = self.node.machine().calendar().now();
         let taken = self.node.taken();
         // An unfinished large transaction needs its first part again.
-        let needed = self.chains.values().filter_map(|chain| chain.judge.needs()).min();
+        let needed = self.chains.values().filter_map(|chain| chain.cursor.needs()).min();
         let missing = self.first_missing();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= taken).then(|| self.node.machine().calendar().time(self.next));

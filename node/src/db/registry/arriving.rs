@@ -173,6 +173,7 @@ impl Slots {
     pub(super) fn admit(&mut self, id: DbId) {
         if let Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) = self.get(id) {
             let database = database.clone();
+            database.sync_head();
             self.put(id, Slot::Open(Open { database, used: clock::now() }));
         }
     }

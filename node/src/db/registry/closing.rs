@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::time::Instant;
 use tracing::warn;
 
+/// How many outcomes of a closed database's transactions stay in memory.
+const REMEMBERED_WHILE_CLOSED: usize = 64;
+
 impl Registry {
     /// Closes databases that were not used for a while. Blocks.
     pub fn close_idle(self: &Arc<Self>) {
@@ -84,7 +87,10 @@ impl Registry {
             }
         };
         match database.close() {
-            Ok(()) => self.is_closed(id),
+            Ok(()) => {
+                self.context.heads().shrink(id, REMEMBERED_WHILE_CLOSED);
+                self.is_closed(id);
+            }
             Err(database) => self.is_open(id, Arc::from(database), false),
         }
     }

@@ -191,7 +191,7 @@ mod tests {
         slots.put(DbId(id), Slot::Moving(Moving::new(closed, Step::Busy)));
     }
 
-    fn creates(registry: &Registry, id: u64, page_size: PageSize) {
+    fn creates(registry: &Arc<Registry>, id: u64, page_size: PageSize) {
         assert!(registry.create(at(id), "x", page_size).unwrap());
     }
 

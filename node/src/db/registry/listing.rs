@@ -6,7 +6,7 @@ use super::super::side_file::Durable;
 use super::Registry;
 use super::slots::{Open, Slot};
 use crate::core::command::{DbId, Described};
-use crate::core::head::Fate;
+use crate::core::heads::Fate;
 use crate::core::lock::lock;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::TxnId;
@@ -160,16 +160,24 @@ impl Registry {
         base: Option<u64>,
         one: Option<DbId>,
     ) -> Vec<(String, Option<Fate>, Option<bool>)> {
-        let is_wanted = |id: DbId| one.is_none_or(|one| one == id);
-        let unopened = |slot: &Slot| {
-            let Closed { database, head, .. } = slot.unopened()?;
-            // Waiting entries aren't judged yet.
-            let is_judged = !matches!(slot, Slot::Moving(moving) if !moving.waiting.is_empty());
-            let fate = head.fate(id).filter(|_| is_judged);
-            let reaches = base.map(|base| head.reaches(base));
-            is_wanted(database.id).then(|| (database.name.clone(), fate, reaches))
+        let slots = lock(&self.slots);
+        let heads = self.context.heads();
+        let wanted = slots.names.iter().filter(|(_, database)| one.is_none_or(|one| one == **database));
+        let fate = |(name, database): (&String, &DbId)| {
+            (name.clone(), heads.fate(*database, id), base.map(|base| heads.reaches(*database, base)))
         };
-        let open = |db: &Database| (db.name.clone(), db.fate(id), base.map(|base| db.reaches(base)));
-        self.all(unopened, |db| is_wanted(db.id).then(|| open(db)))
+        wanted.map(fate).collect()
+    }
+
+    /// The last entry of each replica.
+    pub fn last_entries(&self) -> Vec<(DbId, u64)> {
+        let unopened = |slot: &Slot| slot.unopened().map(|it| (it.database.id, it.durable.position.index));
+        self.all(unopened, |database| Some((database.id, database.last())))
+    }
+
+    /// The names of the databases whose heads aren't verified yet.
+    pub fn unverified(&self) -> Vec<String> {
+        let unverified = self.context.heads().unverified();
+        unverified.into_iter().filter_map(|id| self.name_of(id)).collect()
     }
 }

@@ -7,7 +7,7 @@
 //!    files are created first. So a node that gets thousands of databases has no more of them open than any other.
 //! 3. With its state, a database is this node's: apps may open it, and entries are handed to it. Not before: they would find
 //!    it empty.
-//! 4. Once all are there, the snapshot is installed: what is installed then is the manifest.
+//! 4. Once all are there, the snapshot is installed: what is installed then is the manifest, with the heads.
 //!
 //! If the snapshot comes to nothing after all, some databases are ahead of this node's log: what they have was committed, and
 //! it is in a synced file until it is in the database's own.
@@ -28,7 +28,7 @@ use crate::db::lag;
 use crate::node::manifest::Manifest;
 use crate::transfer::{self, TransferError};
 use bytes::Bytes;
-use quire_raft::{AppliedState, LogPosition, NodeId};
+use quire_raft::{AppliedState, NodeId};
 use quire_vfs::fault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -209,7 +209,7 @@ impl Machine {
         const ATTEMPTS: usize = 20;
         for _ in 0..ATTEMPTS {
             let at_least = at_least.max(database.dealt_with());
-            match transfer::get(consensus, database, from, at_least).await {
+            match transfer::get_for_snapshot(consensus, database, from, at_least).await {
                 Ok(as_of) => {
                     // So that the database can be closed, and needs no second installation.
                     let ours = database.clone();
@@ -282,6 +282,7 @@ impl Machine {
             dropped: of.dropped,
             removed,
             ahead: true,
+            heads: Some(of.heads.unwrap_or_else(|| self.seeds(applied.position))),
         };
         manifest.store(&self.manifest_path)?;
         self.registry.manifest_names(&manifest.ids());
@@ -292,12 +293,9 @@ impl Machine {
         state.dropped.clone_from(&manifest.dropped);
         state.removed.clone_from(&manifest.removed);
         state.manifest = manifest;
+        self.restore_heads(&state);
         self.taken.send_replace(state.taken.map(|p| p.index));
-        if let Some(LogPosition { term, .. }) = state.taken
-            && self.context.leadership.saw_term(term)
-        {
-            self.registry.take_term(term);
-        }
+        state.taken.iter().for_each(|at| self.take_term(at.term));
         Ok(())
     }
 }
@@ -306,6 +304,7 @@ impl Machine {
 mod tests {
     use super::super::tests::{apply, create, drop_of, machine};
     use super::*;
+    use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;
 
     /// The log dropped a database just as a snapshot that names it came. The node expected it for ever, and was never ready.
