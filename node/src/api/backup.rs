@@ -181,7 +181,7 @@ async fn present(api: &Arc<Api>, name: &str, as_it_is: bool) -> Result<Arc<Datab
         let up_to_date = Box::pin(async {
             let index = cluster::ask_leader(node, PeerRequest::Barrier, CATCH_UP).await.ok()?;
             node.wait_taken(index).await;
-            node.registry().find(name).await.ok()??.settled().await;
+            node.registry().find(name).await.ok()??.fresh().await;
             Some(())
         });
         let known = node.registry().id_of(name).is_some();

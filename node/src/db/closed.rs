@@ -12,6 +12,7 @@ use super::database::{Database, DatabaseStatus, Verification, remember};
 use super::entry::Entry;
 use super::incoming::incoming_path;
 use super::lag::behind_path;
+use super::parts::Large;
 use super::side_file::{Durable, ScrubMark, SideFile};
 use crate::core::command::Described;
 use crate::core::files::remove_if_there;
@@ -31,6 +32,8 @@ pub(super) struct Closed {
     /// How far the background scrub has come.
     pub scrub: ScrubMark,
     pub verifications: VecDeque<Verification>,
+    /// The parts of the open run, while the database gets new files.
+    pub large: Large,
     /// Why the last attempt to open it failed.
     pub trouble: Option<String>,
 }
@@ -38,7 +41,14 @@ pub(super) struct Closed {
 impl Closed {
     /// A database whose file has exactly the durable state.
     pub(super) fn new(database: Described, durable: Durable, scrub: ScrubMark) -> Closed {
-        Closed { database, durable, scrub, verifications: VecDeque::new(), trouble: None }
+        Closed {
+            database,
+            durable,
+            scrub,
+            verifications: VecDeque::new(),
+            large: Large::default(),
+            trouble: None,
+        }
     }
 
     /// A database whose files the entry at `position` creates, before they are there.
@@ -137,13 +147,15 @@ impl Database {
             durable: state.applied.durable,
             scrub: state.scrub,
             verifications: state.verifications.clone(),
+            large: state.large.clone(),
             trouble: None,
         }
     }
 
     /// Continues from the remembered state.
     pub(super) fn resume(&self, closed: Closed) {
-        self.state().verifications = closed.verifications;
+        let mut state = self.state();
+        (state.verifications, state.large) = (closed.verifications, closed.large);
     }
 
     /// Closes an idle database. Returns it instead if another process has it open: a stock reader, or an app

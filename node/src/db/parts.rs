@@ -82,7 +82,7 @@ pub(super) fn sweep(directory: &Path) -> Result<(), DbError> {
 }
 
 /// The parts of the open run that this replica has got.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Large {
     id: TxnId,
     pages: Vec<Arc<PartPages>>,

@@ -3,15 +3,15 @@
 //! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's
 //! lease settles that. But a database may be idle, or this node may lead. So the node asks all members for the
 //! state of their replicas, which every version tells at the start of a transfer. The state with the most votes
-//! wins; of two with as many, the later one, as a stale replica lacks a commit. It takes votes from a majority,
-//! so that one stale replica never decides.
+//! wins; of two with as many, the later one, as a stale replica lacks a commit. It takes votes from a majority of
+//! the voters, so that one stale replica never decides.
 
 use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::node::Node;
 use crate::transfer::{self, TransferError};
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use quire_vfs::format::checksum::DbChecksum;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,22 +73,27 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
         }
         return None;
     }
-    let mut votes = Vec::new();
+    let (mut votes, mut voters) = (Vec::new(), 0);
+    let weight = |member| usize::from(status.voters.contains(&member));
     if let Ok(Ok(Some(database))) = timeout(VOTE_TIMEOUT, node.registry().open(id)).await
         && timeout(VOTE_TIMEOUT, database.caught_up()).await.is_ok()
+        && let Some(vote) = database.vote()
     {
-        votes.extend(database.vote());
+        votes.push(vote);
+        voters += weight(node.id());
     }
     let others = status.peers.keys().copied().filter(|peer| *peer != node.id());
-    let ask = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.consensus(), id, peer, since));
+    let probe = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.consensus(), id, peer, since));
+    let ask = |peer| probe(peer).map(move |answer| (peer, answer));
     let mut answers: FuturesUnordered<_> = others.map(ask).collect();
     let (mut until, mut all_answered) = (since, true);
     while winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len())
-        && let Some(answer) = answers.next().await
+        && let Some((peer, answer)) = answers.next().await
     {
         match answer {
             Ok(Ok(offer)) => {
                 votes.push((offer.position.index, offer.checksum));
+                voters += weight(peer);
                 until = until.max(offer.as_of);
             }
             Ok(Err(TransferError::Refused { .. })) => {}
@@ -96,7 +101,7 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
         }
     }
     drop(answers);
-    let has_majority = !status.voters.is_empty() && 2 * votes.len() > status.voters.len();
+    let has_majority = 2 * voters > status.voters.len();
     let ((last, checksum), _) =
         winner(&votes).filter(|_| has_majority || all_answered && accepts_abstentions)?;
     // The votes are comparable if the log has no entry of this database between them.

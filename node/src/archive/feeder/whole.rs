@@ -87,7 +87,7 @@ impl Feeder<'_> {
         let ready = async {
             let database = self.node.registry().open(id).await?;
             if let Some(database) = &database {
-                database.caught_up().await;
+                database.fresh().await;
             }
             Ok(database)
         };

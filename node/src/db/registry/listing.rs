@@ -2,6 +2,7 @@
 
 use super::super::closed::Closed;
 use super::super::database::{Database, DatabaseStatus, Verification};
+use super::super::head::UNVERIFIED;
 use super::super::side_file::Durable;
 use super::Registry;
 use super::slots::{Open, Slot};
@@ -80,6 +81,10 @@ impl Registry {
         };
         let mut all = self.all(unopened, |database| Some(database.status()));
         all.sort_by_key(|status| status.id);
+        let unverified = self.context.heads().unverified();
+        for status in all.iter_mut().filter(|status| unverified.binary_search(&DbId(status.id)).is_ok()) {
+            status.unreadable.get_or_insert_with(|| UNVERIFIED.to_owned());
+        }
         all
     }
 
