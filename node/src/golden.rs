@@ -122,7 +122,10 @@ fn golden_side_file() {
     let dir = tempfile::tempdir().unwrap();
     let db = dir.path().join("a.db");
     let hashes = PageHashes::from_hashes(PageSize::DEFAULT, vec![1, 2, 3]);
-    let stamp = Stamp { size: 12_288, changed: 1 << 60, counter: 7 };
+    let old = Stamp { size: 12_288, changed: 1 << 60, counter: 7, ..Stamp::default() };
+    let mark =
+        Some(crate::db::stamp::FileMark::Changed { base: Some(78), proposed: Some(hashes.checksum()) });
+    let stamp = Stamp { modified: 1 << 59, inode: 11, gate: 1 << 58, mark, ..old };
     let durable = |index| {
         let position = LogPosition { index, ..AT };
         Durable { position, target: index, checksum: hashes.checksum(), pages: 3, stamp }
@@ -138,11 +141,32 @@ fn golden_side_file() {
     let record = Record { publication, base: 78, txn: ID };
     file.record(&record).unwrap();
     drop(file);
-    golden("side-file-2", &std::fs::read(side_path(&db)).unwrap());
+    golden("side-file-3", &std::fs::read(side_path(&db)).unwrap());
     assert_eq!(SideFile::identify(&db).unwrap(), Some((DB, PageSize::DEFAULT)));
     let (_, contents) = SideFile::open(&db, DB, PageSize::DEFAULT).unwrap();
     assert_eq!((contents.durable, contents.records), (durable(78), vec![record]));
     assert_eq!(contents.hashes.as_slice(), [1, 2, 3]);
+
+    // Version 2 is read as it is, and upgraded by the first slot that is written.
+    let second = std::fs::read("../tests/golden/side-file-2").unwrap();
+    std::fs::write(side_path(&db), &second).unwrap();
+    let read = || {
+        assert_eq!(SideFile::identify(&db).unwrap(), Some((DB, PageSize::DEFAULT)));
+        let (file, contents) = SideFile::open(&db, DB, PageSize::DEFAULT).unwrap();
+        assert_eq!((contents.records, contents.hashes.as_slice()), (vec![record], &[1, 2, 3][..]));
+        (file, contents.durable)
+    };
+    let (mut file, before) = read();
+    assert_eq!(before, Durable { stamp: old, ..durable(78) });
+    assert_eq!(std::fs::read(side_path(&db)).unwrap(), second);
+    file.set_durable(&durable(79)).unwrap();
+    assert_eq!(read().1, durable(79));
+    let mut upgraded = std::fs::read(side_path(&db)).unwrap();
+    assert_eq!(upgraded[8], 3);
+    // If a power cut tears that slot, the old one counts.
+    upgraded[1024 + 100] ^= 1;
+    std::fs::write(side_path(&db), &upgraded).unwrap();
+    assert_eq!(read().1, before);
 }
 
 #[test]

@@ -226,6 +226,9 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         "Whether the copy here isn't what the checksum says, or can't be served.",
         &|db| Some(flag(db.fenced.is_some())),
     );
+    each("quire_db_kept_files", "Copies that were set aside, and wait for a decision.", &|db| {
+        Some(db.kept.len() as f64)
+    });
     each("quire_db_transfer_received_pages", "Pages received from another node.", &|db| {
         db.transfer.map(|transfer| transfer.received as f64)
     });

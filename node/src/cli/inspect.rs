@@ -3,6 +3,7 @@
 use crate::config::args::Inspect;
 use crate::core::command;
 use crate::db::side_file::SideFile;
+use crate::db::stamp::FileMark;
 use anyhow::{Context as _, bail};
 use quire_raft::inspect as raft;
 use quire_vfs::format::database::MAGIC;
@@ -112,6 +113,11 @@ fn database(path: &Path) -> anyhow::Result<ExitCode> {
     println!("durable entry {}, {} pages, checksum {}", durable.position, durable.pages, durable.checksum);
     if durable.target != durable.position.index {
         println!("a checkpoint up to entry {} had begun", durable.target);
+    }
+    match durable.stamp.mark {
+        Some(FileMark::Corrupt) => println!("the file is marked corrupt"),
+        Some(FileMark::Changed { .. }) => println!("the file has an unresolved offline change"),
+        None => {}
     }
     for record in contents.records {
         let p = record.publication;

@@ -82,6 +82,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         println!("the disk is full: {why}");
     }
     faults.iter().for_each(|line| println!("{line}"));
+    kept_files(store, nodes).iter().for_each(|line| println!("{line}"));
     // Only the leader has the writers of all nodes.
     let leader = list(nodes).find(|node| node["leader"] == true);
     let known = leader.map(|leader| &leader["details"]["databases"]).filter(|known| known.is_array());
@@ -120,6 +121,26 @@ fn elsewhere(nodes: &Value, asked: &str) -> Vec<String> {
             faults_of(&node["details"]).into_iter().map(move |line| format!("node {id}: {line}"))
         })
         .collect()
+}
+
+/// The copies that nodes have set aside. They don't change the exit status: the cluster serves, and a copy stays
+/// after it was adopted.
+fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
+    let asked = text(&store["node_id"]);
+    let others = list(nodes).map(|node| (text(&node["id"]), &node["details"])).filter(|(id, _)| *id != asked);
+    let mut lines = Vec::new();
+    for (id, report) in [(asked, store)].into_iter().chain(others) {
+        for db in list(&report["databases"]) {
+            lines.extend(list(&db["kept"]).map(|file| {
+                let (name, path, adopt) = (text(&db["name"]), text(&file["path"]), text(&file["adopt"]));
+                format!(
+                    "node {id}: {name}: a different copy is kept as {path}. Remove it, or replace the database by \
+                     it, on that machine: {adopt}"
+                )
+            }));
+        }
+    }
+    lines
 }
 
 /// What is wrong with the archive, by the node that has found it.

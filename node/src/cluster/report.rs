@@ -29,6 +29,7 @@ pub(crate) fn progress(node: &Node) -> Value {
                 "queued": db.queued, "waiting": db.waiting, "writer": db.writer, "lagging": db.lagging, "fenced": db.fenced,
                 "unreadable": db.unreadable, "transfer": db.transfer, "scrub_page": db.scrub_page,
                 "scrubbed_at": db.scrubbed_at,
+                "kept": db.kept,
             })
         })
         .collect();
@@ -59,7 +60,7 @@ pub(crate) fn awaited(node: &Node) -> (Vec<String>, Vec<Value>) {
 fn needs_attention(db: &DatabaseStatus) -> bool {
     let has_fault = db.fenced.is_some() || db.unreadable.is_some() || db.lagging.is_some();
     let is_blocked = db.waiting > 0 && db.writer.is_some();
-    has_fault || is_blocked || db.transfer.is_some() || db.scrub_page > 0
+    has_fault || is_blocked || db.transfer.is_some() || db.scrub_page > 0 || !db.kept.is_empty()
 }
 
 /// This node's results of a verification. `complete` is false while a database hasn't reached that entry.

@@ -55,6 +55,12 @@ impl Boot {
             })
     }
 
+    /// Whether it follows a simulated power cut, which rewrites files without restoring their times.
+    #[cfg(test)]
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.began > SystemTime::now() + Duration::from_secs(1 << 31)
+    }
+
     /// Simulates a power cut, after which no other program runs before the node.
     #[cfg(test)]
     pub(crate) fn cut(directory: &Path) {

@@ -116,10 +116,9 @@ impl Applied {
     pub(super) fn advance(&mut self, position: LogPosition, delta: &HashDelta) {
         let old_size = self.hashes.len();
         self.position = position;
-        let changed = self.found.is_some().then(|| Found::changed_by(&self.hashes, delta));
         self.hashes.apply(delta);
-        if let Some((found, changed)) = self.found.as_mut().zip(changed) {
-            found.follow(position.index, &self.hashes, &changed);
+        if let Some(found) = &mut self.found {
+            found.follow(position.index, &self.hashes);
         }
         mark(&mut self.dirty, delta.pages());
         mark(&mut self.dirty, (old_size.min(delta.new_len())..delta.new_len()).map(|n| PageNo(n + 1)));

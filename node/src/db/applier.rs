@@ -109,6 +109,7 @@ impl Wal {
     /// Writes the hidden header to the file. Returns whether it was hidden.
     pub(super) fn show(&mut self) -> Result<bool, DbError> {
         let Some(header) = self.hidden else { return Ok(false) };
+        fault::point("takeover.published");
         // There is no frame yet, and the writer of the first one writes the header, too.
         if header != [0; HEADER_SIZE] {
             self.write_header(&header)?;

@@ -284,9 +284,10 @@ impl Database {
             return Ok(false);
         }
         self.before_checkpoint(before);
-        // From now on file and hashes may be ahead of the durable entry.
-        if target != before.target {
-            self.record(Durable { target, ..before })?;
+        // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
+        if target != before.target || !before.stamp.is_blank() {
+            let stamp = Stamp { mark: before.stamp.mark, ..Stamp::default() };
+            self.record(Durable { target, stamp, ..before })?;
         }
         fault::point("checkpoint.begun");
         let mut newest = index;
@@ -341,19 +342,22 @@ impl Database {
         stamp(&self.holder, self.page_size)
     }
 
-    /// Makes the next start read the whole file, as a damaged page was found.
-    pub(super) fn distrust_file(&self) -> Result<(), DbError> {
-        self.put_on_record(|durable| Durable { stamp: Stamp::default(), ..durable })
-    }
-
     pub(super) fn record(&self, durable: Durable) -> Result<(), DbError> {
         self.put_on_record(|_| durable)
     }
 
-    /// Replaces the durable slot. Only one caller does this at a time.
-    fn put_on_record(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
+    /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
+    /// lifted the fence.
+    pub(super) fn put_on_record(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
         let mut files = self.files();
-        let durable = next(self.state().applied.durable);
+        let (before, is_fenced) = {
+            let state = self.state();
+            (state.applied.durable, state.fenced.is_some())
+        };
+        let mut durable = next(before);
+        if before.stamp.is_corrupt() && is_fenced {
+            durable.stamp = durable.stamp.corrupt();
+        }
         files.side.set_durable(&durable)?;
         self.state().applied.durable = durable;
         Ok(())

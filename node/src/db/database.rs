@@ -19,6 +19,7 @@ use super::applied::Applied;
 use super::applier::Wal;
 use super::context::Context;
 use super::fence::Fence;
+use super::found::kept::KeptFile;
 use super::gate::Writers;
 use super::growth::Growth;
 use super::install::{InstallError, Received};
@@ -297,6 +298,8 @@ pub struct DatabaseStatus {
     pub scrub_page: u32,
     /// When a background scrub last ended, in seconds since 1970; 0: never.
     pub scrubbed_at: u64,
+    /// Copies that were set aside for the owner. Only the registry's list has them.
+    pub kept: Vec<KeptFile>,
 }
 
 impl Database {
@@ -450,6 +453,7 @@ impl Database {
             transfer: state.transfer,
             scrub_page: state.scrub.next.map_or(0, |page| page.0),
             scrubbed_at: state.scrub.ended,
+            kept: Vec::new(),
         }
     }
 

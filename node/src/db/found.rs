@@ -1,88 +1,71 @@
-//! Takes over changes that a start finds in a database file and that this node has not made.
+//! Offline changes: what other programs do to a database file while the node doesn't have it open.
 //!
-//! For its owner, `app.db` is a file. While no node runs, people open it with `sqlite3`, migrate it with the
-//! app's own tools, or copy a backup over it. None of that is damage:
+//! The node copies a foreign WAL into the file, as SQLite would, hashes the pages, and compares them with the state
+//! after each entry that it applies. If they match once, a program has only checkpointed the node's WAL. Otherwise:
 //!
-//! - After a crash, the last stock program that closes the file copies the WAL into it. The file then has the state of
-//!   an entry after the last checkpoint.
-//! - Somebody has changed the database. If the program was killed, the change is in the WAL.
+//! | the file | the node |
+//! |---|---|
+//! | was not written ([`super::stamp`]) | marks it corrupt, and repairs it |
+//! | was written on top of the database's last entry, by the node's records, and is intact | commits the difference (`crate::gate::takeover`) |
+//! | anything else | sets it aside ([`kept`]) if it is intact, and repairs it |
 //!
-//! So a start copies the WAL into the file, as SQLite would, hashes the pages, and compares them with the
-//! hashes after each entry that it applies. If they match once, the log had that state, and nobody has
-//! changed the database. Otherwise the node commits the difference as a new transaction
-//! (`crate::gate::takeover`), provided that the cluster has committed nothing since. Until then the database
-//! can't be read, and no checkpoint changes its file.
+//! Until then the database can't be read, and no checkpoint changes its file. The evidence is recorded before the
+//! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision.
 
 mod frames;
+pub(crate) mod kept;
 
 use super::DbError;
 use super::applier::wal_path;
 use super::database::Database;
 use super::export::{JournalMode, VERSIONS, set_journal};
-use super::side_file::{Durable, Record, SideFile, Stamp, side_path};
+use super::side_file::{Durable, Record, SideFile};
+use super::stamp::{FileMark, Provenance, Stamp};
 use super::{checkpoint, scrub};
 use crate::core::boot::Boot;
-use crate::core::files::{beside, remove_if_there, sync_dir};
 use frames::{WalCommits, ends_on_record};
-use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes, page_hash};
+use kept::KeptFile;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
 use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
-use rusqlite::{Connection, OpenFlags};
-use std::collections::HashSet;
-use std::fs::File;
-use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::MetadataExt;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tracing::warn;
 
 /// The reason shown while a change of a database's file is compared with the log.
 pub(crate) const IS_COMPARED: &str = "is being compared with the log";
-/// Bytes of a file that are copied at once.
-const BLOCK: usize = 1 << 20;
+const STILL_MARKED: &str = "its file was found to differ from the log, and has not been repaired since";
 
 /// A changed database file, compared with the log.
 #[derive(Debug)]
 pub(super) struct Found {
     hashes: PageHashes,
-    /// The last entry that the files certainly had when they were changed.
-    had: u64,
-    /// States that earlier starts have found. The files had everything that the log has up to one of them.
-    before: Vec<DbChecksum>,
-    /// Whether the files had the last of all entries.
-    has_last: bool,
-    /// Whether the log had exactly this state.
+    /// The hashes of the last checkpoint.
+    checkpointed: PageHashes,
+    /// As in [`FileMark::Changed`].
+    base: Option<u64>,
+    proposed: Option<DbChecksum>,
     is_known: bool,
 }
 
 impl Found {
-    fn new(hashes: PageHashes, (had, before): (u64, Vec<DbChecksum>)) -> Found {
-        Found { hashes, had, before, has_last: true, is_known: false }
-    }
-
     /// The pages that are not as the log has them.
     fn differing(&self, log: &PageHashes) -> impl Iterator<Item = PageNo> {
         let all = (1..=self.hashes.len().max(log.len())).map(PageNo);
         all.filter(|page| self.hashes.get(*page) != log.get(*page))
     }
 
-    /// The pages that an entry changes, compared with these hashes.
-    pub(super) fn changed_by(log: &PageHashes, delta: &HashDelta) -> Vec<PageNo> {
-        let known: HashSet<_> = log.known(delta).into_iter().collect();
-        delta.pages().filter(|page| !known.contains(page)).collect()
-    }
-
-    /// An entry has been applied, which changed these pages; `log` has the hashes since.
-    pub(super) fn follow(&mut self, index: u64, log: &PageHashes, changed: &[PageNo]) {
-        let has = |page: &PageNo| self.hashes.get(*page) == log.get(*page);
-        // Then the file is this state, changed by another program.
-        let was_there = index <= self.had || self.before.contains(&log.checksum());
-        self.has_last = was_there || (changed.iter().all(has) && (self.has_last || !changed.is_empty()));
-        // If the file has lost its WAL, the log has the rest. But states that a start has found were in the
-        // file itself.
-        let is_same = (self.hashes.checksum(), self.hashes.len()) == (log.checksum(), log.len());
-        self.is_known = self.before.is_empty() && (self.is_known || is_same);
+    /// An entry has been applied; `log` has the hashes after it.
+    pub(super) fn follow(&mut self, index: u64, log: &PageHashes) {
+        if let Some(proposed) = self.proposed {
+            // The file has been in the proposed state, so a match with an earlier one is a change that undoes it.
+            if Some(index) <= self.base || log.checksum() != proposed {
+                return;
+            }
+            self.base = Some(index);
+        }
+        self.is_known |= (self.hashes.checksum(), self.hashes.len()) == (log.checksum(), log.len());
     }
 
     /// Whether the log had this state.
@@ -91,186 +74,178 @@ impl Found {
     }
 }
 
-/// The condition of a database file at a start.
+/// The condition of a database file when it is opened.
 #[derive(Debug)]
 pub(super) enum FileCondition {
     /// Unchanged, or without a relevant change.
     AsLeft,
     /// Another program has changed it.
     Changed(Found),
-    /// It isn't this database's file any more.
+    /// It needs a repair.
     Damaged(String),
 }
 
-/// Checks the files of a database that nobody else has open, before anything changes them.
-pub(super) fn look(
-    holder: &Holder,
-    boot: Option<&Boot>,
-    side: &mut SideFile,
-    durable: &mut Durable,
-    records: &[Record],
-    hashes: &PageHashes,
-) -> Result<FileCondition, DbError> {
-    let (path, size) = (holder.path(), hashes.page_size());
-    let is_settled = durable.target == durable.position.index;
-    let same_boot = boot.is_some_and(Boot::is_same);
-    let may_have_changed = |path: &Path| boot.is_none_or(|boot| boot.may_have_changed(path));
-    if !is_settled && !same_boot {
-        // After an interrupted checkpoint, pages that the log will write again may have any content.
-        return Ok(FileCondition::AsLeft);
-    }
-    let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
-    let is_as_left = is_settled && scrub::bears(holder, size, &durable.stamp)?;
-    if is_as_left && ends_on_record(path, size, publications.clone())? {
-        return Ok(FileCondition::AsLeft);
-    }
-    let wal = WalCommits::of(path, size)?;
-    let newest = publications.clone().map(|p| p.index).max().unwrap_or(0);
-    let mut is_changed = match is_settled {
-        true => !is_as_left,
-        // Then only a stock program can have removed the WAL, after copying it.
-        false => durable.stamp.had().is_some() || wal.is_none() && newest > durable.position.index,
-    };
-    // After a power cut, the WAL may have lost any unsynced part, or be an older one.
-    let is_strange = may_have_changed(&wal_path(path))
-        && wal.as_ref().is_some_and(|wal| !publications.clone().any(|p| wal.ends_by(&p)));
-    if is_changed && !may_have_changed(path) {
-        // The file itself keeps everything that was synced.
-        if let Some(why) = scrub::first_difference(holder, hashes)? {
-            return Ok(FileCondition::Damaged(why));
-        }
-        durable.stamp = checkpoint::stamp(holder, size)?;
-        side.set_durable(durable)?;
-        is_changed = false;
-    }
-    if !is_changed && !is_strange {
-        return Ok(FileCondition::AsLeft);
-    }
-    if let Some(why) = why_another(holder, size)? {
-        return Ok(FileCondition::Damaged(why));
-    }
-    warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
-    if !holder.exclude_readers()? {
-        let why = "a program has it open that has changed it; end that program";
-        return Err(DbError::io(path, "comparing it with the log")(io::Error::other(why)));
-    }
-    // Recorded publications were in the WAL by then, unless the app died before it was told. After an earlier
-    // change, later ones never reached the file.
-    let had = match (same_boot, durable.stamp.had()) {
-        (true, Some(had)) => (had, kept_states(path)),
-        (true, None) => (newest.max(durable.position.index), Vec::new()),
-        (false, _) => (durable.position.index, Vec::new()),
-    };
-    let looked = compare(holder, side, durable, wal, (is_changed || !is_settled, is_strange), (hashes, had));
-    holder.admit_readers();
-    looked
+/// The files of a database that is being opened, before anything changes them.
+pub(super) struct Inspection<'a> {
+    pub holder: &'a Holder,
+    pub boot: Option<&'a Boot>,
+    pub side: &'a mut SideFile,
+    pub durable: &'a mut Durable,
+    pub hashes: &'a PageHashes,
 }
 
-fn compare(
-    holder: &Holder,
-    side: &mut SideFile,
-    durable: &mut Durable,
-    wal: Option<WalCommits>,
-    (is_changed, is_strange): (bool, bool),
-    (hashes, had): (&PageHashes, (u64, Vec<DbChecksum>)),
-) -> Result<FileCondition, DbError> {
-    let (size, target) = (hashes.page_size(), durable.target);
-    // From here on, the next start has to compare all of it, too.
-    durable.stamp = Stamp::of_change(had.0);
-    side.set_durable(durable)?;
-    // Recorded for the next start only. While this node runs, the file has no stamp.
-    durable.stamp = Stamp::default();
-    if let Some(wal) = wal.as_ref().filter(|_| is_strange) {
-        wal.copy(holder, size)?;
-    }
-    if let Some(why) = why_short(holder, size)? {
-        return Ok(FileCondition::Damaged(why));
-    }
-    let found = match &wal {
-        Some(wal) if !is_changed => wal.on_top_of(hashes),
-        _ => hash_file(holder, size)?,
-    };
-    let mut found = Found::new(found, had.clone());
-    // A change that an earlier start found may be in the log by now, and may have been undone since.
-    if found.differing(hashes).next().is_none() && found.before.is_empty() {
-        // Bytes after the last page don't belong to any page.
-        holder.cut_and_sync(hashes.len(), size)?;
-        durable.stamp = checkpoint::stamp(holder, size)?;
-        side.set_durable(durable)?;
-        return Ok(FileCondition::AsLeft);
-    }
-    if let Some(wal) = wal.filter(|_| !is_strange) {
-        if wal.has(found.differing(hashes).map(|page| (page, found.hashes.get(page)))) {
-            // A program had begun to copy the WAL. The log writes those pages again.
-            durable.target = target.max(had.0);
-            side.set_durable(durable)?;
+impl Inspection<'_> {
+    /// Checks files that nobody else has open, and whose state the log alone defines.
+    pub(super) fn look(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
+        let (path, size) = (self.holder.path(), self.hashes.page_size());
+        let Durable { position, target, stamp, .. } = *self.durable;
+        let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
+        let is_unchanged = scrub::bears(self.holder, size, &stamp)?;
+        if is_unchanged && ends_on_record(path, size, publications.clone())? {
             return Ok(FileCondition::AsLeft);
         }
-        // The file was changed past SQLite. The WAL belongs to it, unless another file was put in its place.
-        if goes_with(holder, size, found.hashes.len())? {
-            wal.copy(holder, size)?;
-            found = Found::new(hash_file(holder, size)?, had);
+        let boot = self.boot;
+        let may_have_changed = |path: &Path| boot.is_none_or(|boot| boot.may_have_changed(path));
+        let wal = WalCommits::of(path, size)?;
+        let own = wal.as_ref().filter(|wal| publications.clone().any(|p| wal.ends_by(&p)));
+        // After a power cut, the WAL may have lost any unsynced part, and so may the records.
+        let foreign = wal.as_ref().filter(|_| own.is_none() && may_have_changed(&wal_path(path)));
+        let newest = publications.clone().map(|p| p.index).max().unwrap_or(0);
+        // Otherwise, pages that the log will write again may have any content.
+        let is_settled = target == position.index;
+        let provenance = self.provenance()?;
+        let is_changed = matches!(stamp.mark, Some(FileMark::Changed { .. }))
+            || match provenance {
+                Provenance::Unwritten => false,
+                Provenance::Unknown if !is_settled => {
+                    let is_wal_gone = wal.is_none() && newest > position.index;
+                    may_have_changed(path) && (!stamp.is_blank() || is_wal_gone)
+                }
+                Provenance::Written | Provenance::Unknown => true,
+            };
+        let corrupt = match is_settled && !is_changed && !is_unchanged {
+            true => scrub::first_difference(self.holder, self.hashes)?,
+            false => stamp.is_corrupt().then(|| STILL_MARKED.to_owned()),
+        };
+        if !is_changed && foreign.is_none() {
+            return if is_unchanged { Ok(FileCondition::AsLeft) } else { self.conclude(corrupt) };
         }
-    }
-    Ok(FileCondition::Changed(found))
-}
-
-/// The changed states of a database that were kept as files.
-fn kept_states(path: &Path) -> Vec<DbChecksum> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned() + ".found-";
-    let beside = path.parent().and_then(|directory| directory.read_dir().ok()).into_iter().flatten();
-    let names = beside.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let checksum = |file: String| {
-        let checksum = file.strip_prefix(&name).filter(|rest| rest.len() == 16)?;
-        u64::from_str_radix(checksum, 16).ok().map(DbChecksum)
-    };
-    names.filter_map(checksum).collect()
-}
-
-/// Whether file and WAL are a valid database together; checked on a copy.
-fn goes_with(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
-    let copy = beside(holder.path(), ".found-part");
-    let wal = wal_path(&copy);
-    let is_whole = copy_file(holder, size, pages, JournalMode::Wal, &copy).and_then(|()| {
-        std::fs::copy(wal_path(holder.path()), &wal).map_err(DbError::io(&wal, "copying the WAL"))?;
-        Ok(is_whole(&copy))
-    });
-    for path in [&copy, &wal, &beside(&copy, "-shm")] {
-        remove_if_there(path).map_err(DbError::io(path, "removing it"))?;
-    }
-    is_whole
-}
-
-/// Copies the database file, without the WAL.
-fn copy_file(
-    holder: &Holder,
-    size: PageSize,
-    pages: u32,
-    journal: JournalMode,
-    copy: &Path,
-) -> Result<(), DbError> {
-    let io = |what| DbError::io(copy, what);
-    let file = File::create(copy).map_err(io("creating it"))?;
-    let mut out = BufWriter::with_capacity(BLOCK, &file);
-    let mut image = vec![0; size.bytes()];
-    for page in (1..=pages).map(PageNo) {
-        holder.read_page(page, size, &mut image)?;
-        if page == PageNo(1) {
-            set_journal(&mut image, journal);
+        if let Some(why) = why_another(self.holder, size)? {
+            return self.conclude(Some(why));
         }
-        out.write_all(&image).map_err(io("writing it"))?;
+
+        let (base, proposed) = match stamp.mark {
+            _ if corrupt.is_some() || provenance == Provenance::Unknown => (None, None),
+            Some(FileMark::Changed { base, proposed }) => (base, proposed),
+            // The writer has bypassed SQLite, and with it the commits in the WAL.
+            _ if own.is_some() && newest > position.index => (None, None),
+            _ => {
+                // A commit in the WAL counts if it was seen there, no power cut came since, and the writer has
+                // either checkpointed that WAL or appended to it.
+                let seen = publications.filter(|p| p.seen && boot.is_some_and(Boot::is_same));
+                let had = seen.filter(|p| is_changed || foreign.is_some_and(|wal| wal.continues(p)));
+                (had.map(|p| p.index).chain([position.index]).max(), None)
+            }
+        };
+        warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
+        if !self.holder.exclude_readers()? {
+            let why = "a program has it open that has changed it; end that program";
+            return Err(DbError::io(path, "comparing it with the log")(io::Error::other(why)));
+        }
+        let mut compare = || {
+            self.record(Stamp { mark: Some(FileMark::Changed { base, proposed }), ..stamp })?;
+            if let Some(wal) = foreign {
+                wal.copy(self.holder, size)?;
+            }
+            if let Some(why) = why_short(self.holder, size)? {
+                return self.conclude(Some(why));
+            }
+            let hashes = match foreign {
+                Some(wal) if is_settled && !is_changed && corrupt.is_none() => wal.on_top_of(self.hashes),
+                _ => hash_file(self.holder, size)?,
+            };
+            let found = Found { hashes, checkpointed: self.hashes.clone(), base, proposed, is_known: false };
+            let differing: Vec<_> = found.differing(self.hashes).collect();
+            if differing.is_empty() && proposed.is_none() {
+                // Bytes after the last page don't belong to any page.
+                self.holder.cut_and_sync(self.hashes.len(), size)?;
+                return self.conclude(None);
+            }
+            // A checkpoint of the node's WAL is incomplete: a program's, or its own in a directory that was copied.
+            let is_copy = !is_settled && provenance == Provenance::Unknown;
+            let is_in = |wal: &WalCommits, page| wal.has(page, found.hashes.get(page).filter(|_| !is_copy));
+            let is_complete = found.hashes.len() >= self.hashes.len() || is_copy;
+            if is_complete && own.is_some_and(|wal| differing.iter().all(|page| is_in(wal, *page))) {
+                self.durable.target = target.max(newest);
+                return self.conclude(None);
+            }
+            Ok(FileCondition::Changed(found))
+        };
+        let condition = compare();
+        self.holder.admit_readers();
+        condition
     }
-    out.flush().map_err(io("writing it"))?;
-    drop(out);
-    file.sync_all().map_err(io("syncing it"))
+
+    /// Checks files on which no change can be adopted: apps have them open, or their state comes from another node.
+    /// Returns why they need a repair.
+    pub(super) fn verify(mut self) -> Result<Option<String>, DbError> {
+        let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
+        let is_settled = target <= position.index;
+        if stamp.mark.is_none() && (!is_settled || scrub::bears(self.holder, size, &stamp)?) {
+            return Ok(None);
+        }
+        warn!(database = %self.holder.path().display(), "its file was changed while the node was down; reading all of it");
+        let mut why = match is_settled {
+            true => scrub::first_difference(self.holder, self.hashes)?,
+            false => Some(STILL_MARKED.to_owned()),
+        };
+        if let Some(why) = &mut why
+            && self.provenance()? != Provenance::Unwritten
+            && let Some(kept) = keep_file(self.holder, size)?
+        {
+            *why = format!("{why}; {kept}");
+        }
+        self.conclude(why.clone())?;
+        Ok(why)
+    }
+
+    fn provenance(&self) -> Result<Provenance, DbError> {
+        let provenance = self.durable.stamp.provenance(self.holder.path())?;
+        #[cfg(test)]
+        if provenance == Provenance::Written && self.boot.is_some_and(Boot::is_simulated) {
+            return Ok(Provenance::Unwritten);
+        }
+        Ok(provenance)
+    }
+
+    /// Records the file's present stamp, with a mark if it is corrupt.
+    fn conclude(&mut self, corrupt: Option<String>) -> Result<FileCondition, DbError> {
+        let stamp = checkpoint::stamp(self.holder, self.hashes.page_size())?;
+        self.record(if corrupt.is_some() { stamp.corrupt() } else { stamp })?;
+        Ok(corrupt.map_or(FileCondition::AsLeft, FileCondition::Damaged))
+    }
+
+    fn record(&mut self, stamp: Stamp) -> Result<(), DbError> {
+        self.durable.stamp = stamp;
+        self.side.set_durable(self.durable)
+    }
 }
 
-/// The size in pages that the header names; 0 if it names none.
-fn said_size(head: &[u8]) -> u32 {
-    DatabaseHeader::decode(head).map_or(0, |header| header.pages)
+/// The number of pages in the file, and the number that its header names, or else 0.
+fn count_pages(holder: &Holder, size: PageSize) -> Result<(u32, u32), DbError> {
+    let mut head = vec![0; size.bytes()];
+    holder.read_page(PageNo(1), size, &mut head)?;
+    let present = u32::try_from(holder.file_size()? / u64::from(size.get())).unwrap_or(u32::MAX);
+    Ok((present, DatabaseHeader::decode(&head).map_or(0, |header| header.pages)))
 }
 
-/// Why the file isn't this database. If SQLite finds no damage in it, it is kept.
+/// Sets the file aside as it is. `None`: it fails the integrity check.
+fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFile>, DbError> {
+    let tag = Stamp::of(holder.path(), &[])?.modified;
+    Ok(kept::keep(holder, size, count_pages(holder, size)?.0, tag)?.as_deref().map(KeptFile::new))
+}
+
+/// Why the file isn't this database. Another intact database is set aside.
 fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;
@@ -282,42 +257,20 @@ fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbErro
     let what = format!(
         "a file with pages of {other} bytes, not of {size}, was put in its place while the node was down"
     );
-    let seconds = std::fs::metadata(holder.path()).map_or(0, |metadata| metadata.mtime());
-    let kept = beside(holder.path(), &format!(".found-{seconds}"));
-    let pages = u32::try_from(holder.file_size()? / u64::from(other.get())).unwrap_or(u32::MAX);
-    Ok(Some(match kept.exists() || keep(holder, other, pages, &kept)? {
-        true => format!("{what}; it is kept as {}", kept.display()),
-        false => format!("{what}, and SQLite finds it damaged"),
+    Ok(Some(match keep_file(holder, other)? {
+        Some(kept) => format!("{what}; {kept}"),
+        None => format!("{what}, and SQLite finds it damaged"),
     }))
-}
-
-/// Keeps the database file, without the WAL, under another name. False: SQLite finds damage in it.
-fn keep(holder: &Holder, size: PageSize, pages: u32, path: &Path) -> Result<bool, DbError> {
-    let part = beside(path, "-part");
-    let kept = copy_file(holder, size, pages, JournalMode::Delete, &part).and_then(|()| {
-        if !is_whole(&part) {
-            return Ok(false);
-        }
-        std::fs::rename(&part, path).map_err(DbError::io(&part, "renaming it"))?;
-        sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
-        Ok(true)
-    });
-    if !matches!(kept, Ok(true)) {
-        remove_if_there(&part).map_err(DbError::io(&part, "removing it"))?;
-    }
-    kept
 }
 
 /// Why the file lacks pages.
 fn why_short(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
-    let mut head = vec![0; size.bytes()];
-    holder.read_page(PageNo(1), size, &mut head)?;
-    let (there, said) = (holder.file_size()? / u64::from(size.get()), said_size(&head));
-    let why = || format!("the file was cut short while the node was down: it has {there} of {said} pages");
-    Ok((u64::from(said) > there).then(why))
+    let (present, named) = count_pages(holder, size)?;
+    let why = || format!("the file was cut short while the node was down: it has {present} of {named} pages");
+    Ok((named > present).then(why))
 }
 
-/// Hashes the file, up to the size in its header. Sets WAL mode in the header, which replicated databases
+/// Syncs and hashes the file, up to the size in its header. Sets WAL mode in the header, which replicated databases
 /// need.
 fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
     let mut image = vec![0; size.bytes()];
@@ -325,11 +278,10 @@ fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
     if image[VERSIONS] != [2, 2] {
         set_journal(&mut image, JournalMode::Wal);
         holder.write_page(PageNo(1), size, &image)?;
-        holder.sync()?;
     }
-    let there = u32::try_from(holder.file_size()? / u64::from(size.get())).unwrap_or(u32::MAX);
-    let said = said_size(&image);
-    let pages = if said == 0 { there } else { said.min(there) };
+    holder.sync()?;
+    let (present, named) = count_pages(holder, size)?;
+    let pages = if named == 0 { present } else { named.min(present) };
     let mut hashes = Vec::with_capacity(pages as usize);
     for page in (1..=pages).map(PageNo) {
         holder.read_page(page, size, &mut image)?;
@@ -346,44 +298,66 @@ fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
 pub(crate) enum FileChange {
     /// Nothing has to be done, as the log had this state.
     Known,
-    /// Other transactions were committed since, which conflict with it.
-    Overtaken,
-    /// Somebody has replaced the file by another one.
-    Replaced,
+    /// Why it must not be adopted.
+    Doubtful(&'static str),
     /// These pages turn the database into the changed one, which has this many pages.
     Pages(Vec<PageNo>, u32),
 }
 
 impl Database {
-    /// Whether a start has found a change that isn't resolved yet. Until then, the database can't be read.
+    /// Whether a change was found that isn't resolved yet. Until then, the database can't be read.
     pub(crate) fn is_changed(&self) -> bool {
         let state = self.state();
         state.applied.found.is_some() && state.fenced.is_none()
     }
 
-    /// Decides what to do about a change, after the last entry.
-    pub(crate) fn change(&self, is_alone: bool) -> FileChange {
-        let mut state = self.state();
-        // Notes that the whole log has been applied, so that later entries are new.
-        state.applied.found.iter_mut().for_each(|found| found.before.clear());
+    /// Decides what to do about a change. The caller holds the lease, so this copy's last entry is the cluster's.
+    pub(crate) fn change(&self) -> FileChange {
+        let state = self.state();
         let Some(found) = state.applied.found.as_ref().filter(|found| !found.is_known) else {
             return FileChange::Known;
         };
-        if !found.has_last {
-            return FileChange::Overtaken;
-        }
-        // Other nodes, if there are any, have the state before it.
-        if !is_alone && is_replaced(self.path()) {
-            return FileChange::Replaced;
-        }
         let (pages, lock) = (found.hashes.len(), self.page_size.lock_page());
         let differing = found.differing(state.applied.hashes());
         let mut differing: Vec<_> = differing.filter(|page| page.0 <= pages && *page != lock).collect();
-        if differing.is_empty() {
-            // The file is only shorter, but a transaction needs at least one page.
-            differing.push(PageNo(1));
+        // Page contents never prove that the file had a commit, but they can show that its WAL was removed.
+        let is_stale = |page: &PageNo| found.hashes.get(*page) == found.checkpointed.get(*page);
+        match found.base {
+            None => {
+                FileChange::Doubtful("nothing proves that a program wrote this to an intact, current copy")
+            }
+            Some(base) if base != state.applied.last() => {
+                FileChange::Doubtful("the database has commits that the file is not known to contain")
+            }
+            Some(_) if found.proposed.is_none() && differing.iter().any(is_stale) => {
+                FileChange::Doubtful("the file seems to lack commits that were in its WAL")
+            }
+            Some(_) => {
+                if differing.is_empty() {
+                    // A transaction needs at least one page.
+                    differing.push(PageNo(1));
+                }
+                FileChange::Pages(differing, pages)
+            }
         }
-        FileChange::Pages(differing, pages)
+    }
+
+    /// Records that the change is about to be proposed, so that a restart recognizes its entry. Blocks.
+    pub(crate) fn record_proposal(&self) -> Result<(), DbError> {
+        let mark = {
+            let mut state = self.state();
+            let Some(found) = state.applied.found.as_mut() else { return Ok(()) };
+            found.proposed = Some(found.hashes.checksum());
+            Some(FileMark::Changed { base: found.base, proposed: found.proposed })
+        };
+        self.put_on_record(|durable| Durable { stamp: Stamp { mark, ..durable.stamp }, ..durable })
+    }
+
+    /// Records that the log has accounted for the change: the file has pages of entries up to the last one, as after
+    /// an interrupted checkpoint. Blocks.
+    pub(super) fn record_resolved(&self) -> Result<(), DbError> {
+        let (last, stamp) = (self.last(), self.stamp()?);
+        self.put_on_record(|durable| Durable { target: durable.target.max(last), stamp, ..durable })
     }
 
     pub(crate) fn found_page(&self, page: PageNo, image: &mut [u8]) -> Result<(), DbError> {
@@ -397,17 +371,23 @@ impl Database {
         }
     }
 
-    /// Copies the changed state to a file that can be opened anywhere. `None`: there is no change, or SQLite
-    /// finds damage in it. Blocks.
+    /// Size in pages and checksum of an unresolved change.
+    fn unresolved(&self) -> Option<(u32, DbChecksum)> {
+        let state = self.state();
+        let found = state.applied.found.as_ref().filter(|found| !found.is_known)?;
+        Some((found.hashes.len(), found.hashes.checksum()))
+    }
+
+    /// Whether the changed state, if there is one, passes the integrity check. Blocks.
+    pub(crate) fn is_found_intact(&self) -> Result<bool, DbError> {
+        self.unresolved().map_or(Ok(true), |(pages, _)| kept::is_intact(&self.holder, self.page_size, pages))
+    }
+
+    /// Sets the changed state aside. `None`: there is no change, or it fails the integrity check. Blocks.
     pub(crate) fn keep_found(&self) -> Result<Option<PathBuf>, DbError> {
-        let (pages, checksum) = match self.state().applied.found.as_ref() {
-            Some(found) if !found.is_known => (found.hashes.len(), found.hashes.checksum()),
-            _ => return Ok(None),
-        };
+        let Some((pages, checksum)) = self.unresolved() else { return Ok(None) };
         // The same state gets the same name at the next start.
-        let path = beside(self.path(), &format!(".found-{checksum}"));
-        let is_kept = path.exists() || keep(&self.holder, self.page_size, pages, &path)?;
-        Ok(is_kept.then_some(path))
+        kept::keep(&self.holder, self.page_size, pages, checksum)
     }
 
     /// Fences the database, as the change in its file can't be taken over.
@@ -425,22 +405,4 @@ impl Database {
             );
         }
     }
-}
-
-/// Whether a database file is newer than its side file; both are created together.
-fn is_replaced(database: &Path) -> bool {
-    const TOGETHER: Duration = Duration::from_secs(1);
-    let created = |path: &Path| std::fs::metadata(path).and_then(|metadata| metadata.created()).ok();
-    let ages = created(database).zip(created(&side_path(database)));
-    ages.and_then(|(file, side)| file.duration_since(side).ok()).is_some_and(|since| since > TOGETHER)
-}
-
-/// Whether SQLite finds no fault in a file that nobody else has open.
-fn is_whole(path: &Path) -> bool {
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let check = || -> rusqlite::Result<String> {
-        Connection::open_with_flags(path, flags)?.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
-    };
-    // It may have collations or modules that this program doesn't have.
-    check().map_or_else(|error| !scrub::is_damage(&error), |found| found == "ok")
 }

@@ -45,6 +45,12 @@ pub(super) fn mend(database: &Path, page_size: PageSize) -> Result<Option<String
         Err(error) if error.kind() == io::ErrorKind::NotFound => "removed or renamed".to_owned(),
         Err(error) => return Err(DbError::io(database, "looking at it")(error)),
     };
+    // No start may take the placeholder for an offline change. Without a side file, nothing is adopted anyway.
+    if let Ok(Some((id, page_size))) = SideFile::identify(database)
+        && let Ok((mut side, contents)) = SideFile::open(database, id, page_size)
+    {
+        side.set_durable(&Durable { stamp: Stamp::default().corrupt(), ..contents.durable })?;
+    }
     // SQLite is to open it, so that it can be filled.
     let (image, ..) = empty(LogPosition::default(), page_size);
     let written = File::create(database).and_then(|mut file| {

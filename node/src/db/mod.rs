@@ -33,7 +33,7 @@
 //! | [`side_file`] | `NAME.db-quire`: durable index, page hashes, publications |
 //! | [`checkpoint`], `growth` | copy the WAL into the database file, and keep it short |
 //! | `open`, [`recovering`] | make a database of what a crash has left, and get what it still lacks |
-//! | `found` | takes over changes that were made to a file while no node ran |
+//! | `found`, [`stamp`] | decide about changes that were made to a file while no node ran, by what is on record of it |
 //! | `touched`, `renewal`, `mending` | find what is done to files that are open, replace them, and mend what keeps a database from being opened |
 //! | [`scrub`] | reads pages and compares them with their hashes |
 //! | [`head`] | compares the replica with the database's head in the log |
@@ -87,6 +87,7 @@ pub mod schema;
 pub mod scrub;
 pub mod side_file;
 pub mod sql;
+pub mod stamp;
 #[cfg(test)]
 mod tests;
 mod touched;

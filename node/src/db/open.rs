@@ -6,7 +6,7 @@ use super::applier::Wal;
 use super::context::Context;
 use super::database::{Database, Files, State};
 use super::fence::Fence;
-use super::found::{self, FileCondition};
+use super::found::{FileCondition, Inspection};
 use super::gate::{MAX_ASKING, Writers};
 use super::growth::Growth;
 use super::incoming::Incoming;
@@ -18,7 +18,6 @@ use super::queue::Queue;
 use super::recovering::Remembered;
 use super::side_file::{Contents, RING_LEN, Record, SideFile};
 use super::touched::Placement;
-use super::{checkpoint, scrub};
 use crate::core::command::Described;
 use crate::core::holds;
 use crate::core::recovery::{self, WalPlan};
@@ -74,24 +73,17 @@ impl Database {
         let is_logs =
             plan == WalPlan::Rebuild && !attached && incoming.is_none() && !is_behind && fenced.is_none();
         let mut found = None;
+        let boot = context.boot.get();
+        let files =
+            Inspection { holder: &holder, boot, side: &mut side, durable: &mut durable, hashes: &hashes };
         if is_logs {
-            match found::look(&holder, context.boot.get(), &mut side, &mut durable, &records, &hashes)? {
+            match files.look(&records)? {
                 FileCondition::AsLeft => {}
                 FileCondition::Changed(change) => found = Some(change),
                 FileCondition::Damaged(why) => fenced = Some(why),
             }
-        } else if durable.target <= durable.position.index
-            && !scrub::bears(&holder, page_size, &durable.stamp)?
-        {
-            // If no checkpoint was running, only the node can have changed the file.
-            warn!(database = name, "its file was changed while the node was down; reading all of it");
-            match scrub::first_difference(&holder, &hashes)? {
-                None => {
-                    durable.stamp = checkpoint::stamp(&holder, page_size)?;
-                    side.set_durable(&durable)?;
-                }
-                why => fenced = fenced.or(why),
-            }
+        } else {
+            fenced = fenced.or(files.verify()?);
         }
         if plan == WalPlan::Rebuild {
             if holds!(Void) {

@@ -365,7 +365,7 @@ impl Database {
     /// Shows the WAL's header again, as the change in the file is resolved.
     pub(super) fn show_wal(&self) -> Result<(), DbError> {
         let was_hidden = self.files().wal.show()?;
-        if was_hidden { self.distrust_file() } else { Ok(()) }
+        if was_hidden { self.record_resolved() } else { Ok(()) }
     }
 
     /// Notes the result of publishing an entry by the applier.

@@ -82,7 +82,8 @@ impl Database {
             let durable = Durable { target, stamp: Stamp::default(), ..durable };
             (durable, PageHashes::from_hashes(self.page_size, old))
         } else {
-            (Durable::of(position, index, &hashes), hashes)
+            let stamp = if missing.is_empty() { Stamp::default() } else { Stamp::default().corrupt() };
+            (Durable { stamp, ..Durable::of(position, index, &hashes) }, hashes)
         };
         SideFile::create(&path, self.id, &durable, &hashes)?;
         sync_dir(&path).map_err(DbError::io(&path, "syncing its directory"))?;

@@ -3,7 +3,7 @@
 
 use super::DbError;
 use super::database::{Database, Scrubbed};
-use super::side_file::{ScrubMark, Stamp};
+use super::side_file::{Durable, ScrubMark, Stamp};
 use super::view::View;
 use quire_vfs::format::checksum::{PageHashes, page_hash};
 use quire_vfs::format::{PageNo, PageSize};
@@ -65,18 +65,26 @@ impl Database {
 
     /// Handles a page that doesn't match its hash. Blocks.
     pub fn damaged(&self, page: PageNo, index: u64) {
-        {
-            let mut state = self.state();
+        // Held until the fence is up, so that no checkpoint records a stamp without the mark.
+        let mut files = self.files();
+        let durable = {
+            let state = self.state();
             // Changes by another program aren't taken over yet.
-            if state.fenced.is_some() || state.applied.found.is_some() {
+            if state.applied.found.is_some() {
                 return;
             }
+            state.applied.durable
+        };
+        // A restart loses the fence, and must not take the page for an offline change.
+        let durable = Durable { stamp: self.stamp().unwrap_or_default().corrupt(), ..durable };
+        if let Err(error) = files.side.set_durable(&durable) {
+            warn!(database = self.name, "{error}");
+        }
+        let mut state = self.state();
+        state.applied.durable = durable;
+        if state.fenced.is_none() {
             let why = format!("page {page} is not what it was at entry {index}: it was changed or damaged");
             self.fence(&mut state, why);
-        }
-        // A restart loses the fence, but has to find the damage again.
-        if let Err(error) = self.distrust_file() {
-            warn!(database = self.name, "{error}");
         }
     }
 

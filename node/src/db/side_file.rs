@@ -2,12 +2,13 @@
 //! record ends in the crc32 of the bytes before it.
 //!
 //! ```text
-//!     0  header, 40 bytes     "QUIRESID", u32 version 2, u32 page size, u64 database id,
+//!     0  header, 40 bytes     "QUIRESID", u32 version 3, u32 page size, u64 database id,
 //!                             12 × 0, u32 crc32
 //!   512  durable slot 0       u64 sequence, u64 term, u64 leader and u64 index of the durable entry,
-//!  1024  durable slot 1       u64 target, u64 checksum, u32 pages, u64 size and u64 time of change (ns)
-//!                             of the database file, u32 change counter in it, u32 crc32    (76 bytes)
-//!                             The time is that of the inode if bit 63 is set, else of the content
+//!  1024  durable slot 1       u64 target, u64 checksum, u32 pages; the stamp of the database file: u64 size,
+//!                             u64 ctime (ns, with bit 63 set; without it, the mtime), u32 change counter,
+//!                             u64 mtime, u64 inode, u64 mtime of the gate file; u32 mark, u64 base,
+//!                             u64 proposed checksum, u32 crc32                          (120 bytes)
 //!  1536  scrub mark           u32 page to go on with, u32 0, u64 seconds since 1970 when the last scrub of all
 //!                             pages ended, u32 crc32; not valid: none was ever ended     (20 bytes)
 //!  2048  16 publications      u64 sequence, u64 index, u64 base, [u8;16] transaction id, [u8;8] salts,
@@ -19,15 +20,20 @@
 //! sequence counts. It says that the database *file* holds everything up to `index`, and that the hashes are those of
 //! that state, except for pages that later entries write. While a checkpoint is at work, `target` is the entry that it
 //! copies up to: after a crash the file may hold pages of entries up to there, so the node must read them again before
-//! it serves the database. If no checkpoint was at work, and the file's size, time or counter differs from the slot's,
-//! another program has changed the file. While the node takes such a change over, size and counter are 0, and the time
-//! is the last entry that was in the file by then.
+//! it serves the database. The stamp ([`super::stamp`]) tells whether another program has changed the file. The mark
+//! is 0 for none, 1 for a corrupt file, 2 for an unresolved offline change, and 3 for one that has been proposed; a base
+//! of 0 is unknown.
+//!
+//! In version 2, a slot ends with its crc32 after the change counter (76 bytes). Such a file is upgraded in place when
+//! its first slot is written: the header first, synced. So version 3 may have slots of either length.
 //!
 //! Slots and hashes are synced. Publications need not be, as they matter only while the operating system runs, nor the
 //! scrub mark: a scrub that lost it reads some pages once more. Of publications that are void (frame all 1s) only the
 //! index counts.
 
 use super::DbError;
+use super::stamp::FileMark;
+pub use super::stamp::Stamp;
 use crate::core::command::DbId;
 use crate::core::files::beside;
 use crate::core::recovery::Publication;
@@ -38,14 +44,17 @@ use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FormatError, FrameNo, PageNo, PageSize, VersionError};
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 8] = b"QUIRESID";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+/// The oldest version that is read.
+const VERSION_2: u32 = 2;
 const HEADER_SIZE: usize = 40;
 const SLOT_AT: [u64; 2] = [512, 1024];
-const SLOT_SIZE: usize = 76;
+const SLOT_SIZE: usize = 120;
+const SLOT_SIZE_V2: usize = 76;
 const SCRUB_AT: u64 = 1536;
 const SCRUB_SIZE: usize = 20;
 const RING_AT: u64 = 2048;
@@ -78,57 +87,11 @@ impl Durable {
         let (checksum, pages) = (hashes.checksum(), hashes.len());
         Durable { position, target, checksum, pages, stamp: Stamp::default() }
     }
-}
 
-/// The stamp of a database file: quick to read, and different once another program has changed the file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stamp {
-    pub size: u64,
-    /// Time of the last change, in nanoseconds since 1970. With [`OF_INODE`], that is the inode's, which
-    /// nobody can set back; otherwise the content's.
-    pub changed: u64,
-    /// SQLite's change counter in the file's header.
-    pub counter: u32,
-}
-
-/// A flag in [`Stamp::changed`]. Earlier versions, which don't know it, read the whole file and write a stamp
-/// of their own.
-pub const OF_INODE: u64 = 1 << 63;
-
-impl Stamp {
-    /// The stamp of a file whose first bytes are `head`. Opens nothing.
-    pub fn of(path: &Path, head: &[u8]) -> Result<Stamp, DbError> {
-        let metadata = std::fs::metadata(path).map_err(DbError::io(path, "looking at it"))?;
-        let changed = OF_INODE | nanoseconds(metadata.ctime(), metadata.ctime_nsec());
-        let counter = head.get(24..28).and_then(|b| b.first_chunk()).map_or(0, |b| u32::from_be_bytes(*b));
-        Ok(Stamp { size: metadata.len(), changed, counter })
+    /// Whether the file had exactly this state when its stamp was taken.
+    pub fn is_exact(&self) -> bool {
+        self.target == self.position.index && self.stamp.is_clean()
     }
-
-    /// A stamp that no file has, for one that another program has changed, until the change is taken over.
-    /// `had` is the last entry that the file had before that.
-    pub fn of_change(had: u64) -> Stamp {
-        Stamp { size: 0, changed: had, counter: 0 }
-    }
-
-    /// The entry of [`Stamp::of_change`].
-    pub fn had(&self) -> Option<u64> {
-        (self.size == 0 && self.changed & OF_INODE == 0 && self.changed > 0).then_some(self.changed)
-    }
-
-    /// Whether the file still has this stamp, without opening it.
-    pub fn is_of(&self, path: &Path) -> bool {
-        std::fs::metadata(path).is_ok_and(|metadata| {
-            let changed = match self.changed & OF_INODE {
-                0 => nanoseconds(metadata.mtime(), metadata.mtime_nsec()),
-                _ => OF_INODE | nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
-            };
-            (metadata.len(), changed) == (self.size, self.changed)
-        })
-    }
-}
-
-fn nanoseconds(seconds: i64, nanoseconds: i64) -> u64 {
-    (seconds as u64 * 1_000_000_000 + nanoseconds as u64) & !OF_INODE
 }
 
 /// A recorded publication.
@@ -154,6 +117,8 @@ pub struct ScrubMark {
 pub struct SideFile {
     path: PathBuf,
     file: File,
+    /// The header that a file of version 2 gets before its first slot of version 3.
+    upgrade: Option<[u8; HEADER_SIZE]>,
     slot_sequence: u64,
     ring_sequence: u64,
 }
@@ -203,6 +168,12 @@ fn encode_header(id: DbId, page_size: PageSize) -> [u8; HEADER_SIZE] {
     out
 }
 
+/// Refuses a version that this build doesn't read.
+fn check_version(path: &Path, bytes: &[u8]) -> Result<(), DbError> {
+    let reads = if u32_at(bytes, 8) == VERSION_2 { VERSION_2 } else { VERSION };
+    VersionError::check("side file", bytes, MAGIC, reads).map_err(DbError::version(path))
+}
+
 fn decode_header(bytes: &[u8]) -> Result<(DbId, PageSize), FormatError> {
     let err = |offset, reason: String| FormatError { what: "side file header", offset, reason };
     if bytes.len() < HEADER_SIZE {
@@ -211,7 +182,7 @@ fn decode_header(bytes: &[u8]) -> Result<(DbId, PageSize), FormatError> {
     if &bytes[..8] != MAGIC {
         return Err(err(0, "this is no side file of Quire's".into()));
     }
-    if u32_at(bytes, 8) != VERSION {
+    if !(VERSION_2..=VERSION).contains(&u32_at(bytes, 8)) {
         return Err(err(8, format!("version {}, this build reads {VERSION}", u32_at(bytes, 8))));
     }
     if !is_sealed(&bytes[..HEADER_SIZE]) {
@@ -232,16 +203,54 @@ fn encode_slot(sequence: u64, durable: &Durable) -> [u8; SLOT_SIZE] {
     out[52..60].copy_from_slice(&durable.stamp.size.to_le_bytes());
     out[60..68].copy_from_slice(&durable.stamp.changed.to_le_bytes());
     out[68..72].copy_from_slice(&durable.stamp.counter.to_le_bytes());
+    out[72..80].copy_from_slice(&durable.stamp.modified.to_le_bytes());
+    out[80..88].copy_from_slice(&durable.stamp.inode.to_le_bytes());
+    out[88..96].copy_from_slice(&durable.stamp.gate.to_le_bytes());
+    let (mark, base, proposed): (u32, _, _) = match durable.stamp.mark {
+        None => (0, None, 0),
+        Some(FileMark::Corrupt) => (1, None, 0),
+        Some(FileMark::Changed { base, proposed: None }) => (2, base, 0),
+        Some(FileMark::Changed { base, proposed: Some(proposed) }) => (3, base, proposed.0),
+    };
+    out[96..100].copy_from_slice(&mark.to_le_bytes());
+    out[100..108].copy_from_slice(&base.unwrap_or(0).to_le_bytes());
+    out[108..116].copy_from_slice(&proposed.to_le_bytes());
     seal(&mut out);
     out
 }
 
 fn decode_slot(bytes: &[u8]) -> Option<(u64, Durable)> {
-    let bytes = bytes.get(..SLOT_SIZE).filter(|b| is_sealed(b) && u64_at(b, 0) > 0)?;
+    let sealed = |size| bytes.get(..size).filter(|b: &&[u8]| is_sealed(b) && u64_at(b, 0) > 0);
+    // Fields that a slot of version 2 lacks are read as 0.
+    let bytes = sealed(SLOT_SIZE).or_else(|| sealed(SLOT_SIZE_V2))?;
     let position =
         LogPosition { term: u64_at(bytes, 8), leader: u64_at(bytes, 16), index: u64_at(bytes, 24) };
     let (target, checksum) = (u64_at(bytes, 32), DbChecksum(u64_at(bytes, 40)));
-    let stamp = Stamp { size: u64_at(bytes, 52), changed: u64_at(bytes, 60), counter: u32_at(bytes, 68) };
+    let base = Some(u64_at(bytes, 100)).filter(|base| *base > 0);
+    let mut stamp = Stamp {
+        size: u64_at(bytes, 52),
+        changed: u64_at(bytes, 60),
+        counter: u32_at(bytes, 68),
+        modified: u64_at(bytes, 72),
+        inode: u64_at(bytes, 80),
+        gate: u64_at(bytes, 88),
+        mark: match u32_at(bytes, 96) {
+            0 => None,
+            2 => Some(FileMark::Changed { base, proposed: None }),
+            3 => Some(FileMark::Changed { base, proposed: Some(DbChecksum(u64_at(bytes, 108))) }),
+            _ => Some(FileMark::Corrupt),
+        },
+    };
+    if bytes.len() == SLOT_SIZE_V2 {
+        if stamp.is_blank() && stamp.changed > 0 {
+            // An unresolved change, which version 2 recorded for corruption as well.
+            stamp =
+                Stamp { mark: Some(FileMark::Changed { base: None, proposed: None }), ..Stamp::default() };
+        } else if target != position.index {
+            // Version 2 kept the stamp while a checkpoint wrote the file.
+            stamp = Stamp::default();
+        }
+    }
     Some((u64_at(bytes, 0), Durable { position, target, checksum, pages: u32_at(bytes, 48), stamp }))
 }
 
@@ -311,7 +320,7 @@ impl SideFile {
         file.write_all_at(&image, 0).map_err(DbError::io(&path, "writing it"))?;
         file.sync_all().map_err(DbError::io(&path, "syncing it"))?;
         std::fs::rename(&new, &path).map_err(DbError::io(&path, "creating it"))?;
-        Ok(SideFile { path, file, slot_sequence: 1, ring_sequence: 0 })
+        Ok(SideFile { path, file, upgrade: None, slot_sequence: 1, ring_sequence: 0 })
     }
 
     /// The database that a side file belongs to, if the file exists. An empty file doesn't count: up to
@@ -329,7 +338,7 @@ impl SideFile {
         if header.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        VersionError::check("side file", &header, MAGIC, VERSION).map_err(DbError::version(&path))?;
+        check_version(&path, &header)?;
         decode_header(&header).map(Some).map_err(|error| DbError::Format { path, error })
     }
 
@@ -338,11 +347,12 @@ impl SideFile {
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.map_err(DbError::io(&path, "opening it"))?;
         let bytes = std::fs::read(&path).map_err(DbError::io(&path, "reading it"))?;
-        VersionError::check("side file", &bytes, MAGIC, VERSION).map_err(DbError::version(&path))?;
+        check_version(&path, &bytes)?;
         let contents = decode(&bytes, id, page_size);
         let (slot_sequence, ring_sequence, contents) =
             contents.map_err(|error| DbError::Format { path: path.clone(), error })?;
-        Ok((SideFile { path, file, slot_sequence, ring_sequence }, contents))
+        let upgrade = (u32_at(&bytes, 8) == VERSION_2).then(|| encode_header(id, page_size));
+        Ok((SideFile { path, file, upgrade, slot_sequence, ring_sequence }, contents))
     }
 
     /// Records the progress of the background scrub; not synced.
@@ -362,7 +372,7 @@ impl SideFile {
         let file = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         let mut bytes = Vec::new();
         file.take(HASHES_AT).read_to_end(&mut bytes).map_err(DbError::io(&path, "reading it"))?;
-        VersionError::check("side file", &bytes, MAGIC, VERSION).map_err(DbError::version(&path))?;
+        check_version(&path, &bytes)?;
         let fixed = decode_fixed(&bytes, id, page_size);
         let Fixed { durable, records, scrub, .. } = fixed.map_err(|error| DbError::Format { path, error })?;
         Ok((durable, records.last().map_or(0, |(_, record)| record.publication.index), scrub))
@@ -370,6 +380,12 @@ impl SideFile {
 
     /// Writes a durable slot and syncs the file, hashes written before included.
     pub fn set_durable(&mut self, durable: &Durable) -> Result<(), DbError> {
+        if let Some(header) = self.upgrade {
+            // Otherwise an older build would skip the new slot as torn, and trust the one before it.
+            self.file.write_all_at(&header, 0).map_err(DbError::io(&self.path, "upgrading it"))?;
+            self.sync()?;
+            self.upgrade = None;
+        }
         let sequence = self.slot_sequence + 1;
         let at = SLOT_AT[(sequence % 2) as usize];
         let slot = encode_slot(sequence, durable);
@@ -486,7 +502,15 @@ mod tests {
 
     fn durable(index: u64, hashes: &PageHashes) -> Durable {
         let position = LogPosition { term: 2, leader: 1, index };
-        let stamp = Stamp { size: index * 4096, changed: 1 << 60, counter: 7 };
+        let stamp = Stamp {
+            size: index * 4096,
+            changed: 1 << 60,
+            counter: 7,
+            modified: 5,
+            inode: 6,
+            gate: 3,
+            mark: None,
+        };
         Durable { position, target: index, checksum: hashes.checksum(), pages: hashes.len(), stamp }
     }
 
@@ -496,25 +520,31 @@ mod tests {
         Record { publication, base: index - 1, txn: TxnId([index as u8; 16]) }
     }
 
-    /// Up to commit 427364e a stamp had the time of the file's content, which anybody can put back.
     #[test]
-    fn a_stamp_goes_by_the_inode_and_earlier_ones_by_the_content() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        std::fs::write(&path, b"before").unwrap();
-        let content = std::fs::metadata(&path).unwrap().modified().unwrap();
-        let earlier = content.duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos() as u64;
-        let (now, earlier) =
-            (Stamp::of(&path, &[]).unwrap(), Stamp { size: 6, changed: earlier, counter: 0 });
-        assert!(now.is_of(&path) && earlier.is_of(&path));
-        // The clock that files are stamped by moves on in steps.
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while Stamp::of(&path, &[]).unwrap() == now {
-            assert!(std::time::Instant::now() < deadline, "its time stays the same");
-            std::fs::write(&path, b"after!").unwrap();
-            File::options().write(true).open(&path).unwrap().set_modified(content).unwrap();
+    fn marks_are_read_as_they_were_written() {
+        let hashes = PageHashes::from_hashes(PageSize::DEFAULT, vec![1]);
+        let changed = |base, proposed| Some(FileMark::Changed { base, proposed });
+        let proposed = changed(Some(4), Some(DbChecksum(0)));
+        for mark in [None, Some(FileMark::Corrupt), changed(None, None), changed(Some(4), None), proposed] {
+            let mut durable = durable(4, &hashes);
+            durable.stamp.mark = mark;
+            assert_eq!(decode_slot(&encode_slot(7, &durable)), Some((7, durable)));
         }
-        assert!(!now.is_of(&path) && earlier.is_of(&path));
+    }
+
+    #[test]
+    fn stamps_of_version_2_prove_nothing_during_a_checkpoint_or_a_takeover() {
+        let settled = durable(4, &PageHashes::from_hashes(PageSize::DEFAULT, vec![1]));
+        let read = |durable: Durable| {
+            let mut slot = encode_slot(1, &durable)[..SLOT_SIZE_V2].to_vec();
+            seal(&mut slot);
+            slot.resize(SLOT_SIZE, 0);
+            decode_slot(&slot).unwrap().1.stamp
+        };
+        assert_eq!(read(settled), Stamp { modified: 0, inode: 0, gate: 0, ..settled.stamp });
+        assert_eq!(read(Durable { target: 5, ..settled }), Stamp::default());
+        let takeover = read(Durable { stamp: Stamp { changed: 4, ..Stamp::default() }, ..settled });
+        assert_eq!(takeover.mark, Some(FileMark::Changed { base: None, proposed: None }));
     }
 
     #[test]
@@ -613,8 +643,8 @@ mod tests {
         std::fs::write(&path, &newer).unwrap();
         for refused in [SideFile::open(&db, id, size).map(drop), SideFile::identify(&db).map(drop)] {
             let why = refused.unwrap_err().to_string();
-            assert!(why.contains("a.db-quire: the side file has version 3"), "{why}");
-            assert!(why.contains("reads version 2: a newer Quire"), "{why}");
+            assert!(why.contains("a.db-quire: the side file has version 4"), "{why}");
+            assert!(why.contains("reads version 3: a newer Quire"), "{why}");
         }
         // Of a scrub mark that is torn nothing counts.
         let mut bad = good.clone();

@@ -14,7 +14,7 @@ use super::applier::wal_path;
 use super::database::Database;
 use super::mending::remove_journal;
 use super::scrub;
-use super::side_file::{Durable, Stamp};
+use super::side_file::Durable;
 use crate::core::files::beside;
 use crate::core::lock::lock;
 use quire_vfs::format::wal_index::{self, WalIndex};
@@ -105,8 +105,7 @@ impl Database {
         let least = {
             let state = self.state();
             let durable = state.applied.durable;
-            let is_settled = durable.target == durable.position.index && durable.stamp != Stamp::default();
-            match is_settled {
+            match durable.is_exact() {
                 true if state.fenced.is_none() && state.applied.installed.is_none() => durable.stamp.size,
                 // An interrupted checkpoint may have shortened it, and pages may be on their way to it. But
                 // SQLite must be able to open it.
@@ -117,9 +116,8 @@ impl Database {
     }
 
     /// Whether the file still has the stamp of the last checkpoint.
-    fn is_untouched(&self, Durable { position, target, stamp, .. }: Durable) -> bool {
-        let is_settled = target == position.index && stamp != Stamp::default();
-        !is_settled || stamp.is_of(self.path())
+    fn is_untouched(&self, durable: Durable) -> bool {
+        !durable.is_exact() || durable.stamp.is_of(self.path())
     }
 
     /// Notes that a checkpoint is about to change the file, and whether the file was unchanged until now.
@@ -203,7 +201,7 @@ impl Database {
     pub(super) fn touched(&self, sound: bool) -> Result<(), DbError> {
         let checkpointing = lock(&self.checkpointing);
         let durable = self.state().applied.durable;
-        let result = if sound && self.fenced().is_none() && durable.target == durable.position.index {
+        let result = if sound && self.fenced().is_none() && durable.is_exact() {
             // Bytes after the last page don't belong to any page.
             let cut = self.holder.cut_and_sync(durable.pages, self.page_size).map_err(DbError::from);
             cut.and_then(|()| self.stamp()).and_then(|stamp| self.record(Durable { stamp, ..durable }))

@@ -1,6 +1,6 @@
 //! Takes over changes that were made to a database file while no node ran (`crate::db::found`): as one new
-//! transaction, on all nodes, if nothing was committed since. Otherwise the two conflict: the node keeps the
-//! changed file under another name, and repairs its copy.
+//! transaction, on all nodes, if they were provably made on top of the last commit. Otherwise the node sets the
+//! changed file aside, and repairs its copy.
 //!
 //! A session of the node's own writes the transaction, as an app would. The applier publishes it, as for an
 //! app that ends before it could.
@@ -11,6 +11,7 @@ use crate::db::DbError;
 use crate::db::alive::AppProcess;
 use crate::db::database::Database;
 use crate::db::found::FileChange;
+use crate::db::found::kept::KeptFile;
 use crate::node::Node;
 use bytes::BytesMut;
 use quire_vfs::format::transaction::{self, Before, Piece, TxnId};
@@ -62,19 +63,17 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
         return;
     }
     let ours = database.clone();
-    let kept = match database.context.on_thread(move || ours.keep_found()).await {
-        Ok(Ok(Some(kept))) => kept,
-        Ok(Ok(None)) => return database.give_up_found("SQLite finds it damaged"),
-        Ok(Err(error)) => return database.give_up_found(&format!("it can't be kept: {error}")),
+    match database.context.on_thread(move || ours.is_found_intact()).await {
+        Ok(Ok(true)) => {}
+        Ok(Ok(false)) => return database.give_up_found("SQLite finds it damaged"),
+        Ok(Err(error)) => return database.give_up_found(&format!("it can't be checked: {error}")),
         Err(_) => return,
-    };
+    }
     let mut said = String::new();
     while database.is_changed() && !database.is_dropped() {
         let why = match attempt(node, database).await {
             Ok(Attempt::Done) => break,
-            Ok(Attempt::Impossible(why)) => {
-                return database.give_up_found(&format!("{why}; it is kept as {}", kept.display()));
-            }
+            Ok(Attempt::Impossible(why)) => return set_aside(database, &why).await,
             Ok(Attempt::Later(why)) => why,
             Err(error) => error.to_string(),
         };
@@ -84,12 +83,19 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    // Unless it is fenced, the database contains the changes by now.
-    if database.fenced().is_none()
-        && let Err(error) = std::fs::remove_file(&kept)
-    {
-        warn!("{}: {error}", kept.display());
-    }
+}
+
+/// Keeps a copy of the changed file, and fences the database. If that fails, the repair tries again before it
+/// overwrites anything.
+async fn set_aside(database: &Arc<Database>, why: &str) {
+    let ours = database.clone();
+    let outcome = match database.context.on_thread(move || ours.keep_found()).await {
+        Ok(Ok(Some(path))) => KeptFile::new(&path).to_string(),
+        Ok(Ok(None)) => "SQLite finds it damaged".to_owned(),
+        Ok(Err(error)) => format!("it can't be kept: {error}"),
+        Err(_) => return,
+    };
+    database.give_up_found(&format!("{why}; {outcome}"));
 }
 
 async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, SessionError> {
@@ -109,15 +115,9 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         _ => return Err(SessionError::Order("no answer to Acquire")),
     };
     // With the turn to write, this copy has all that was committed.
-    let is_alone = session.node.raft_status().peers.len() <= 1;
-    let (pages, db_size) = match database.change(is_alone) {
+    let (pages, db_size) = match database.change() {
         FileChange::Known => return Ok(Attempt::Done),
-        FileChange::Overtaken => {
-            return Ok(Attempt::Impossible("other transactions were committed since".into()));
-        }
-        FileChange::Replaced => {
-            return Ok(Attempt::Impossible("another file was put in its place, on this node alone".into()));
-        }
+        FileChange::Doubtful(why) => return Ok(Attempt::Impossible(why.into())),
         FileChange::Pages(pages, db_size) => (pages, db_size),
     };
     let (bytes, most) =
@@ -126,6 +126,12 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         return Ok(Attempt::Impossible(format!(
             "the change takes {bytes} bytes, the node takes at most {most} (--max-transaction-mib)"
         )));
+    }
+    let ours = database.clone();
+    match database.context.on_thread(move || ours.record_proposal()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
+        Err(_) => return Ok(Attempt::Later("the node stops".into())),
     }
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(io::Error::other)?;

@@ -1,6 +1,7 @@
 //! What people do to a database file while no node runs: they look into it, migrate it, put a backup in its place. It is their
 //! file, so nothing of that may be lost silently.
 
+use crate::offline::adopt;
 use crate::touched::quire;
 use crate::write_again;
 use quire_node::cli::verify::verify;
@@ -13,18 +14,18 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const COUNT: &str = "SELECT count(*) FROM orders";
-const INSERT: &str = "INSERT INTO orders(what) VALUES ('by hand')";
+pub(crate) const COUNT: &str = "SELECT count(*) FROM orders";
+pub(crate) const INSERT: &str = "INSERT INTO orders(what) VALUES ('by hand')";
 
 /// How a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+pub(crate) enum End {
     Stopped,
     Killed,
 }
 
 /// Writes fifty orders by an app, and ends all nodes. Returns the one that led.
-fn write_and_end(test: &mut TestCluster, end: End) -> u64 {
+pub(crate) fn write_and_end(test: &mut TestCluster, end: End) -> u64 {
     let node = test.leader();
     let mut app = Host::open(Program::Cli, &test.node(node).database("app"));
     write_again(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");
@@ -65,7 +66,7 @@ fn goes_on(test: &mut TestCluster, first: u64, (sql, expected): (&str, &str)) {
 }
 
 /// Runs statements by a stock program that is killed before it closes the database.
-fn write_and_die(path: &Path, sql: &str) {
+pub(crate) fn write_and_die(path: &Path, sql: &str) {
     let mut killed = Command::new(Program::Cli.path());
     killed.arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut killed = killed.spawn().unwrap();
@@ -76,7 +77,7 @@ fn write_and_die(path: &Path, sql: &str) {
 }
 
 /// The copies of what was found in the file, once they are whole.
-fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
+pub(crate) fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
     let directory = test.node(node).database("app").parent().unwrap().to_owned();
     let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let is_kept = |file: &str| file.contains(".found-") && !file.contains("-part");
@@ -204,9 +205,27 @@ fn nothing_that_owners_do_between_starts_loses_a_commit() {
         let insert = format!("INSERT INTO t VALUES ({step}, randomblob({}))", rng.below(9000));
         if test.node(1).is_running() {
             match rng.below(4) {
-                0 => test.stop(1),
-                1 => test.kill(1),
+                0 => {
+                    test.stop(1);
+                    done.push("stop");
+                }
+                1 => {
+                    test.kill(1);
+                    done.push("kill");
+                }
                 _ => {
+                    // After a crash, the node may be unable to prove which commits a change was made on.
+                    let status = || test.node(1).database_status("app");
+                    test.wait("a decision about the file", || {
+                        let status = status();
+                        status["fenced"].is_string() || status["unreadable"].is_null()
+                    });
+                    if let Some(why) = status()["fenced"].as_str() {
+                        assert!(done.contains(&"kill"), "{why} after {done:?}");
+                        let named =
+                            kept(&test, 1).into_iter().find(|file| why.contains(file.to_str().unwrap()));
+                        adopt(&test, 1, &named.unwrap_or_else(|| panic!("{why} after {done:?}")));
+                    }
                     done.push("write");
                     let mut app = Host::open(Program::Cli, &path);
                     write_again(&mut app, &insert);
@@ -222,10 +241,8 @@ fn nothing_that_owners_do_between_starts_loses_a_commit() {
                     if rng.chance(500) {
                         app.close();
                     }
-                    continue;
                 }
             }
-            done.push("end");
             continue;
         }
         done.push(match rng.below(9) {

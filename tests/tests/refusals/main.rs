@@ -9,6 +9,7 @@ mod directories;
 mod disk;
 mod impostor;
 mod messages;
+mod offline;
 mod places;
 mod socket;
 mod strangers;

@@ -420,11 +420,12 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
     File::options().write(true).open(&path).unwrap().set_modified(before).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().len(), size);
     test.start_node(node);
-    for node in 1..=3 {
-        let has_it = || read(&test, node, "app", "SELECT x FROM small").contains("changed");
-        test.wait("the change to be there", has_it);
-    }
+    // Nothing shows that the file was written, so the difference is corruption.
     wait_whole(&test, node, "app", "[2,200000,1]");
+    assert!(verify(&test.cluster.nodes[0].http, true, true, patience()).unwrap().identical);
+    for node in 1..=3 {
+        assert!(read(&test, node, "app", "SELECT x FROM small").contains("written"), "node {node}");
+    }
     // All was read, and isn't again.
     let reads = |test: &TestCluster| test.node(node).log().matches("comparing it with the log").count();
     test.stop(node);

@@ -96,11 +96,14 @@ impl WalCommits {
         publication.salts == self.header.salts && publication.frame >= self.last
     }
 
-    /// Whether it has all these pages with the same content.
-    pub(super) fn has(&self, mut pages: impl Iterator<Item = (PageNo, Option<u64>)>) -> bool {
-        pages.all(|(page, hash)| {
-            hash.zip(self.written.get(&page)).is_some_and(|(hash, all)| all.contains(&hash))
-        })
+    /// Whether it is the WAL that had this publication, and reaches at least as far.
+    pub(super) fn continues(&self, publication: &Publication) -> bool {
+        publication.salts == self.header.salts && publication.frame <= self.last
+    }
+
+    /// Whether it has a frame of this page, with this hash if one is given.
+    pub(super) fn has(&self, page: PageNo, hash: Option<u64>) -> bool {
+        self.written.get(&page).is_some_and(|all| hash.is_none_or(|hash| all.contains(&hash)))
     }
 
     /// Applies these transactions to the page hashes.

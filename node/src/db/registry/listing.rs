@@ -2,6 +2,7 @@
 
 use super::super::closed::Closed;
 use super::super::database::{Database, DatabaseStatus, Verification};
+use super::super::found::kept;
 use super::super::head::UNVERIFIED;
 use super::super::side_file::Durable;
 use super::Registry;
@@ -85,6 +86,8 @@ impl Registry {
         for status in all.iter_mut().filter(|status| unverified.binary_search(&DbId(status.id)).is_ok()) {
             status.unreadable.get_or_insert_with(|| UNVERIFIED.to_owned());
         }
+        let mut kept = kept::list(&self.directory);
+        all.iter_mut().for_each(|status| status.kept = kept.remove(&status.name).unwrap_or_default());
         all
     }
 

@@ -1,0 +1,154 @@
+//! Copies of a database that the node has set aside for its owner, `NAME.db.found-…`. Each is an ordinary SQLite
+//! file. The node never uses or removes one, and reports it for as long as it is there.
+
+use crate::core::files::{beside, remove_if_there, sync_dir};
+use crate::db::export::{JournalMode, set_journal};
+use crate::db::{DbError, scrub};
+use quire_vfs::format::{PageNo, PageSize};
+use quire_vfs::holder::Holder;
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+/// What follows the database's name in the name of a copy.
+const INFIX: &str = ".db.found-";
+/// The ending of a copy that is incomplete or unchecked.
+const PART: &str = "-part";
+
+/// A copy that was set aside, in `/status`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct KeptFile {
+    pub path: String,
+    /// The command that makes it the database, on all nodes.
+    pub adopt: String,
+}
+
+impl KeptFile {
+    pub(crate) fn new(path: &Path) -> KeptFile {
+        let database = path.file_name().and_then(|file| database_of(file.to_str()?)).unwrap_or_default();
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+        let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+        let word = if is_plain { path.clone() } else { format!("'{}'", path.replace('\'', r"'\''")) };
+        KeptFile { adopt: format!("quire restore {word} --db {database} --force"), path }
+    }
+}
+
+impl fmt::Display for KeptFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it is kept as {}; to replace the database by it, run `{}`", self.path, self.adopt)
+    }
+}
+
+/// The database that a file is a copy of. SQLite's files beside a copy don't count.
+fn database_of(file: &str) -> Option<&str> {
+    let (database, tag) = file.rsplit_once(INFIX)?;
+    let is_copy =
+        !tag.contains(".db") && ![PART, "-wal", "-shm", "-journal"].iter().any(|end| tag.ends_with(end));
+    is_copy.then_some(database)
+}
+
+/// All copies in the directory of databases, by the name of their database.
+pub(crate) fn list(directory: &Path) -> BTreeMap<String, Vec<KeptFile>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for entry in directory.read_dir().into_iter().flatten().flatten() {
+        if let Some(database) = entry.file_name().to_str().and_then(database_of) {
+            all.entry(database.to_owned()).or_default().push(KeptFile::new(&entry.path()));
+        }
+    }
+    all.values_mut().for_each(|files| files.sort_by(|a, b| a.path.cmp(&b.path)));
+    all
+}
+
+/// Keeps the first `pages` of the database file, without the WAL, as `NAME.db.found-TAG`, unless that exists.
+/// `None`: they fail the integrity check.
+pub(super) fn keep(
+    holder: &Holder,
+    size: PageSize,
+    pages: u32,
+    tag: impl fmt::Display,
+) -> Result<Option<PathBuf>, DbError> {
+    let path = beside(holder.path(), &format!(".found-{tag}"));
+    let rename = |part: &Path| std::fs::rename(part, &path).and_then(|()| sync_dir(&path));
+    let is_kept = path.exists() || with_checked_copy(holder, size, pages, &beside(&path, PART), rename)?;
+    Ok(is_kept.then_some(path))
+}
+
+/// Whether the first `pages` of the database file pass the integrity check.
+pub(super) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
+    with_checked_copy(holder, size, pages, &beside(holder.path(), &format!(".found-check{PART}")), |_| Ok(()))
+}
+
+/// Makes a temporary copy, and hands it to `take` if it passes the integrity check. Returns whether it did.
+fn with_checked_copy(
+    holder: &Holder,
+    size: PageSize,
+    pages: u32,
+    part: &Path,
+    take: impl FnOnce(&Path) -> io::Result<()>,
+) -> Result<bool, DbError> {
+    let result = copy(holder, size, pages, part).and_then(|()| {
+        let is_intact = integrity_check(part)?;
+        if is_intact {
+            take(part).map_err(DbError::io(part, "renaming it"))?;
+        }
+        Ok(is_intact)
+    });
+    remove_if_there(part).map_err(DbError::io(part, "removing it"))?;
+    result
+}
+
+fn copy(holder: &Holder, size: PageSize, pages: u32, to: &Path) -> Result<(), DbError> {
+    let io = |what| DbError::io(to, what);
+    let file = File::create(to).map_err(io("creating it"))?;
+    let mut out = BufWriter::with_capacity(1 << 20, &file);
+    let mut image = vec![0; size.bytes()];
+    for page in (1..=pages).map(PageNo) {
+        holder.read_page(page, size, &mut image)?;
+        if page == PageNo(1) {
+            set_journal(&mut image, JournalMode::Delete);
+        }
+        out.write_all(&image).map_err(io("writing it"))?;
+    }
+    out.flush().map_err(io("writing it"))?;
+    file.sync_all().map_err(io("syncing it"))
+}
+
+fn integrity_check(path: &Path) -> Result<bool, DbError> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let check = || -> rusqlite::Result<String> {
+        Connection::open_with_flags(path, flags)?.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
+    };
+    match check() {
+        Ok(verdict) => Ok(verdict == "ok"),
+        Err(error) if scrub::is_damage(&error) => Ok(false),
+        // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
+        Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(true),
+        Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn complete_copies_are_listed_with_their_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().join("it's here");
+        std::fs::create_dir(&directory).unwrap();
+        for file in ["a.db", "a.db.found-1", "a.db.found-2-part", "a.db.found-1-journal", "b.db.found-ff"] {
+            File::create(directory.join(file)).unwrap();
+        }
+        let all = list(&directory);
+        assert_eq!(
+            all.iter().map(|(name, files)| (&name[..], files.len())).collect::<Vec<_>>(),
+            [("a", 1), ("b", 1)]
+        );
+        let expected =
+            format!(r"quire restore '{}/it'\''s here/a.db.found-1' --db a --force", dir.path().display());
+        assert_eq!(all["a"][0].adopt, expected);
+    }
+}

@@ -1,0 +1,301 @@
+//! Differences in a stopped node's file that must not become commits: corruption is repaired, and a change without
+//! proof is kept aside until somebody adopts it.
+
+use crate::between::{COUNT, End, INSERT, kept, write_and_die, write_and_end};
+use crate::touched::quire;
+use quire_node::cli::verify::verify;
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::{Program, stock};
+use quire_tests::{http, patience, programs, retry};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+
+const BALANCE: &str = "SELECT x FROM account";
+
+fn execute(test: &TestCluster, sql: &str) {
+    let answer = http::post(
+        &test.node(test.leader()).http,
+        "/db/execute?db=app&timeout=60s",
+        &json!([sql]).to_string(),
+    );
+    assert!(answer.status == 200 && !answer.body.contains("error"), "{sql}: {answer:?}");
+}
+
+/// A cluster with a database whose commits are all in the files. Returns the node to damage.
+fn bank(nodes: u64) -> (TestCluster, u64) {
+    let test = TestCluster::steady(nodes, &[]);
+    let created = || http::post(&test.node(1).http, "/db/create?db=app", "").status == 200;
+    test.wait("the database", created);
+    for table in ["account", "flag", "note", "orders"] {
+        execute(&test, &format!("CREATE TABLE {table}(x)"));
+    }
+    execute(&test, "INSERT INTO account VALUES ('balance=1000')");
+    execute(&test, "INSERT INTO flag VALUES (5)");
+    assert!(verify(&test.node(1).http, true, false, patience()).unwrap().identical);
+    let node = test.followers().first().copied().unwrap_or(1);
+    (test, node)
+}
+
+/// Flips a bit that SQLite doesn't check, and leaves the modification time alone.
+fn rot(path: &Path) {
+    let at = std::fs::read(path).unwrap().windows(12).position(|bytes| bytes == b"balance=1000").unwrap();
+    let file = File::options().write(true).open(path).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"9", at as u64 + 8).unwrap();
+    file.set_modified(modified).unwrap();
+}
+
+/// Replaces the directory of databases by a copy.
+fn copy_directory(database: &Path, flag: &str) {
+    let directory = database.parent().unwrap();
+    let old = directory.with_file_name("db-old");
+    std::fs::rename(directory, &old).unwrap();
+    assert!(Command::new("cp").arg(flag).arg(&old).arg(directory).status().unwrap().success());
+    std::fs::remove_dir_all(old).unwrap();
+}
+
+fn is_served(test: &TestCluster, node: u64) -> bool {
+    let query = json!(["SELECT 1"]).to_string();
+    let path = "/db/query?db=app&level=none";
+    let answer = http::request(&test.node(node).http, "POST", path, &[], query.as_bytes());
+    answer.is_ok_and(|answer| answer.body.contains("values"))
+        && test.node(node).database_status("app")["unreadable"].is_null()
+}
+
+/// Waits until the node serves the database; then all nodes have this value.
+fn assert_everywhere(test: &TestCluster, node: u64, sql: &str, expected: &str) {
+    test.wait("the database to be served", || is_served(test, node));
+    test.assert_identical("app", &[sql]);
+    assert_eq!(
+        stock(&test.node(node).database("app"), sql).as_deref(),
+        Ok(expected),
+        "{}",
+        test.cluster.logs(30)
+    );
+}
+
+fn wait_fenced(test: &TestCluster, node: u64) -> String {
+    let fenced = || test.node(node).database_status("app")["fenced"].as_str().map(str::to_owned);
+    retry(|| fenced().ok_or_else(|| anyhow::anyhow!("not fenced\n{}", test.cluster.logs(30)))).unwrap()
+}
+
+/// Runs the command that the status names for a kept file.
+pub(crate) fn adopt(test: &TestCluster, node: u64, file: &Path) {
+    let status = test.node(node).database_status("app");
+    let listed =
+        status["kept"].as_array().unwrap().iter().find(|kept| kept["path"] == file.to_str().unwrap());
+    let words = listed.unwrap()["adopt"].as_str().unwrap().strip_prefix("quire ").unwrap().split(' ');
+    let mut command = Command::new(&programs().quire);
+    let output = command.args(words).args(["--http-addr", &test.node(node).http]).output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", test.cluster.logs(30));
+}
+
+/// The last commits set a value and cleared it, so their page was the same in the file. The node concluded that the file
+/// had all commits, and undid the others on all nodes.
+#[test]
+fn an_offline_change_does_not_undo_later_commits() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    test.stop(node);
+    stock(&test.node(node).database("app"), "INSERT INTO note VALUES ('by hand')").unwrap();
+    for sql in ["INSERT INTO orders VALUES (1), (2), (3)", "UPDATE flag SET x = 6", "UPDATE flag SET x = 5"] {
+        execute(&test, sql);
+    }
+    test.start_node(node);
+    test.wait("the file to be kept", || !kept(&test, node).is_empty());
+    assert_everywhere(&test, node, COUNT, "3");
+    assert_everywhere(&test, node, "SELECT count(*) FROM note", "0");
+
+    // It is reported for as long as it is there, also after a restart.
+    let file = kept(&test, node).remove(0);
+    test.stop(node);
+    test.start_node(node);
+    let command = format!("quire restore {} --db app --force", file.display());
+    test.wait("`quire status` to name it", || {
+        let (is_healthy, said) = quire(&test, &["status"]);
+        is_healthy && said.contains(&command)
+    });
+    let metrics = || http::request(&test.node(node).http, "GET", "/metrics", &[], b"").unwrap().body;
+    assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 1\n"));
+    adopt(&test, node, &file);
+    assert_everywhere(&test, node, "SELECT x FROM note", "by hand");
+    std::fs::remove_file(file).unwrap();
+    assert_eq!(test.node(node).database_status("app")["kept"], Value::Array(vec![]));
+    assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 0\n"));
+}
+
+/// The scrub had found the page, but the next start took it for an offline change.
+#[test]
+fn detected_corruption_is_not_committed_after_a_restart() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    let others: Vec<_> = (1..=3).filter(|other| *other != node).collect();
+    others.iter().for_each(|other| test.kill(*other));
+    let path = test.node(node).database("app");
+    rot(&path);
+    wait_fenced(&test, node);
+    for end in [End::Killed, End::Stopped] {
+        end_node(&mut test, node, end);
+        test.start_node(node);
+        wait_fenced(&test, node);
+    }
+    // Not even a real write makes the file trustworthy.
+    test.kill(node);
+    stock(&path, "INSERT INTO note VALUES ('by hand')").unwrap();
+    (1..=3).for_each(|node| test.start_node(node));
+    test.wait("the file to be kept", || !kept(&test, node).is_empty());
+    assert_everywhere(&test, node, BALANCE, "balance=1000");
+
+    // The repair clears the mark, so a migration is adopted again.
+    assert!(verify(&test.node(1).http, true, true, patience()).unwrap().identical);
+    test.stop(node);
+    stock(&path, "INSERT INTO note VALUES ('migrated')").unwrap();
+    test.start_node(node);
+    assert_everywhere(&test, node, "SELECT x FROM note", "migrated");
+}
+
+fn end_node(test: &mut TestCluster, node: u64, end: End) {
+    match end {
+        End::Stopped => test.stop(node),
+        End::Killed => test.kill(node),
+    }
+}
+
+/// A new ctime counted as a write, and so did the new mtime of a copy.
+#[test]
+fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    let path = test.node(node).database("app");
+    for (copy, kept_files) in [(None, 0), (Some("-a"), 0), (Some("-r"), 1)] {
+        test.stop(node);
+        rot(&path);
+        match copy {
+            Some(flag) => copy_directory(&path, flag),
+            None => std::os::unix::fs::chown(&path, None, None).unwrap(),
+        }
+        test.start_node(node);
+        assert_everywhere(&test, node, BALANCE, "balance=1000");
+        assert_eq!(kept(&test, node).len(), kept_files, "{copy:?}");
+        assert!(verify(&test.node(1).http, true, true, patience()).unwrap().identical);
+    }
+}
+
+/// Frames in the WAL prove a write, but not to the database file.
+#[test]
+fn a_change_in_the_wal_of_a_corrupt_file_is_kept_aside() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    let path = test.node(node).database("app");
+    test.stop(node);
+    rot(&path);
+    write_and_die(&path, "INSERT INTO note VALUES ('by hand')");
+    test.start_node(node);
+    test.wait("the file to be kept", || !kept(&test, node).is_empty());
+    assert_everywhere(&test, node, BALANCE, "balance=1000");
+    assert_eq!(stock(&kept(&test, node)[0], "SELECT x FROM note").as_deref(), Ok("by hand"));
+}
+
+/// The node's records say that the WAL had the commits, but the program that wrote the file never saw them.
+#[test]
+fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    execute(&test, "INSERT INTO orders VALUES (1), (2), (3)");
+    test.wait_applied("app");
+    test.kill(node);
+    let path = test.node(node).database("app");
+    std::fs::remove_file(path.with_extension("db-wal")).unwrap();
+    stock(&path, "INSERT INTO note VALUES ('by hand')").unwrap();
+    test.start_node(node);
+    test.wait("the file to be kept", || !kept(&test, node).is_empty());
+    assert_everywhere(&test, node, COUNT, "3");
+}
+
+/// The node puts an empty database in the place of an emptied file. That is no change of the owner's.
+#[test]
+fn the_placeholder_for_an_emptied_file_is_not_committed_after_a_restart() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    (1..=3).for_each(|node| test.kill(node));
+    File::create(test.node(node).database("app")).unwrap();
+    test.start_node(node);
+    wait_fenced(&test, node);
+    test.kill(node);
+    (1..=3).for_each(|node| test.start_node(node));
+    assert_everywhere(&test, node, BALANCE, "balance=1000");
+    assert!(kept(&test, node).is_empty());
+}
+
+#[test]
+fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let mut test = TestCluster::steady(1, &[]);
+    write_and_end(&mut test, End::Stopped);
+    let path = test.node(1).database("app");
+    let other = path.with_file_name("other");
+    std::fs::copy(&path, &other).unwrap();
+    stock(&other, INSERT).unwrap();
+    std::fs::rename(&other, &path).unwrap();
+    for _ in 0..2 {
+        test.start_node(1);
+        let why = wait_fenced(&test, 1);
+        assert!(
+            why.contains(&format!("quire restore {} --db app --force", kept(&test, 1)[0].display())),
+            "{why}"
+        );
+        let answer =
+            http::post(&test.node(1).http, "/db/query?db=app&level=none", &json!([COUNT]).to_string());
+        assert!(!answer.body.contains("values"), "{answer:?}");
+        assert!(!quire(&test, &["status"]).0);
+        test.stop(1);
+    }
+    test.start_node(1);
+    wait_fenced(&test, 1);
+    adopt(&test, 1, &kept(&test, 1)[0]);
+    assert_everywhere(&test, 1, COUNT, "51");
+}
+
+/// The node dies after it has committed a change, before any checkpoint. The next change builds on that one, and may
+/// undo it.
+#[test]
+fn a_change_on_top_of_an_adopted_one_is_adopted_after_a_crash() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    for point in [Some("takeover.published"), None] {
+        let (mut test, node) = bank(1);
+        let path = test.node(node).database("app");
+        test.stop(node);
+        stock(&path, "UPDATE flag SET x = 6").unwrap();
+        test.start_with(node, point);
+        if point.is_some() {
+            test.dies(node);
+        } else {
+            test.wait("the change to be adopted", || is_served(&test, node));
+            test.kill(node);
+        }
+        let last = if point.is_some() { "5" } else { "7" };
+        stock(&path, &format!("UPDATE flag SET x = {last}")).unwrap();
+        test.start_with(node, None);
+        assert_everywhere(&test, node, "SELECT x FROM flag", last);
+        assert!(kept(&test, node).is_empty());
+    }
+}
