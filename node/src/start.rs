@@ -210,6 +210,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     let key = cluster_key(&config)?;
     let cluster_id = key.cluster_id();
     identity(&dir.join("identity"), Identity { cluster: cluster_id, node: config.node_id })?;
+    quire_raft::refuse_diverged(&dir.join("raft"))?;
     sql::register()?;
 
     let (context, asked) = Context::new(config.node_id, config.databases);
@@ -321,6 +322,15 @@ pub async fn stop(node: &Arc<Node>) {
     info!("stopping");
     let until = tokio::time::Instant::now() + node.config().archive_stop;
     node.set_stopping();
+    if node.raft().diverged().is_some() {
+        // Its files are the only copy of their history: no checkpoint, purge or upload. A start rebuilds the
+        // WALs from the log, which must be complete for the owner to find all commits.
+        let databases = node.registry().open_ones();
+        let replayed = futures_util::future::join_all(databases.iter().map(|database| database.caught_up()));
+        let _ = timeout(SETTLE, replayed).await;
+        let _ = std::fs::remove_file(node.socket_path());
+        return node.raft().shutdown().await;
+    }
     let ours = node.clone();
     let _ = spawn_blocking(move || {
         let deadline = Instant::now() + CHECKPOINT_AT_STOP;

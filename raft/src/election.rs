@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::{Notify, watch};
 
+use crate::history::History;
 use crate::machine::{Core, look};
 use crate::net::link::Links;
 use crate::net::probe;
@@ -54,6 +55,7 @@ pub(crate) struct Elections {
     links: Arc<Links>,
     timing: Arc<Timing>,
     status: watch::Receiver<RaftStatus>,
+    history: Arc<History>,
     stands: AtomicBool,
     heard: Mutex<Heard>,
     /// This node's turn has come closer.
@@ -90,6 +92,7 @@ impl Elections {
         links: Arc<Links>,
         timing: Arc<Timing>,
         status: watch::Receiver<RaftStatus>,
+        history: Arc<History>,
     ) -> Self {
         let now = Instant::now();
         let heard = Mutex::new(Heard {
@@ -107,6 +110,7 @@ impl Elections {
             links,
             timing,
             status,
+            history,
             stands: AtomicBool::new(true),
             heard,
             sooner: Notify::new(),
@@ -251,6 +255,9 @@ impl Elections {
         if self.is_led(status) {
             *turns = Turns::default();
             return self.watch_leader(status).await;
+        }
+        if !self.history.may_stand() {
+            return IDLE;
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
             && self.last_heard().gone != Some(status.term);

@@ -35,9 +35,9 @@ pub enum LogError {
         /// What differs.
         reason: String,
     },
-    /// Bytes that were durable are damaged or missing. This node must not start on them: restore the disk, or remove
-    /// the member from the cluster and let the machine join again under a new id.
-    #[error("{path} at offset {offset}: damaged: {reason}; this node must not start on it: restore the file, or remove the member and join again under a new node id", path = path.display())]
+    /// Bytes that were durable are damaged or missing. This node must not start on them, nor on an older copy
+    /// of the file, which lacks entries or votes that the node has acknowledged.
+    #[error("{path} at offset {offset}: damaged: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -79,6 +79,9 @@ pub enum StartError {
     /// The state machine failed, or what it holds contradicts the log.
     #[error("state machine: {0}")]
     StateMachine(String),
+    /// The node has committed entries that its cluster lacks. The text names them, and the way out.
+    #[error("this node must not start: {0}")]
+    Diverged(String),
     /// The Raft core refused to start.
     #[error("raft: {0}")]
     Raft(String),

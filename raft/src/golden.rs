@@ -14,6 +14,7 @@ use openraft::raft::{
 };
 
 use crate::encode;
+use crate::history::file::Record;
 use crate::log::record::{self, Header, Kind};
 use crate::log::segment::{Owner, SegmentHeader};
 use crate::log::vote;
@@ -238,4 +239,16 @@ fn golden_recoveries() {
     let lines = vec![line(41, &[1, 3]), line(97, &[4])];
     let kept = golden("recovered-1", recovered::encode(&lines).as_bytes());
     assert_eq!(recovered::decode(&kept).unwrap(), lines);
+}
+
+#[test]
+fn golden_history() {
+    let at = |term, index| LogPosition { term, index, ..AT };
+    let record = Record { boundaries: vec![at(1, 1), at(1, 8), AT], acknowledged: Some(at(3, 97)) };
+    let kept = golden("history-1", record.encode().as_bytes());
+    assert_eq!(Record::decode(&kept).unwrap(), record);
+
+    assert_eq!(codec::hello(StreamKind::SnapshotWithHistory, 2), [7, 2, 0, 0, 0, 0, 0, 0, 0]);
+    let kept = golden("raft-4-boundaries", &codec::boundaries(&record.boundaries));
+    assert_eq!(codec::read_boundaries(kept.into()).unwrap(), record.boundaries);
 }

@@ -16,6 +16,7 @@
 //! - Nothing is acknowledged, to a client or to a leader, before the local `fdatasync` that covers it has returned.
 //! - A failed write or sync is final: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
 //! - A node refuses to start on a damaged log, and names file and offset. Only a torn tail is cut.
+//! - A committed entry is never truncated or replaced. A node whose leader contradicts one stops (`history.rs`).
 //! - Only peers with the cluster key get Raft messages; every length from the wire is checked before memory
 //!   is allocated for it.
 //! - Every wait has a deadline.
@@ -32,6 +33,7 @@ mod encode;
 mod error;
 #[cfg(test)]
 mod golden;
+mod history;
 pub mod inspect;
 mod key;
 mod lead;
@@ -66,6 +68,7 @@ use std::sync::Arc;
 pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
 pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
+pub use crate::history::refuse_diverged;
 pub use crate::key::ClusterKey;
 pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
@@ -125,7 +128,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Entries that it may have applied before this start, newest first. The log may not know that they are
-    /// committed, as it records that with the entry that follows.
+    /// committed, as it records that with the entry that follows. Asked again after entries were handed over.
     fn remembered(&self) -> Vec<u64> {
         Vec::new()
     }

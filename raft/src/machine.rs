@@ -98,6 +98,11 @@ impl Machine {
         self.turn.lock().unwrap_or_else(|e| e.into_inner())
     }
 
+    /// The last entry that was handed over, or installed with a snapshot.
+    pub(crate) fn applied(&self) -> Option<LogPosition> {
+        self.inner().applied
+    }
+
     /// The last entry up to which the caller's state is durable.
     pub(crate) fn durable(&self) -> io::Result<Option<LogPosition>> {
         Ok(self.target.applied()?.position)
@@ -114,7 +119,7 @@ impl Machine {
 
     /// The last entry that is committed for certain: the log says so, or it was applied before the node was started.
     async fn committed(&self, log: &LogStore) -> io::Result<Option<u64>> {
-        let said = log.committed().map(|at| at.index);
+        let said = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
         let newer = |index: &u64| Some(*index) > said && *index >= first && Some(*index) <= last;
         for index in self.target.remembered().into_iter().filter(newer) {
@@ -130,7 +135,18 @@ impl Machine {
     /// Hands over the committed entries that aren't applied yet, some megabytes at a time. openraft would
     /// hand over 64 at once, whatever their size.
     pub(crate) async fn replay(&mut self, log: &LogStore) -> io::Result<()> {
-        let Some(committed) = self.committed(log).await? else { return Ok(()) };
+        // The entries may make the state machine open files that remember later ones.
+        while let Some(committed) = self.committed(log).await? {
+            let before = self.applied();
+            self.replay_up_to(log, committed).await?;
+            if self.applied() == before {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn replay_up_to(&mut self, log: &LogStore, committed: u64) -> io::Result<()> {
         let mut next = self.inner().applied.map_or(0, |at| at.index + 1);
         while next <= committed {
             let entries = log.read_some(next, committed + 1).await?;

@@ -10,6 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use openraft::async_runtime::WatchReceiver;
+
 use crate::lead::{Lead, is_majority};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine};
@@ -106,6 +108,21 @@ impl Majority {
         if is_committed {
             self.machine.hand_over_early(&self.log, at);
             self.links.haste.committed(at);
+        }
+    }
+
+    /// Whether openraft counts a member as having the entry at `index`.
+    pub(crate) fn is_matched(&self, member: NodeId, index: u64) -> bool {
+        let Some(metrics) = self.core.get().map(Core::metrics) else { return false };
+        let metrics = metrics.borrow_watched();
+        let matched = metrics.replication.as_ref().and_then(|all| *all.get(&member)?);
+        matched.is_some_and(|matched| matched.index() >= index)
+    }
+
+    /// A member has lost entries that it had acknowledged: its answers no longer count.
+    pub(crate) fn rolled_back(&self, member: NodeId) {
+        if let Some((count, _)) = &mut *self.count.lock().unwrap_or_else(PoisonError::into_inner) {
+            count.has.remove(&member);
         }
     }
 

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::admission::Admission;
 use crate::election::Elections;
+use crate::history::{History, refuse_diverged};
 use crate::log::{self, LogOptions, LogStore};
 use crate::machine::{self, Core, Machine, look};
 use crate::majority::Majority;
@@ -68,6 +69,7 @@ pub(crate) struct Inner {
     /// Members that the cluster was recovered without.
     pub(crate) given_up: BTreeSet<NodeId>,
     admission: Arc<Admission>,
+    history: Arc<History>,
     pub(crate) room: Arc<Semaphore>,
     pub(crate) inflight: Arc<AtomicU64>,
     pub(crate) status: watch::Receiver<RaftStatus>,
@@ -105,6 +107,8 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         // A restarted leader must be elected again. It may have lost unsynced entries that its followers
         // have, and would use their indexes a second time in the same term.
         enable_leader_restore: Some(false),
+        // A member whose log was rolled back gets it again: see `history.rs`.
+        allow_log_reversion: Some(true),
         ..openraft::Config::default()
     };
     core.validate().map_err(|e| StartError::Config(e.to_string()))
@@ -139,6 +143,7 @@ impl Raft {
         };
         let dir = config.dir.clone();
         let opening = tokio::task::spawn_blocking(move || {
+            refuse_diverged(&dir)?;
             let log = log::open(&dir, options)?;
             let applied = machine.applied().map_err(|e| StartError::StateMachine(e.to_string()));
             Ok::<_, StartError>((log, applied, machine))
@@ -172,6 +177,11 @@ impl Raft {
         let told = Arc::<Told>::default();
         let mut machine = Machine::new(machine, applied, told.clone()).map_err(bad_machine)?;
         machine.replay(&log).await.map_err(bad_machine)?;
+        // The state machine may know of later commits than the log, which must not truncate those either.
+        if let Some(applied) = machine.applied().filter(|at| log.position_at(at.index) == Some(*at)) {
+            log.commits(applied);
+        }
+        let history = Arc::new(History::open(config.node_id, &config.dir, log.clone(), machine.clone())?);
         let known_term = log.term();
         let endpoint = Arc::new(endpoint::bind(&config).await?);
         let limits = &config.limits;
@@ -183,6 +193,7 @@ impl Raft {
             stall: endpoint::idle_timeout(&config).max(Duration::from_secs(5)),
             machine: target.clone(),
             majority: majority.clone(),
+            history: history.clone(),
         };
         let core =
             Core::new(config.node_id, Arc::new(core_config), factory, log.clone(), machine.clone()).await;
@@ -197,8 +208,14 @@ impl Raft {
         majority.attach(core.clone());
         let status_tx = Arc::new(watch::Sender::new(RaftStatus::of(&core, &timing)));
         let status = status_tx.subscribe();
-        let elections =
-            Elections::new(config.node_id, core.clone(), links.clone(), timing.clone(), status.clone());
+        let elections = Elections::new(
+            config.node_id,
+            core.clone(),
+            links.clone(),
+            timing.clone(),
+            status.clone(),
+            history.clone(),
+        );
         let elections = Arc::new(elections);
         let server = Server {
             core: core.clone(),
@@ -208,6 +225,7 @@ impl Raft {
             applier: machine.clone(),
             links: links.clone(),
             elections: elections.clone(),
+            history: history.clone(),
             receiving: tokio::sync::Mutex::default(),
             bulk: Semaphore::new(crate::net::server::MAX_BULK),
             append_frame: codec::max_append_frame(limits.command_bytes, limits.append_frame_bytes),
@@ -248,6 +266,7 @@ impl Raft {
             timing,
             given_up,
             admission,
+            history,
             room,
             inflight,
             status,
@@ -389,13 +408,29 @@ impl Raft {
     /// This node's status, as of now.
     pub fn status(&self) -> RaftStatus {
         let mut status = RaftStatus::of(&self.inner.core, &self.inner.timing);
-        if let Some(why) = self.inner.log.failed() {
-            status.running = Err(format!("the log failed: {why}"));
+        if let Some(why) = self.failure() {
+            status.running = Err(why);
         } else if status.running.is_ok() {
             // A core that has panicked doesn't report it.
             status.running = self.inner.status.borrow().running.clone();
         }
         status
+    }
+
+    /// Why this node has stopped for good, if it has committed entries that its cluster lacks. The caller must then
+    /// leave its files as they are.
+    pub fn diverged(&self) -> Option<String> {
+        self.inner.history.diverged()
+    }
+
+    /// What this node lacks, while its log ends before an entry that it had acknowledged. It catches up by itself,
+    /// and is not ready until then.
+    pub fn rolled_back(&self) -> Option<String> {
+        let (lost, last) = (self.inner.history.lost()?.index, self.inner.log.last().map_or(0, |at| at.index));
+        Some(format!(
+            "was rolled back: it ends at entry {last}, but this node had acknowledged entry {lost}. The node is \
+             catching up; if the leader runs an earlier version of Quire, let a third node lead (`quire leader --to ID`)"
+        ))
     }
 
     /// The status as it changes; up to some milliseconds behind [`Raft::status`].
@@ -469,6 +504,7 @@ impl Raft {
         if durable.is_none_or(|d| d.index < upto) {
             return Err(RaftError::Refused(format!("can't purge up to {upto}: durable is {durable:?}")));
         }
+        self.inner.history.keep_boundaries(&self.inner.history.boundaries()).await;
         let trigger = self.inner.core.trigger();
         timed(ADMIN, "purge", trigger.snapshot()).await?.map_err(stopped)?;
         self.wait_status(ADMIN, "purge", |s| s.snapshot_index >= Some(upto)).await?;
@@ -603,14 +639,14 @@ impl Raft {
     pub async fn stopped(&self) -> String {
         let mut status = self.inner.status.clone();
         loop {
-            if let Some(why) = self.inner.log.failed() {
-                return format!("the log failed: {why}");
-            }
-            if status.has_changed().is_err() || status.borrow_and_update().running.is_err() {
+            if self.inner.log.failed().is_some()
+                || status.has_changed().is_err()
+                || status.borrow_and_update().running.is_err()
+            {
                 return self.why_stopped().await;
             }
             if let Err(RaftError::Stopped(why)) = self.ping().await {
-                return why;
+                return self.failure().unwrap_or(why);
             }
             let ended = status.wait_for(|s| s.running.is_err());
             let _ = tokio::time::timeout(Duration::from_secs(1), ended).await;
@@ -752,9 +788,14 @@ impl Raft {
         Some((id, peer))
     }
 
+    /// Why this node has stopped, where the core doesn't know the reason.
+    fn failure(&self) -> Option<String> {
+        self.diverged().or_else(|| Some(format!("the log failed: {}", self.inner.log.failed()?)))
+    }
+
     pub(crate) async fn why_stopped(&self) -> String {
-        if let Some(why) = self.inner.log.failed() {
-            return format!("the log failed: {why}");
+        if let Some(why) = self.failure() {
+            return why;
         }
         let metrics = self.inner.core.metrics().borrow_watched().running_state.clone();
         match metrics {

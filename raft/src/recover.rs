@@ -11,6 +11,9 @@
 //! 2. the vote, for this node in the new term: it has led that term, so no other node can;
 //! 3. the entry.
 //!
+//! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the plan says so: its history
+//! becomes that of a cluster of its own. It forgets either state last; after a crash before that, recover it again.
+//!
 //! # Members that come back
 //! A majority of the *old* members would elect a leader among themselves. That leader would still count this
 //! node as a member, and send it entries, under a higher term sooner or later; and a Raft node follows the
@@ -20,7 +23,7 @@
 //! so that an old member learns that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,7 +33,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use crate::log::{self, LogOptions, LogStore, segment, vote};
 use crate::recovered::{self, Line};
 use crate::types::{Entry, Membership, StoredMembership, Vote, log_id, position};
-use crate::{AppliedState, LogError, LogPosition, NodeId, Peer, StartError, encode, inspect};
+use crate::{AppliedState, LogError, LogPosition, NodeId, Peer, StartError, encode, history, inspect};
 
 const FILE_NAME: &str = "recovered";
 const MAX_FILE: u64 = 1 << 20;
@@ -78,6 +81,10 @@ pub struct RecoveryPlan {
     pub voters: BTreeSet<NodeId>,
     /// Members before, this node included.
     pub members: BTreeMap<NodeId, Peer>,
+    /// Whether the node has diverged: the others have gone on without some of its committed entries.
+    pub has_diverged: bool,
+    /// The last index that the node had acknowledged, if its log was rolled back and lacks that entry.
+    pub lost: Option<u64>,
 }
 
 impl RecoveryPlan {
@@ -130,7 +137,7 @@ impl Recovery {
         let path = dir.to_owned();
         let opened = tokio::task::spawn_blocking(move || log::open(&path, options)).await;
         let log = opened.map_err(|e| StartError::Raft(e.to_string()))??;
-        match plan(log.clone(), node_id, applied).await {
+        match plan(dir, log.clone(), node_id, applied).await {
             Ok(plan) => Ok(Recovery { log, dir: dir.to_owned(), plan }),
             Err(e) => {
                 log.close(CLOSE).await;
@@ -176,11 +183,17 @@ impl Recovery {
         let membership = membership.map_err(|e| failed(&e))?;
         let entry = Entry { log_id: log_id(at), payload: EntryPayload::Membership(membership) };
         log.blocking_append([entry]).await.map_err(|e| failed(&e))?;
+        history::file::reset(&dir)?;
         Ok(at)
     }
 }
 
-async fn plan(mut log: LogStore, me: NodeId, applied: &AppliedState) -> Result<RecoveryPlan, RecoverError> {
+async fn plan(
+    dir: &Path,
+    mut log: LogStore,
+    me: NodeId,
+    applied: &AppliedState,
+) -> Result<RecoveryPlan, RecoverError> {
     check_applied(applied, &log)?;
     let disk = |e: io::Error| StartError::Raft(e.to_string());
     let vote = log.read_vote().await.map_err(disk)?;
@@ -205,7 +218,9 @@ async fn plan(mut log: LogStore, me: NodeId, applied: &AppliedState) -> Result<R
              all of the log; recover one of the members"
         )));
     }
-    if voters == BTreeSet::from([me]) {
+    let has_diverged = history::file::divergence(dir)?.is_some();
+    let lost = history::file::load(dir)?.acknowledged.filter(|at| *at > last).map(|at| at.index);
+    if voters == BTreeSet::from([me]) && !has_diverged && lost.is_none() {
         return Err(RecoverError::Refused(format!(
             "node {me} is the only voter already; there is nothing to recover: start it"
         )));
@@ -219,6 +234,8 @@ async fn plan(mut log: LogStore, me: NodeId, applied: &AppliedState) -> Result<R
         term: voted.max(last.term) + 1,
         voters,
         members,
+        has_diverged,
+        lost,
     })
 }
 
@@ -263,9 +280,18 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
     if !applied.ahead && applied.position.map(|p| p.index) > last.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log ends at {}: the log is not the one that state came from; \
-             restore it, or remove the member and join again under a new node id",
+             remove the member and join again under a new node id",
             say(applied.position),
             say(last)
+        )));
+    }
+    let in_log = applied.position.and_then(|at| log.position_at(at.index));
+    if !applied.ahead && in_log.is_some() && in_log != applied.position {
+        return Err(StartError::StateMachine(format!(
+            "it is durable up to {}, but the log has {} there: the log is not the one that state came from; \
+             remove the member and join again under a new node id",
+            say(applied.position),
+            say(in_log)
         )));
     }
     Ok(())
@@ -300,14 +326,5 @@ fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
 }
 
 fn store(dir: &Path, lines: &[Line]) -> Result<(), LogError> {
-    let path = dir.join(FILE_NAME);
-    let new = dir.join("recovered.new");
-    let write = || {
-        let mut file = std::fs::File::create(&new)?;
-        file.write_all(recovered::encode(lines).as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&new, &path)?;
-        std::fs::File::open(dir)?.sync_all()
-    };
-    write().map_err(|source| LogError::Io { path: path.clone(), source })
+    history::file::replace(dir, FILE_NAME, &recovered::encode(lines))
 }

@@ -133,8 +133,8 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_uptime_seconds", "Since this node was started.", node.started().1.as_secs_f64()),
         gauge(
             "quire_ready",
-            "Whether what the log held at the start has been applied.",
-            flag(node.is_ready()),
+            "Whether what the log held at the start has been applied, and the log is not rolled back.",
+            flag(crate::cluster::report::is_ready(node)),
         ),
         gauge(
             "quire_disk_full",

@@ -64,6 +64,9 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line("sync", behind);
     }
     line("member", node.leadership().removed());
+    if let Some(why) = node.raft().rolled_back() {
+        line("log", Some(why));
+    }
     line("store", (!node.is_ready()).then(|| "is reading the log again".to_owned()));
     for (name, why) in node.registry().faults() {
         line(&format!("database {name}"), Some(why));
@@ -167,7 +170,8 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "nodes": nodes,
             "fsm_index": status.applied_index,
             "db_applied_index": main.map(|db| db.index),
-            "ready": node.is_ready(),
+            "ready": report::is_ready(node),
+            "rolled_back": node.raft().rolled_back(),
             "removed": node.leadership().removed(),
             "raft": raft(&status),
             "round_trips_ms": round_trips(node),

@@ -44,6 +44,8 @@ fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {
         "node_id": plan.node_id.to_string(),
         "last": { "term": plan.last.term, "leader": plan.last.leader, "index": plan.last.index },
         "commit_index": plan.committed,
+        "diverged": plan.has_diverged,
+        "lost_index": plan.lost,
         "new_term": plan.term,
         "voter_before": plan.voters.contains(&plan.node_id),
         "given_up": given_up,
@@ -65,6 +67,16 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
     }
     if !plan.voters.contains(node_id) {
         println!("  note                  node {node_id} had no vote until now");
+    }
+    if plan.has_diverged {
+        println!(
+            "  warning               it has diverged: the others have another history, with commits of their own"
+        );
+    }
+    if let Some(index) = plan.lost {
+        println!(
+            "  warning               its log was rolled back: it had acknowledged entries up to {index}"
+        );
     }
     println!();
     println!(

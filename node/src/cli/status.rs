@@ -81,6 +81,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     if let Some(why) = store["disk_full"].as_str() {
         println!("the disk is full: {why}");
     }
+    if let Some(why) = store["rolled_back"].as_str() {
+        println!("the log {why}");
+    }
     faults.iter().for_each(|line| println!("{line}"));
     kept_files(store, nodes).iter().for_each(|line| println!("{line}"));
     // Only the leader has the writers of all nodes.
@@ -100,7 +103,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// What a node reports as not served: a line for each database, and one for its disk.
+/// What a node reports as not served: a line for each database, and one each for its disk and its log.
 fn faults_of(report: &Value) -> Vec<String> {
     let full = report["disk_full"].as_str().map(|why| format!("the disk is full: {why}"));
     let awaited =
@@ -109,7 +112,8 @@ fn faults_of(report: &Value) -> Vec<String> {
         let why = db["fenced"].as_str().or(db["unreadable"].as_str())?;
         Some(format!("{}: {why}", text(&db["name"])))
     });
-    full.into_iter().chain(awaited).chain(databases).collect()
+    let rolled_back = report["rolled_back"].as_str().map(|why| format!("the log {why}"));
+    full.into_iter().chain(rolled_back).chain(awaited).chain(databases).collect()
 }
 
 /// The same for the other nodes. Those of earlier versions report less.

@@ -120,6 +120,7 @@ pub(super) async fn attempt(
             served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum answered in time".into()))
         }
         Some(leader) => {
+            let committed = status.committed_index.max(status.applied_index).unwrap_or(0);
             let replaced = replaced(node.consensus().watch(), status.term, leader);
             let response = tokio::select! {
                 biased;
@@ -132,6 +133,15 @@ pub(super) async fn attempt(
             match response {
                 PeerResponse::Unavailable(why) => {
                     PeerResponse::Unavailable(format!("leader (node {leader}): {why}"))
+                }
+                // A new leader may not know all commits yet. If this lasts, nodes were restored from older copies,
+                // and this one has entries that the cluster lacks.
+                PeerResponse::Index(index)
+                    if matches!(request, PeerRequest::ReadIndex { .. }) && index < committed =>
+                {
+                    PeerResponse::Unavailable(format!(
+                        "leader (node {leader}) has committed up to entry {index}, but this node up to {committed}"
+                    ))
                 }
                 response => response,
             }

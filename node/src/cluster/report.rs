@@ -37,7 +37,8 @@ pub(crate) fn progress(node: &Node) -> Value {
     json!({
         "commit_index": status.committed_index,
         "applied_index": status.applied_index,
-        "ready": node.is_ready(),
+        "ready": is_ready(node),
+        "rolled_back": node.raft().rolled_back(),
         "disk_full": node.disk_full(),
         "removed": node.leadership().removed(),
         "archive": node.archive().status(),
@@ -46,6 +47,11 @@ pub(crate) fn progress(node: &Node) -> Value {
         "arriving": arriving,
         "awaited": awaited,
     })
+}
+
+/// Whether this node has applied what its log held at the start, and the log has all that the node had acknowledged.
+pub(crate) fn is_ready(node: &Node) -> bool {
+    node.is_ready() && node.raft().rolled_back().is_none()
 }
 
 /// Databases that this node doesn't have yet, and the progress of their transfers.

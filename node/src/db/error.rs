@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub enum DbError {
     #[error("{}: {what}: {error}", path.display())]
     Io { path: PathBuf, what: &'static str, error: io::Error },
-    #[error("{}: {error}; restore the file, or remove this node and join it anew", path.display())]
+    #[error("{}: {error}; remove this node, and join under a new id with an empty data directory", path.display())]
     Format { path: PathBuf, error: FormatError },
     #[error("{}: {error}", path.display())]
     Version { path: PathBuf, error: VersionError },

@@ -112,7 +112,9 @@ async fn fresh_enough(node: &Arc<Node>, database: &Database, options: &Options) 
     if node.leadership().leading().is_ok() {
         return Ok(());
     }
-    if node.raft().leader_contact().await.is_none_or(|since| since > freshness) {
+    if node.raft().rolled_back().is_some()
+        || node.raft().leader_contact().await.is_none_or(|since| since > freshness)
+    {
         return stale;
     }
     let is_behind = || node.raft_status().committed_index.is_some_and(|committed| node.taken() < committed);

@@ -161,6 +161,11 @@ impl Terms {
         }
     }
 
+    /// The first index of each run.
+    pub(crate) fn starts(&self) -> impl Iterator<Item = u64> {
+        self.runs.iter().map(|run| run.0)
+    }
+
     /// The position at `index`, which must be in the log.
     pub(crate) fn at(&self, index: u64) -> Option<LogPosition> {
         let i = self.runs.partition_point(|r| r.0 <= index).checked_sub(1)?;

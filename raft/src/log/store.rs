@@ -159,6 +159,22 @@ impl LogStore {
         self.shared.state().purge_point(durable, retain_bytes)
     }
 
+    /// The purge mark, and the entries on both sides of each change of leader, up to a committed entry. Empty if
+    /// the log lacks that entry.
+    pub(crate) fn boundaries(&self, committed: LogPosition) -> Vec<LogPosition> {
+        if self.position_at(committed.index) != Some(committed) {
+            return Vec::new();
+        }
+        let s = self.shared.state();
+        let starts = s.terms.starts().flat_map(|start| [start.saturating_sub(1), start.max(s.first())]);
+        let live = starts.filter(|index| (s.first()..=committed.index).contains(index));
+        s.purged.into_iter().chain(live.filter_map(|index| s.terms.at(index))).collect()
+    }
+
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.shared.state().vote
+    }
+
     /// The term of the vote.
     pub(crate) fn term(&self) -> u64 {
         self.shared.state().vote.map_or(0, |v| v.leader_id().term)
@@ -447,6 +463,13 @@ impl RaftLogStorage<C> for LogStore {
             let mut s = self.shared.state();
             if next >= s.next() {
                 return Ok(());
+            }
+            // `history.rs` keeps such requests from openraft.
+            if let Some(committed) = s.committed.filter(|committed| committed.index >= next) {
+                let last = committed.index;
+                return Err(io::Error::other(format!(
+                    "refusing to truncate committed entries {next} to {last}"
+                )));
             }
             tracing::info!(from = next, to = s.next() - 1, "log tail of a deposed leader dropped");
             s.truncate(next);

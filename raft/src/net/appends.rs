@@ -21,10 +21,10 @@ use std::time::{Duration, Instant};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::BoxFuture;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tokio::sync::Semaphore;
 
-use super::client::{Error, network, stopped};
+use super::client::{Error, network, stopped, unreachable};
 use super::codec::{self, CALL_BYTES};
 use super::frame::{self, FrameReader};
 use super::haste::Hurry;
@@ -333,6 +333,13 @@ impl Pipe {
         tracing::trace!(target: "quire_commit", "answer received");
         if let Ok(Some(at)) = &result {
             self.member.majority.answered(self.member.id, at);
+        }
+        // openraft would send the log again at once. The member must first learn from a heartbeat what it has lost
+        // (`history.rs`), so only the answer to that resets its progress.
+        if let Err(StreamAppendError::Conflict(at)) = &result
+            && self.member.majority.is_matched(self.member.id, at.index())
+        {
+            return Err(unreachable("the peer has lost entries that it had acknowledged"));
         }
         let request = self.flight.answered().ok_or_else(|| network("an answer without a request"))?;
         match (request.asked, &result) {

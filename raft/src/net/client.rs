@@ -17,8 +17,9 @@ use super::appends::{self, Member, Outlet};
 use super::codec::{self, CALL_BYTES, Call, StreamKind};
 use super::haste::Hurry;
 use super::link::{Lane, Link, Links};
-use super::snapshot::{self, Offers};
+use super::snapshot::{self, Offers, Sender};
 use crate::encode::Malformed;
+use crate::history::History;
 use crate::majority::Majority;
 use crate::read::Told;
 use crate::types::{C, Snapshot, Vote};
@@ -36,6 +37,7 @@ pub(crate) struct Factory {
     pub(crate) stall: Duration,
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) majority: Arc<Majority>,
+    pub(crate) history: Arc<History>,
 }
 
 /// openraft's network to one peer, for one purpose.
@@ -53,6 +55,7 @@ pub(crate) struct Client {
     stall: Duration,
     machine: Arc<dyn StateMachine>,
     majority: Arc<Majority>,
+    history: Arc<History>,
 }
 
 impl Factory {
@@ -71,6 +74,7 @@ impl Factory {
             stall: self.stall,
             machine: self.machine.clone(),
             majority: self.majority.clone(),
+            history: self.history.clone(),
         }
     }
 }
@@ -87,7 +91,7 @@ impl RaftNetworkFactory<C> for Factory {
     }
 }
 
-fn unreachable(e: impl ToString) -> Error {
+pub(super) fn unreachable(e: impl ToString) -> Error {
     RPCError::Unreachable(Unreachable::from_string(e))
 }
 
@@ -130,7 +134,22 @@ impl Client {
         limit: Duration,
     ) -> Result<StreamAppendResult<C>, Error> {
         self.told.tell(req.leader_commit.as_ref());
-        self.call(Call::Append(req), RPCTypes::AppendEntries, limit, codec::read_append_result).await
+        let result =
+            self.call(Call::Append(req), RPCTypes::AppendEntries, limit, codec::read_append_result).await?;
+        // A heartbeat names an entry that the member has acknowledged.
+        if matches!(result, Err(StreamAppendError::Conflict(_))) {
+            self.majority.rolled_back(self.target);
+        }
+        Ok(result)
+    }
+
+    /// Asks for a vote or a pre-vote. openraft has an election timer of its own, so this is where a node that must
+    /// not lead is held back.
+    async fn request_vote(&self, call: Call, limit: Duration) -> Result<VoteResponse<C>, Error> {
+        if !self.history.may_stand() {
+            return Err(unreachable("this node must not lead"));
+        }
+        self.call(call, RPCTypes::Vote, limit, codec::read_vote_answer).await
     }
 }
 
@@ -185,11 +204,11 @@ impl RaftNetworkV2<C> for Client {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, Error> {
-        self.call(Call::Vote(rpc), RPCTypes::Vote, option.soft_ttl(), codec::read_vote_answer).await
+        self.request_vote(Call::Vote(rpc), option.soft_ttl()).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, Error> {
-        self.call(Call::PreVote(rpc), RPCTypes::Vote, option.soft_ttl(), codec::read_vote_answer).await
+        self.request_vote(Call::PreVote(rpc), option.soft_ttl()).await
     }
 
     async fn transfer_leader(
@@ -208,8 +227,9 @@ impl RaftNetworkV2<C> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        let nodes = (self.node, self.target);
-        snapshot::send(&self.bulk, &self.offers, &*self.machine, nodes, vote, snapshot, cancel).await
+        let sender =
+            Sender { node: self.node, offers: &self.offers, machine: &*self.machine, history: &self.history };
+        snapshot::send(sender, &self.bulk, self.target, vote, snapshot, cancel).await
     }
 }
 

@@ -12,6 +12,7 @@
 //! | 4 bulk | bulk | frames: opaque | frames: opaque |
 //! | 5 snapshot | bulk | one frame: snapshot offer | frames: snapshot answer; then ends |
 //! | 6 packed append | data | frames: packed append | as 2 |
+//! | 7 snapshot with history | bulk | two frames: boundaries, snapshot offer | as 5 |
 //!
 //! A frame is a u32 length and that many bytes.
 //!
@@ -26,6 +27,7 @@
 //! | append result | u8: 0 and optional position (matching) · 1 and position (conflict) · 2 and vote (higher) · 3 (stopped); to a packed append also 4 (it lacks what was left out) |
 //! | vote answer | vote, u8 granted, optional last position |
 //! | transfer answer | u8: 0 · 1, vote expected, vote actual · 2, optional position expected, actual |
+//! | boundaries | u32 n, n × position |
 //! | snapshot offer | vote, optional last position, u32 length, membership, the rest: what the state machine says of it |
 //! | snapshot answer | u8: 0 (at work) · 1 and vote (installed) · 2 and UTF-8 text (why not) |
 //! | call answer | u8 0 and the answer's body, or u8 1 (stopped) |
@@ -59,6 +61,7 @@ pub(crate) enum StreamKind {
     Bulk = 4,
     Snapshot = 5,
     Packed = 6,
+    SnapshotWithHistory = 7,
 }
 
 /// Longest append frame. One entry above the usual frame limit goes alone.
@@ -82,6 +85,7 @@ pub(crate) fn read_hello(b: [u8; HELLO_BYTES]) -> Result<(StreamKind, NodeId), M
         4 => StreamKind::Bulk,
         5 => StreamKind::Snapshot,
         6 => StreamKind::Packed,
+        7 => StreamKind::SnapshotWithHistory,
         _ => return Err(Malformed("stream kind")),
     };
     Ok((kind, NodeId::from_le_bytes(from)))
@@ -315,6 +319,21 @@ pub(crate) fn read_transfer_answer(body: Bytes) -> Result<Option<TransferLeaderR
     };
     r.end()?;
     Ok(Some(answer))
+}
+
+/// The boundaries of the history that a snapshot comes from.
+pub(crate) fn boundaries(positions: &[LogPosition]) -> Bytes {
+    let mut b = BytesMut::new();
+    b.put_u32_le(positions.len() as u32);
+    positions.iter().for_each(|at| put_position(&mut b, at));
+    b.freeze()
+}
+
+pub(crate) fn read_boundaries(body: Bytes) -> Result<Vec<LogPosition>, Malformed> {
+    let mut r = Reader::new(body, "boundaries");
+    let positions = (0..r.u32()?).map(|_| r.position()).collect::<Result<_, _>>()?;
+    r.end()?;
+    Ok(positions)
 }
 
 /// The chunks of a snapshot offer.

@@ -7,6 +7,7 @@
 //! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it votes alone. Then
 //!   only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id lost
 //!   its disk.
+//! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves nothing.
 //! - A malformed frame closes its connection, with one log line; other connections don't notice.
 //! - Memory is bounded: connections, streams per connection (`endpoint.rs`), bytes of appends being handled per stream,
 //!   bytes of request bodies altogether.
@@ -31,10 +32,11 @@ use super::tls;
 use super::{bulk::Bulk, snapshot};
 use crate::admission::Admission;
 use crate::election::Elections;
+use crate::history::{Contradiction, History};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, look};
 use crate::types::{C, LogId, Vote, log_id, position};
-use crate::{NodeId, RaftStatus, RequestHandler, StateMachine};
+use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 
 /// Connections of peers; more are refused.
 const MAX_CONNECTIONS: usize = 512;
@@ -46,8 +48,13 @@ const HANDSHAKE: Duration = Duration::from_secs(5);
 const TRANSFER: Duration = Duration::from_secs(30);
 /// For a request to be handled.
 const HANDLE: Duration = Duration::from_secs(120);
+/// Delay of a conflict that an older leader would answer with the same append at once, for ever.
+const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
 const PROTOCOL: u32 = 1;
+
+/// Why a stream gets no answer.
+const DIVERGED: &str = "this node has diverged from the cluster";
 
 /// The server of one node.
 pub(crate) struct Server {
@@ -58,6 +65,7 @@ pub(crate) struct Server {
     pub(crate) applier: Machine,
     pub(crate) links: Arc<Links>,
     pub(crate) elections: Arc<Elections>,
+    pub(crate) history: Arc<History>,
     /// One snapshot at a time is received.
     pub(crate) receiving: tokio::sync::Mutex<()>,
     /// Bulk streams served at a time.
@@ -157,6 +165,9 @@ impl Server {
         if from != peer {
             return Err(malformed(format!("the stream says it is from node {from}")));
         }
+        if self.history.diverged().is_some() {
+            return Err(gone(DIVERGED));
+        }
         if self.given_up.contains(&peer) && !matches!(kind, StreamKind::Request) {
             return Err(gone("the cluster was recovered without this peer"));
         }
@@ -177,7 +188,9 @@ impl Server {
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;
                 Ok(())
             }
-            StreamKind::Snapshot => snapshot::receive(self, peer, send, recv).await,
+            StreamKind::Snapshot | StreamKind::SnapshotWithHistory => {
+                snapshot::receive(self, peer, kind, send, recv).await
+            }
         }
     }
 
@@ -187,11 +200,47 @@ impl Server {
         if claimed != peer {
             return Err(malformed(format!("a message that speaks for node {claimed}")));
         }
+        if self.history.diverged().is_some() {
+            return Err(gone(DIVERGED));
+        }
         let voters = &self.status.borrow().voters;
         if voters.len() == 1 && voters.contains(&self.node_id) {
             return Err(gone("this node votes alone"));
         }
         Ok(())
+    }
+
+    /// Stops this node if an append or a heartbeat contradicts its history.
+    async fn check_append(&self, append: &AppendEntriesRequest<C>) -> Result<(), FrameError> {
+        if let Some(contradiction) = self.history.check_log(append).await.map_err(gone)? {
+            return Err(self.diverge(&append.vote, contradiction).await);
+        }
+        self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
+    }
+
+    /// Stops this node if entries that a leader calls committed contradict its history. If that leader is deposed
+    /// and this node has another one, it is the sender that has to stop, when it hears from that one.
+    pub(crate) async fn check_committed(
+        &self,
+        leader: &Vote,
+        committed: impl IntoIterator<Item = LogPosition>,
+    ) -> Result<(), FrameError> {
+        let contradiction = self.history.check_committed(committed);
+        match contradiction.filter(|_| !self.history.is_deposed(leader) || self.elections.leader().is_err()) {
+            Some(contradiction) => Err(self.diverge(leader, contradiction).await),
+            None => Ok(()),
+        }
+    }
+
+    async fn diverge(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
+        let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
+        // On a task of its own, which doesn't end with the stream.
+        let stopping = tokio::spawn(async move {
+            history.diverge(leader, contradiction).await;
+            let _ = core.shutdown().await;
+        });
+        let _ = stopping.await;
+        gone(DIVERGED)
     }
 
     /// Hands over what a leader says is committed, if that is all it says: somebody here may wait for it. What this node
@@ -201,6 +250,7 @@ impl Server {
         let has = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
         if news.entries.is_empty()
             && committed <= last
+            && self.log.follows(&news.vote)
             && has(last)
             && committed.index() <= self.log.durable()
             // openraft doesn't know of entries that were handed over early, and would install an older snapshot.
@@ -226,6 +276,10 @@ impl Server {
         let answer = match call {
             Call::Append(req) => {
                 self.hears(&req.vote, peer)?;
+                self.check_append(&req).await?;
+                if let Some(acknowledged) = &req.prev_log_id {
+                    self.history.note_acknowledged(&req.vote, position(acknowledged)).await;
+                }
                 self.elections.heard(req.vote.leader_id().term, addr);
                 let is_question =
                     req.entries.is_empty() && req.prev_log_id.is_none() && req.leader_commit.is_none();
@@ -242,7 +296,9 @@ impl Server {
             Call::Vote(req) => {
                 self.hears(&req.vote, peer)?;
                 // The leader itself has asked for one that hands over.
-                let answer = match req.leadership_transfer || self.elections.lets_stand(peer).await {
+                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && (req.leadership_transfer || self.elections.lets_stand(peer).await)
+                {
                     true => self.core.vote(req).await,
                     false => self.refusal().await,
                 };
@@ -253,7 +309,9 @@ impl Server {
                 if req.last_log_id < self.log.last().map(log_id) {
                     self.elections.candidate_lags();
                 }
-                let answer = match self.elections.lets_stand(peer).await {
+                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && self.elections.lets_stand(peer).await
+                {
                     true => self.core.pre_vote(req).await,
                     false => self.refusal().await,
                 };
@@ -304,6 +362,7 @@ impl Server {
                         let req = codec::read_append(body)?;
                         tracing::trace!(target: "quire_commit", "append received");
                         server.hears(&req.vote, peer)?;
+                        server.check_append(&req).await?;
                         server.elections.heard(req.vote.leader_id().term, addr);
                         held.lock().unwrap_or_else(|e| e.into_inner()).push_back(permit);
                         server.learn(&req);
@@ -327,6 +386,9 @@ impl Server {
             held.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the log here");
+                if self.history.lost().is_some_and(|lost| lost.index <= at.index()) {
+                    tokio::time::sleep(ROLLBACK_BACKOFF).await;
+                }
             }
             let body = codec::append_result(result.as_ref().ok());
             within(TRANSFER, frame::write(&mut send, vec![body])).await?;

@@ -10,16 +10,21 @@ use openraft::network::RPCTypes;
 use openraft::raft::SnapshotResponse;
 use quinn::SendStream;
 
-use super::codec::{SnapshotAnswer, StreamKind, offer, read_offer, read_snapshot_answer, snapshot_answer};
+use super::codec::{
+    self, SnapshotAnswer, StreamKind, offer, read_offer, read_snapshot_answer, snapshot_answer,
+};
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Link;
 use super::server::{Server, gone, within};
 use super::tls;
-use crate::types::{C, Snapshot, Vote};
+use crate::history::History;
+use crate::types::{C, Snapshot, Vote, position};
 use crate::{NodeId, StateMachine};
 
 /// Longest offer: what describes a state, in bytes.
 const OFFER_BYTES: usize = 64 << 20;
+/// Longest frame of boundaries.
+const BOUNDARIES_BYTES: usize = 1 << 20;
 /// Longest answer.
 const ANSWER_BYTES: usize = 64 << 10;
 /// Longest reason in one.
@@ -53,12 +58,19 @@ impl Offers {
     }
 }
 
+/// The leader that offers a snapshot.
+pub(crate) struct Sender<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) offers: &'a Offers,
+    pub(crate) machine: &'a dyn StateMachine,
+    pub(crate) history: &'a History,
+}
+
 /// Offers a snapshot to a member, and waits until it is installed there.
 pub(crate) async fn send(
+    Sender { node, offers, machine, history }: Sender<'_>,
     link: &Arc<Link>,
-    offers: &Offers,
-    machine: &dyn StateMachine,
-    (node, target): (NodeId, NodeId),
+    target: NodeId,
     vote: Vote,
     mut snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed>,
@@ -71,8 +83,13 @@ pub(crate) async fn send(
     let exchange = async {
         let opening = async {
             let connection = link.connection().await?;
-            let stream = link.open_on(&connection, StreamKind::Snapshot).await?;
-            Ok::<_, String>((stream, tls::version(&connection)))
+            let protocol = tls::version(&connection);
+            let kind = if protocol >= tls::BOUNDARIES {
+                StreamKind::SnapshotWithHistory
+            } else {
+                StreamKind::Snapshot
+            };
+            Ok::<_, String>((link.open_on(&connection, kind).await?, protocol))
         };
         let opened = tokio::time::timeout(STALL, opening).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
@@ -86,6 +103,12 @@ pub(crate) async fn send(
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
+        if protocol >= tls::BOUNDARIES {
+            let mut boundaries = history.boundaries();
+            boundaries.retain(|at| Some(at.index) <= index);
+            let boundaries = vec![codec::boundaries(&boundaries)];
+            within(TRANSFER, frame::write(&mut send, boundaries)).await.map_err(network)?;
+        }
         within(TRANSFER, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
         loop {
             let next = tokio::time::timeout(STALL, recv.one(ANSWER_BYTES)).await;
@@ -110,11 +133,27 @@ pub(crate) async fn send(
 pub(crate) async fn receive(
     server: &Arc<Server>,
     peer: NodeId,
+    kind: StreamKind,
     mut send: SendStream,
     mut recv: FrameReader,
 ) -> Result<(), FrameError> {
+    let boundaries = match kind {
+        StreamKind::SnapshotWithHistory => {
+            codec::read_boundaries(within(TRANSFER, recv.one(BOUNDARIES_BYTES)).await?)?
+        }
+        _ => Vec::new(),
+    };
     let (vote, snapshot) = read_offer(within(TRANSFER, recv.one(OFFER_BYTES)).await?)?;
     server.hears(&vote, peer)?;
+    // Before anything is fetched, as the state machine may use that at once.
+    let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
+    server.check_committed(&vote, committed).await?;
+    if server.history.is_deposed(&vote)
+        && let Some(ours) = server.log.vote()
+    {
+        // The higher vote tells the sender that it no longer leads.
+        return finish(send, &SnapshotAnswer::Installed(ours)).await;
+    }
     // A new member knows nobody yet.
     if let Some(at) = snapshot.meta.last_membership.membership().get_node(&peer) {
         server.links.offered(peer, &at.raft_addr);
@@ -130,7 +169,11 @@ pub(crate) async fn receive(
         fetched.map_err(|e| format!("fetching it: {e}"))?;
         let installed = server.core.install_full_snapshot(vote, snapshot).await;
         server.machine.abandon();
-        installed.map_err(|e| format!("installing it: {e}"))
+        let response = installed.map_err(|e| format!("installing it: {e}"))?;
+        if response.vote == vote {
+            server.history.keep_boundaries(&boundaries).await;
+        }
+        Ok::<_, String>(response)
     });
     let answer = loop {
         tokio::select! {
@@ -148,7 +191,11 @@ pub(crate) async fn receive(
             SnapshotAnswer::Failed(why.chars().take(WHY_CHARS).collect())
         }
     };
-    within(STALL, frame::write(&mut send, vec![snapshot_answer(&answer)])).await?;
+    finish(send, &answer).await
+}
+
+async fn finish(mut send: SendStream, answer: &SnapshotAnswer) -> Result<(), FrameError> {
+    within(STALL, frame::write(&mut send, vec![snapshot_answer(answer)])).await?;
     send.finish().map_err(gone)
 }
 
@@ -179,6 +226,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = codec::read_boundaries(bytes.clone().into());
             let _ = read_offer(bytes.into());
         }
     }

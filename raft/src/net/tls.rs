@@ -30,12 +30,14 @@ use crate::{ClusterKey, NodeId};
 /// |---|---|
 /// | 2 | packed appends (`pack.rs`), and the requests of nodes that came with them |
 /// | 3 | requests only |
-/// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]) |
+/// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
 ///
 /// Each request of the node's says since which version it is known ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
 /// Since when appends are packed.
 const PACKED: u8 = 2;
+/// Since when the offer of a snapshot has the boundaries of its history (`history.rs`).
+pub(crate) const BOUNDARIES: u8 = 4;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.

@@ -11,3 +11,4 @@ mod cluster;
 mod common;
 mod members;
 mod retention;
+mod time_travel;

@@ -41,6 +41,7 @@ mod single;
 mod storage;
 mod stores;
 mod testfixture;
+mod time_travel;
 mod undo;
 mod upgrade;
 mod versions;
