@@ -12,6 +12,7 @@
 //! - in the transfer of a state from another node `transfer.staged` (each frame of pages) `install.prepared`
 //!   `install.published` `install.stored`;
 //! - in the admission to a cluster `admission.stored`;
+//! - when an offline change is committed, and not yet recorded as resolved `takeover.published`;
 //! - in the renewal of a database whose files were deleted or replaced `renewal.written` `renewal.begun`.
 //!
 //! With the same feature, `QUIRE_AS_EARLIER=1` makes a node speak only the first version of the protocol between nodes,

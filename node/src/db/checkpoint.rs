@@ -267,7 +267,9 @@ impl Database {
         let Durable { position, target: ahead, .. } = snapshot.durable;
         let index = position.index;
         let before = self.state().applied.durable;
-        if before.position == position && snapshot.filled {
+        // A repair clears the file's mark, even if it had no page to write.
+        let clears_mark = before.stamp.mark.is_some() && self.state().applied.installed.is_some();
+        if before.position == position && snapshot.filled && !clears_mark {
             self.installed_is_durable(index)?;
             return Ok(true);
         }

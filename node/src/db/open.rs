@@ -6,7 +6,7 @@ use super::applier::Wal;
 use super::context::Context;
 use super::database::{Database, Files, State};
 use super::fence::Fence;
-use super::found::{FileCondition, Inspection};
+use super::found::inspection::{FileCondition, Inspection};
 use super::gate::{MAX_ASKING, Writers};
 use super::growth::Growth;
 use super::incoming::Incoming;

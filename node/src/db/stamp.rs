@@ -4,9 +4,9 @@
 //! | since the stamp was taken | the file is |
 //! |---|---|
 //! | size and ctime are the same | unchanged, and isn't read |
-//! | size and mtime are the same (`chown`, `cp -a`) | [`Provenance::Unwritten`] |
-//! | the same inode has a later mtime | [`Provenance::Written`] |
-//! | anything else (`mv`, `cp -r`), or the stamp is blank | [`Provenance::Unknown`] |
+//! | size and mtime are the same (`chown`, `cp -a`) | [`FileHistory::Unwritten`] |
+//! | the same inode has a later mtime | [`FileHistory::Written`] |
+//! | anything else (`mv`, `cp -r`), or the stamp is blank | [`FileHistory::Unknown`] |
 //!
 //! A stamp is *blank* while the node itself writes the file, as its times prove nothing then.
 
@@ -52,7 +52,7 @@ pub enum FileMark {
 
 /// What the metadata proves about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Provenance {
+pub enum FileHistory {
     /// No program has written it, so any difference is corruption.
     Unwritten,
     /// A program has written it in place.
@@ -106,23 +106,27 @@ impl Stamp {
     }
 
     /// What has happened to the file since this stamp was taken. Opens nothing.
-    pub fn provenance(&self, path: &Path) -> Result<Provenance, DbError> {
+    pub fn history(&self, path: &Path) -> Result<FileHistory, DbError> {
         if self.is_blank() {
-            return Ok(if self.is_corrupt() { Provenance::Unwritten } else { Provenance::Unknown });
+            return Ok(if self.is_corrupt() { FileHistory::Unwritten } else { FileHistory::Unknown });
         }
         let metadata = std::fs::metadata(path).map_err(DbError::io(path, "looking at it"))?;
         let taken = self.changed & !OF_INODE;
         // A write sets both times, so the one time of an old stamp stands for either.
         let modified = if self.modified == 0 { taken } else { self.modified };
         if (metadata.len(), mtime(&metadata)) == (self.size, modified) {
-            return Ok(Provenance::Unwritten);
+            return Ok(FileHistory::Unwritten);
         }
         // Inode numbers are reused, and not every file system has a birth time.
         let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let is_in_place = born.map_or(self.inode != 0, |born| born.as_nanos() <= u128::from(taken))
             && [0, metadata.ino()].contains(&self.inode)
             && [0, gate_time(path)].contains(&self.gate);
-        Ok(if is_in_place && mtime(&metadata) > modified { Provenance::Written } else { Provenance::Unknown })
+        Ok(if is_in_place && mtime(&metadata) > modified {
+            FileHistory::Written
+        } else {
+            FileHistory::Unknown
+        })
     }
 }
 
@@ -177,7 +181,7 @@ mod tests {
 
     #[test]
     fn only_a_write_in_place_counts_as_written() {
-        use Provenance::{Unknown, Unwritten, Written};
+        use FileHistory::{Unknown, Unwritten, Written};
         type Change = fn(&Path, SystemTime);
         fn replace(path: &Path, _: SystemTime) {
             std::fs::copy(path, beside(path, "-copy")).unwrap();
@@ -188,7 +192,7 @@ mod tests {
             replace(path, time);
             set_mtime(path, time);
         };
-        let cases: [(&str, Change, Provenance); 5] = [
+        let cases: [(&str, Change, FileHistory); 5] = [
             ("write", write, Written),
             ("ctime alone", set_mtime, Unwritten),
             ("cp -a", cp_a, Unwritten),
@@ -205,11 +209,11 @@ mod tests {
             for stamp in stamps {
                 let is_provable = expected != Written || has_birth_time || stamp.inode != 0;
                 let expected = if is_provable { expected } else { Unknown };
-                assert_eq!(stamp.provenance(&path).unwrap(), expected, "{name}: {stamp:?}");
+                assert_eq!(stamp.history(&path).unwrap(), expected, "{name}: {stamp:?}");
                 let goes_by_mtime = stamp.changed & OF_INODE == 0;
                 assert_eq!(stamp.is_of(&path), goes_by_mtime && expected == Unwritten, "{name}: {stamp:?}");
             }
-            assert_eq!(Stamp::default().provenance(&path).unwrap(), Unknown, "{name}");
+            assert_eq!(Stamp::default().history(&path).unwrap(), Unknown, "{name}");
         }
     }
 
@@ -221,6 +225,6 @@ mod tests {
         for file in [beside(&path, "-gate"), path.clone()] {
             set_mtime(&file, time + Duration::from_secs(9));
         }
-        assert_eq!(stamp.provenance(&path).unwrap(), Provenance::Unknown);
+        assert_eq!(stamp.history(&path).unwrap(), FileHistory::Unknown);
     }
 }
