@@ -1,6 +1,6 @@
-# Steps of .ci/run and .ci/checks, with the seconds that each takes, also of processors.
+# Steps of .ci/run and .ci/full, with the seconds that each takes, also of processors.
 
-times=${STEP_TIMES:-$(mktemp)}
+times=$(mktemp)
 name=
 # Sets `cpu` to the processor time of all commands so far, in seconds. The kernel counts hundredths.
 count_cpu() {

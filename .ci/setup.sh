@@ -1,0 +1,87 @@
+# What .ci/run and .ci/full share. For Debian and Ubuntu, as root or with nothing missing; they need no network but the
+# package registries, and no input. Builds stay in ~/.cache/quire-ci, or $QUIRE_CI_CACHE, for other clones on this machine.
+
+exec </dev/null
+export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
+# Nothing is compiled twice here, and a third of the time goes without line numbers in backtraces.
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_DEBUG=false
+
+. .ci/steps.sh
+
+# The end-to-end tests that need more than SQLite and Python, as nextest filters. .ci/run has all others.
+languages='test(/^(client_matrix|host_matrix|stores|run::hooks|run::supervisor)::/) | test(untouched_apps)'
+languages+=' | test(a_file_that_could_not_be_written_comes_later)'
+browser='test(/^console::/)'
+sqlite_suites='test(/^(judges|testfixture|versions)::/)'
+merge_tests="not ($languages | $browser | $sqlite_suites)"
+
+# Installs missing packages. Each line of the input has a package, and a command that shows that it is there.
+install_packages() {
+    local package proof missing=()
+    while read -r package proof; do
+        eval "$proof" >/dev/null 2>&1 </dev/null || missing+=("$package")
+    done
+    ((${#missing[@]})) || return 0
+    has apt-get || fail "install these first: ${missing[*]}"
+    ((EUID == 0)) || fail "not root; install these first: apt-get install ${missing[*]}"
+    export DEBIAN_FRONTEND=noninteractive
+    run apt-get update -qq
+    run apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}
+
+step "system packages"
+install_packages <<'EOF'
+gcc has gcc
+libc6-dev test -e /usr/include/stdlib.h
+binutils has nm
+iproute2 has ss
+sqlite3 test -x /usr/bin/sqlite3
+libsqlite3-dev test -e /usr/include/sqlite3.h
+xz-utils has xz
+python3 test -x /usr/bin/python3
+python3-venv /usr/bin/python3 -c "import ensurepip, venv"
+make has make
+nodejs has node
+npm has npm
+procps has pgrep
+curl has curl
+EOF
+
+step "toolchain"
+has cargo || fail "there is no cargo; install Rust from https://rustup.rs"
+cargo fmt --version || run rustup component add rustfmt
+cargo clippy --version || run rustup component add clippy
+
+cache=${QUIRE_CI_CACHE:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/quire-ci}
+mkdir -p "$cache"
+exec {turn}>"$cache/lock"
+# Unless this clone has been built, or another run has the cache.
+if [[ ! -e target ]] && flock --nonblock "$turn"; then
+    # It grows with each new version of a dependency.
+    (($(du --summarize --block-size=1G "$cache" | cut -f 1) < 16)) || rm -rf "$cache/target"
+    mkdir -p "$cache/target"
+    ln -s "$cache/target" target
+    # What the last run has built of the project itself is of use, too, unless somebody has built there since.
+    sources=$cache/sources
+    builds=("$cache/target" -path '*/.fingerprint/quire*')
+    if [[ ! -e $sources || -n $(find "${builds[@]}" -newer "$sources" -print -quit) ]]; then
+        find "${builds[@]}" -delete
+    fi
+    .ci/sources.py "$sources"
+    # Cargo names a crate outside the workspace by its whole path, so the fuzz targets reach each clone by the same one.
+    ln -sfn "$PWD" "$cache/clone"
+    export FUZZ_MANIFEST=$cache/clone/fuzz/Cargo.toml
+    # Only this process holds the lock, until the run ends. A process that a test leaves behind would hold it for good.
+    tail --pid=$$ --sleep-interval=0.1 --follow /dev/null >/dev/null 2>&1 &
+fi
+exec {turn}>&-
+
+
+finish() {
+    [[ -z ${sources-} ]] || .ci/sources.py "$sources"
+    step
+    printf '\nSeconds for each step, and those of processors:\n'
+    cat "$times"
+    rm "$times"
+}
+trap finish EXIT
