@@ -3,7 +3,7 @@
 //! ([`super::run`]) are applied. A node's files are a cache of it, and have no say in a decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
-//! which may be stale. [`Provenance`] tracks how far such a head can be trusted:
+//! which may be stale. [`HeadSource`] tracks how far such a head can be trusted:
 //!
 //! ```text
 //!            the members' replicas agree              a transaction commits
@@ -41,7 +41,7 @@ pub enum Rejection {
 
 /// Where a head comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Provenance {
+pub enum HeadSource {
     /// This node's replica. It backs no lease, fresh read or repair.
     Replica,
     /// The members' replicas, which were compared while nobody wrote.
@@ -58,7 +58,7 @@ pub struct Head {
     /// Its checksum at `last`. Only a head that comes from a replica lacks it.
     pub checksum: Option<DbChecksum>,
     pub runs: Runs,
-    pub provenance: Provenance,
+    pub source: HeadSource,
     /// The last entry of a state that other members have overruled. A replica in that state may have commits
     /// that no other one has, so it is saved before its repair.
     pub overruled: Option<u64>,
@@ -67,16 +67,16 @@ pub struct Head {
 impl Head {
     /// The head of a database that the entry `index` creates.
     pub fn created(index: u64, checksum: DbChecksum) -> Head {
-        Head { checksum: Some(checksum), provenance: Provenance::Log, ..Head::seeded(index) }
+        Head { checksum: Some(checksum), source: HeadSource::Log, ..Head::seeded(index) }
     }
 
     /// The head of a database of which only this node's replica is known.
     pub fn seeded(last: u64) -> Head {
-        Head { last, checksum: None, runs: Runs::default(), provenance: Provenance::Replica, overruled: None }
+        Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
     }
 
     pub fn is_verified(&self) -> bool {
-        self.provenance != Provenance::Replica
+        self.source != HeadSource::Replica
     }
 
     /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. `is_own`
@@ -102,7 +102,7 @@ impl Head {
         (self.last, self.checksum) = (entry.index, Some(checksum));
         self.runs.moved_to(entry.index);
         if self.is_verified() || !is_own {
-            self.provenance = Provenance::Log;
+            self.source = HeadSource::Log;
         }
         Decision::Accepted
     }
@@ -121,7 +121,7 @@ impl Head {
         if last != self.last || self.checksum.is_some_and(|known| known != checksum) {
             self.overrule(last);
         }
-        (self.checksum, self.provenance) = (Some(checksum), Provenance::Quorum);
+        (self.checksum, self.source) = (Some(checksum), HeadSource::Quorum);
     }
 
     /// Applies the commit rule.
@@ -143,10 +143,10 @@ impl Head {
     /// Rejects an entry that doesn't fit this head. Unless the head comes from the log, the head may be what
     /// is wrong.
     fn reject(&mut self, why: Rejection) -> Decision {
-        if self.provenance == Provenance::Log {
+        if self.source == HeadSource::Log {
             return Decision::Rejected(why);
         }
-        self.provenance = Provenance::Replica;
+        self.source = HeadSource::Replica;
         Decision::Unknown
     }
 
@@ -177,7 +177,7 @@ mod tests {
         let mut head = Head::created(4, DbChecksum(1));
         assert_eq!(head.transaction(&entry(5, 4), None, SUM, true), Decision::Accepted);
         let after = head;
-        assert_eq!((after.last, after.checksum, after.provenance), (5, Some(SUM), Provenance::Log));
+        assert_eq!((after.last, after.checksum, after.source), (5, Some(SUM), HeadSource::Log));
         for (entry, last, why) in [
             (entry(6, 4), None, Rejection::Conflict),
             (Candidate { term: 2, ..entry(7, 5) }, None, Rejection::LateTerm),
@@ -206,18 +206,18 @@ mod tests {
         assert_eq!(head.transaction(&entry(6, 5), None, SUM, true), Decision::Accepted);
         assert!(!head.is_verified());
         assert_eq!(head.transaction(&entry(7, 6), None, SUM, false), Decision::Accepted);
-        assert_eq!((head.provenance, head.overruled), (Provenance::Log, None));
+        assert_eq!((head.source, head.overruled), (HeadSource::Log, None));
     }
 
     #[test]
     fn a_stale_seed_is_overruled_by_the_log_or_by_the_members() {
         let mut head = Head::seeded(5);
         assert_eq!(head.transaction(&entry(9, 7), None, SUM, false), Decision::Accepted);
-        assert_eq!((head.last, head.provenance, head.overruled), (9, Provenance::Log, Some(5)));
+        assert_eq!((head.last, head.source, head.overruled), (9, HeadSource::Log, Some(5)));
 
         let mut head = Head::seeded(5);
         head.agree(7, SUM);
-        assert_eq!((head.last, head.provenance, head.overruled), (7, Provenance::Quorum, Some(5)));
+        assert_eq!((head.last, head.source, head.overruled), (7, HeadSource::Quorum, Some(5)));
     }
 
     /// The replicas can agree amid a large transaction whose first parts came before the seed.

@@ -5,7 +5,7 @@
 //! u64 term and u64 index of the last entry that was decided
 //! u64 entry up to which decisions are unknown
 //! u32 number of heads; for each, by ascending id:
-//!     u64 database id, u64 last entry, u8 provenance (0 replica, 1 quorum, 2 log)
+//!     u64 database id, u64 last entry, u8 source (0 replica, 1 quorum, 2 log)
 //!     u8 0 or 1, and if 1: u64 checksum
 //!     u8 0 or 1, and if 1: u64 overruled entry
 //!     u8 0 or 1, and if 1, the open run: [u8;16] transaction id, u64 base, u64 term, u32 database size,
@@ -17,7 +17,7 @@
 //! Nearly all entries are accepted, so only the others are listed, for as long as the log has them.
 
 use super::command::DbId;
-use super::head::{Decision, Head, Provenance, Rejection};
+use super::head::{Decision, Head, HeadSource, Rejection};
 use super::run::{Run, Runs};
 use bytes::{Buf, BufMut};
 use quire_vfs::format::PageNo;
@@ -26,7 +26,7 @@ use quire_vfs::format::transaction::{Before, TxnId};
 use std::collections::BTreeMap;
 
 /// The position of a value here is its code.
-const PROVENANCES: [Provenance; 3] = [Provenance::Replica, Provenance::Quorum, Provenance::Log];
+const SOURCES: [HeadSource; 3] = [HeadSource::Replica, HeadSource::Quorum, HeadSource::Log];
 const EXCEPTIONS: [Decision; 4] = [
     Decision::Unknown,
     Decision::Rejected(Rejection::Conflict),
@@ -62,7 +62,7 @@ impl HeadTable {
         for (id, head) in &self.heads {
             out.put_u64_le(id.0);
             out.put_u64_le(head.last);
-            out.put_u8(code(&PROVENANCES, head.provenance));
+            out.put_u8(code(&SOURCES, head.source));
             for word in [head.checksum.map(|checksum| checksum.0), head.overruled] {
                 out.put_u8(word.is_some().into());
                 word.into_iter().for_each(|word| out.put_u64_le(word));
@@ -130,7 +130,7 @@ fn ascending<K: Ord, V>(bytes: &mut &[u8], read: fn(&mut &[u8]) -> Option<(K, V)
 fn head(bytes: &mut &[u8]) -> Option<Head> {
     Some(Head {
         last: word(bytes)?,
-        provenance: coded(bytes, &PROVENANCES)?,
+        source: coded(bytes, &SOURCES)?,
         checksum: optional(bytes, word)?.map(DbChecksum),
         overruled: optional(bytes, word)?,
         runs: Runs::from(optional(bytes, run)?),
