@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-/// `SEED`, else the clock. Prints it, so that a failed test can be repeated.
+/// `SEED`, else `QUIRE_SEED` (which changes nothing but the seed), else the clock. Prints it,
+/// so that a failed test can be repeated.
 pub fn seed() -> u64 {
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_micros() as u64);
-    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(clock);
+    let variable = |name| std::env::var(name).ok()?.parse().ok();
+    let seed = variable("SEED").or_else(|| variable("QUIRE_SEED")).unwrap_or(clock);
     println!("SEED={seed}");
     seed
 }

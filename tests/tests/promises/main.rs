@@ -76,7 +76,7 @@ fn a_commit_needs_a_quorum() {
 
 #[test]
 fn commits_survive_a_power_cut() {
-    let seed = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_millis() as u64);
+    let seed = quire_raft::rng::seed();
     let (report, failed) = run(Config { seed, moments: 1, cuts: 2 });
     println!("{report}");
     failed.unwrap();
