@@ -194,7 +194,9 @@ fn main() -> std::io::Result<()> {
     for (first, name) in [
         (0, "manifest-2"),
         (0, "manifest-3"),
+        (0, "manifest-4"),
         (1, "side-file-2"),
+        (1, "side-file-3"),
         (2, "incoming-1"),
         (3, "identity-1"),
         (4, "recovered-1"),

@@ -8,5 +8,7 @@ pub mod incoming;
 pub mod schema;
 #[path = "../../node/src/db/side_file.rs"]
 pub mod side_file;
+#[path = "../../node/src/db/stamp.rs"]
+pub mod stamp;
 
 pub use error::DbError;

@@ -68,8 +68,9 @@ fn manifest(bytes: &mut Vec<u8>, mend: bool) {
 fn side(bytes: &mut [u8], mend: bool) {
     if mend {
         seal(bytes, 0, 40);
-        seal(bytes, 512, 512 + 76);
-        seal(bytes, 1024, 1024 + 76);
+        let slot = if bytes.get(8) == Some(&2) { 76 } else { 120 };
+        seal(bytes, 512, 512 + slot);
+        seal(bytes, 1024, 1024 + slot);
         (0..16).map(|n| 2048 + 128 * n).for_each(|at| seal(bytes, at, at + 60));
     }
     let size = PageSize::DEFAULT;
