@@ -75,6 +75,10 @@ async fn reach(
         let text = format!("{} was dropped; close it", database.name);
         return Err(Refusal::new(RefusalCode::NotFound, text));
     }
+    // While the database gets new files, its entries wait elsewhere.
+    if let Some(why) = database.retired() {
+        return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
+    }
     if let Some(why) = database.fenced() {
         let text = format!("{} is fenced on this node: {why}", database.name);
         return Err(Refusal::new(RefusalCode::Fenced, text));

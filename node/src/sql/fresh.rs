@@ -89,6 +89,10 @@ async fn reached(asked: Serving<'_>, database: &Arc<Database>, index: u64) -> Re
         database.fresh().await;
     };
     let is_late = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
+    // While the database gets new files, its entries wait elsewhere.
+    if let Some(why) = database.retired() {
+        return Err(Reply::unavailable(format!("{why}; try again")));
+    }
     if let Some(why) = database.fenced() {
         return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
     }
