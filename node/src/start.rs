@@ -253,7 +253,6 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     // Databases that were found changed or damaged when they were opened.
     for database in node.registry().open_ones().iter().filter(|database| database.fenced().is_some()) {
         warn!(database = database.name, "fenced: {}", database.fenced().unwrap_or_default());
-        database.ask_repair();
     }
     tokio::spawn(checkpointer::run(node.clone(), asked.checkpoints));
     tokio::spawn(close_idle(node.clone()));

@@ -354,8 +354,12 @@ impl Registry {
             Some(closed) => self.insert_closed(closed),
             None => match self.open_files(database, false) {
                 Ok(open) => {
-                    let open = Open { database: Arc::new(open), used: clock::now() };
-                    lock(&self.slots).put(database.id, Slot::Open(open));
+                    let open = Arc::new(open);
+                    lock(&self.slots)
+                        .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
+                    if open.fenced().is_some() {
+                        open.ask_repair();
+                    }
                 }
                 Err(error) => {
                     let why = format!("it can't be opened: {error}");
