@@ -48,7 +48,7 @@ pub async fn open_unless(
     displaced: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
     let opened = open_when(node, name, create, page_size, &displaced).await;
-    if !matches!(opened, Err(OpenError::NotFound(_))) || node.is_simulated() {
+    if !matches!(opened, Err(OpenError::NotFound(_))) {
         return opened;
     }
     // The entry that creates it may be on its way.

@@ -157,7 +157,7 @@ pub(crate) async fn ask(
     request: &PeerRequest,
     deadline: Duration,
 ) -> PeerResponse {
-    match node.raft().request(id, request.message(), deadline).await {
+    match node.consensus().request(id, request.message(), deadline).await {
         Ok(bytes) => PeerResponse::decode(&bytes),
         Err(older @ RequestError::Older) => PeerResponse::Refused(older.to_string()),
         Err(error) => PeerResponse::Unavailable(error.to_string()),

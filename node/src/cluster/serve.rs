@@ -29,7 +29,7 @@ pub(crate) async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest)
     }
     if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
         // A reader there waits for the entry that the answer names.
-        node.raft().hurry(from);
+        node.consensus().hurry(from);
     }
     serve(node, request).await
 }
@@ -40,16 +40,15 @@ pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerRespons
 }
 
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
-    let raft = node.raft();
     let command = match request {
         PeerRequest::Hello => {
             let me = &node.peer;
             return Ok(PeerResponse::Hello {
                 node_id: node.id(),
-                initialized: raft.is_initialized(),
+                initialized: node.raft().is_initialized(),
                 raft_addr: me.raft_addr.clone(),
                 http_addr: me.http_addr.clone(),
-                admitted: Some(raft.is_admitted()),
+                admitted: Some(node.raft().is_admitted()),
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
             });
@@ -73,7 +72,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::StepDown { to } => {
-            raft.hand_over(to).await?;
+            node.raft().hand_over(to).await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::HasRoom => {
@@ -115,17 +114,17 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::ReadIndex { confirm: false } => {
             node.leadership().leading()?;
             // Another node may have told an app of entries that this node hasn't applied yet.
-            return Ok(PeerResponse::Index(raft.told()));
+            return Ok(PeerResponse::Index(node.raft().told()));
         }
         PeerRequest::ReadIndex { confirm: true } => {
-            return Ok(PeerResponse::Index(raft.read_barrier(ATTEMPT).await?));
+            return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT).await?));
         }
         PeerRequest::Void { database, transaction } => {
             Command::Void { database: DbId(database), transaction: TxnId(transaction) }
         }
         PeerRequest::Verify { files, scrub } => Command::Verify { files, scrub, nonce: nonce() },
     };
-    match raft.propose(command.encode()).await {
+    match node.consensus().propose(command.encode()).await {
         Ok(position) => Ok(PeerResponse::Index(position.index)),
         Err(ProposeError::NotLeader { leader }) => {
             Err(PeerResponse::NotLeader(leader.map(|(_, p)| p.raft_addr)))

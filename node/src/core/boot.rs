@@ -13,9 +13,9 @@ const ID: &str = "/proc/sys/kernel/random/boot_id";
 /// The file with the last one, in the directory of databases.
 const FILE: &str = ".boot";
 
-/// Its content after a simulated power cut.
+/// Its content after a simulated power cut, before the time of the boot.
 #[cfg(test)]
-const CUT: &str = "cut";
+const CUT: &str = "cut ";
 
 /// The result of the comparison.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,10 @@ impl Boot {
         let before = std::fs::read_to_string(&path).unwrap_or_default();
         let is_same = !id.is_empty() && before == id;
         #[cfg(test)]
-        let began = if before == CUT { began + Duration::from_secs(1 << 32) } else { began };
+        let began = before
+            .strip_prefix(CUT)
+            .and_then(|at| at.parse().ok())
+            .map_or(began, |at| UNIX_EPOCH + Duration::from_secs(at));
         if !is_same {
             // If the file can't be written, the next start doesn't know the boot, either.
             let _ = std::fs::write(&path, id);
@@ -55,16 +58,10 @@ impl Boot {
             })
     }
 
-    /// Whether it follows a simulated power cut, which rewrites files without restoring their times.
+    /// Simulates a power cut, after which the machine boots at this time, in seconds since 1970.
     #[cfg(test)]
-    pub(crate) fn is_simulated(&self) -> bool {
-        self.began > SystemTime::now() + Duration::from_secs(1 << 31)
-    }
-
-    /// Simulates a power cut, after which no other program runs before the node.
-    #[cfg(test)]
-    pub(crate) fn cut(directory: &Path) {
-        let _ = std::fs::write(directory.join(FILE), CUT);
+    pub(crate) fn cut(directory: &Path, booted: i64) {
+        let _ = std::fs::write(directory.join(FILE), format!("{CUT}{booted}"));
     }
 }
 

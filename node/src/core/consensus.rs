@@ -1,9 +1,11 @@
-//! The part of Raft that leases and commits ([`crate::cluster::leases`]) and the transfer of databases
+//! The part of Raft that leases and commits ([`crate::cluster::leases`]), fresh reads and the transfer of databases
 //! ([`crate::transfer`]) use, so that they also run over a simulated Raft.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quire_raft::{Bulk, LogPosition, Message, NodeId, ProposeError, Raft, RaftStatus, RequestError};
+use quire_raft::{
+    Bulk, LogPosition, Message, NodeId, ProposeError, Raft, RaftError, RaftStatus, RequestError,
+};
 use std::fmt::Debug;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -49,6 +51,7 @@ pub trait Consensus: Debug + Send + Sync + 'static {
         message: Message,
         patience: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
+    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
     fn hurry(&self, member: NodeId);
     fn disk_full(&self) -> Option<String>;
@@ -81,6 +84,10 @@ impl Consensus for Raft {
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {
         let raft = self.clone();
         Box::pin(async move { Ok(Box::new(raft.open_bulk(to).await?) as Box<dyn Frames>) })
+    }
+
+    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>> {
+        Box::pin(Raft::read_barrier(self, timeout))
     }
 
     fn hurry(&self, member: NodeId) {

@@ -20,6 +20,7 @@ use super::DbError;
 use super::database::Database;
 use super::side_file::Durable;
 use super::stamp::{FileMark, Stamp};
+use crate::core::holds;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use std::io;
@@ -98,10 +99,10 @@ impl Database {
             None => {
                 FileChange::Doubtful("nothing proves that a program wrote this to an intact, current copy")
             }
-            Some(base) if base != state.applied.last() => {
+            Some(base) if base != state.applied.last() && holds!(Proof) => {
                 FileChange::Doubtful("the database has commits that the file is not known to contain")
             }
-            Some(_) if found.proposed.is_none() && differing.iter().any(is_stale) => {
+            Some(_) if found.proposed.is_none() && differing.iter().any(is_stale) && holds!(Proof) => {
                 FileChange::Doubtful("the file seems to lack commits that were in its WAL")
             }
             Some(_) => {

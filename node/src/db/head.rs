@@ -11,6 +11,7 @@ use super::export::{ExportError, JournalMode};
 use super::view::View;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::core::heads::HeadAt;
+use crate::core::holds;
 use quire_vfs::format::checksum::DbChecksum;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -84,6 +85,7 @@ impl Database {
     pub(super) fn compare_with(&self, state: &mut State, head: &HeadAt) {
         let (last, checksum) = state.replica();
         if state.fenced.is_none()
+            && holds!(Head)
             && !self.is_dropped()
             && let Some(why) = head.difference(last, checksum)
         {

@@ -19,7 +19,7 @@ use super::creation::{empty, move_aside};
 use super::database::{Database, Files};
 use super::side_file::{Durable, SideFile, Stamp, side_path};
 use crate::core::files::{beside, remove_if_there, sync_dir};
-use crate::core::lock::lock;
+use crate::core::{blocking, clock};
 use quire_vfs::fault;
 use quire_vfs::format::checksum::{PageHashes, page_hash};
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
@@ -34,7 +34,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tracing::{info, warn};
 
 /// Limit for applying the entries that were handed to the old files, as an app may keep the gate lock.
@@ -52,11 +52,11 @@ impl Database {
     /// Writes new files with all entries up to `last`, and replaces the old ones. Returns the page that they lack, if
     /// any; entries that they lack show when they are compared with the head. Blocks; only the caller may have the database opened meanwhile.
     pub(super) fn renew(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
-        let deadline = Instant::now() + PATIENCE;
-        while (!self.is_idle() || self.dealt_with() < last) && Instant::now() < deadline {
-            std::thread::sleep(POLL);
+        let deadline = clock::now() + PATIENCE;
+        while (!self.is_idle() || self.dealt_with() < last) && clock::now() < deadline {
+            blocking::sleep(POLL);
         }
-        let _no_checkpoint = lock(&self.checkpointing);
+        let _no_checkpoint = blocking::lock(&self.checkpointing);
         let (position, hashes, durable, dirty, unpublished) = {
             let mut state = self.state();
             let why = "the files of the database were touched by somebody, and are being written anew";

@@ -10,7 +10,6 @@ use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
 use std::io;
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
 /// Bytes that a scrub reads at once.
@@ -113,7 +112,7 @@ impl Database {
 pub async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Option<PageNo>, String> {
     let count = (PIECE_BYTES / u64::from(database.page_size.get())).max(1) as u32;
     let ours = database.clone();
-    let scrubbed = spawn_blocking(move || ours.scrub(from, count)).await;
+    let scrubbed = database.context.on_thread(move || ours.scrub(from, count)).await;
     scrubbed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
@@ -131,7 +130,7 @@ async fn all(database: &Arc<Database>) -> Result<(), String> {
 pub(super) async fn after_touch(database: Arc<Database>) {
     let sound = all(&database).await;
     let ours = database.clone();
-    let settled = spawn_blocking(move || ours.touched(sound.is_ok())).await;
+    let settled = database.context.on_thread(move || ours.touched(sound.is_ok())).await;
     let settled =
         settled.map_err(|error| error.to_string()).and_then(|result| result.map_err(|e| e.to_string()));
     if let Err(why) = settled {

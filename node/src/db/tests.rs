@@ -4,7 +4,7 @@ use super::applier::wal_path;
 use super::database::{Database, State};
 use super::view::FrameRange;
 use quire_vfs::format::PageNo;
-use quire_vfs::format::checksum::{DbChecksum, page_hash};
+use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::wal_index::{self, WalIndex};
 
 impl Database {
@@ -23,10 +23,23 @@ impl Database {
         ((1..=state.applied.pages()).map(page).collect(), state.applied.hashes().checksum())
     }
 
-    /// Whether a page matches its hash.
-    pub(crate) fn is_sound(&self, page: u32, found: &[Vec<u8>]) -> bool {
-        let hash = page_hash(PageNo(page), &found[page as usize - 1]);
-        self.state().applied.hashes().get(PageNo(page)) == Some(hash)
+    /// The pages that a new reader would see, which may be ahead of the applied state after a start.
+    pub(crate) fn visible_pages(&self) -> Option<Vec<Vec<u8>>> {
+        let region0 = self.holder.region(0).ok()?;
+        let header = wal_index::read_header(region0)?;
+        let frames = FrameRange { copied: wal_index::backfilled(region0), last: header.max_frame };
+        let wal = std::fs::File::open(wal_path(self.path())).ok()?;
+        let count = if header.max_frame.0 > 0 { header.pages } else { self.pages() };
+        let page = |number| {
+            let mut out = vec![0; self.page_size.bytes()];
+            self.read_at(&wal, frames, PageNo(number), &mut out).ok().map(|()| out)
+        };
+        (1..=count).map(page).collect()
+    }
+
+    /// The checksum of the applied state.
+    pub(crate) fn checksum(&self) -> DbChecksum {
+        self.state().applied.hashes().checksum()
     }
 
     /// Its state in words.

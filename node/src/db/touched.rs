@@ -15,8 +15,8 @@ use super::database::Database;
 use super::mending::remove_journal;
 use super::scrub;
 use super::side_file::Durable;
+use crate::core::blocking;
 use crate::core::files::beside;
-use crate::core::lock::lock;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -199,7 +199,7 @@ impl Database {
 
     /// Takes the result of reading a changed file. If it is `sound`, its present stamp is recorded. Blocks.
     pub(super) fn touched(&self, sound: bool) -> Result<(), DbError> {
-        let checkpointing = lock(&self.checkpointing);
+        let checkpointing = blocking::lock(&self.checkpointing);
         let durable = self.state().applied.durable;
         let result = if sound && self.fenced().is_none() && durable.is_exact() {
             // Bytes after the last page don't belong to any page.

@@ -112,7 +112,7 @@ pub async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
             continue;
         }
         let (node, under_repair, lead) = (node.clone(), under_repair.clone(), lead.clone());
-        tokio::spawn(async move {
+        node.clone().spawn(async move {
             repair_one(&node, id, &lead).await;
             lock(&under_repair).remove(&id);
             // It was fenced again at this moment, before its message was read.
@@ -133,10 +133,12 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
     let mut said = String::new();
     while let Some(database) = node.registry().get(id) {
         let ours = database.clone();
-        if !matches!(spawn_blocking(move || ours.displaced()).await, Ok(None)) && !database.is_dropped() {
+        if !matches!(node.context().on_thread(move || ours.displaced()).await, Ok(None))
+            && !database.is_dropped()
+        {
             drop(database);
             let registry = node.registry().clone();
-            let renewed = spawn_blocking(move || registry.renew(id));
+            let renewed = node.context().on_thread(move || registry.renew(id));
             if let Err(error) = lead.unless_soon(node, None, renewed).await {
                 error!(%id, "new files: {error}");
             }
@@ -198,6 +200,9 @@ impl Lead {
         if let Ok(done) = timeout(LEAD_PATIENCE, &mut work).await {
             return done;
         }
+        if node.is_simulated() {
+            return work.await;
+        }
         let status = node.raft_status();
         let is_voter = |id: &u64| *id != node.id() && status.voters.contains(id) && node.raft().answers(*id);
         let to = match to {
@@ -252,7 +257,7 @@ pub async fn watch(node: Arc<Node>) {
     loop {
         look.tick().await;
         let registry = node.registry().clone();
-        let looked = spawn_blocking(move || {
+        let looked = node.context().on_thread(move || {
             registry.open_ones().iter().for_each(|database| database.watch_files());
             registry.look_at_closed();
         });

@@ -4,6 +4,7 @@
 use crate::cluster::leases;
 use crate::core::clock;
 use crate::core::command::{Command, DbId};
+use crate::core::holds;
 use crate::core::run::Run;
 use crate::db::lessor::RunWriter;
 use crate::node::Node;
@@ -21,7 +22,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let before = std::mem::take(&mut idle);
-        if node.leadership().leading().is_err() {
+        if node.leadership().leading().is_err() || !holds!(Abandoned) {
             continue;
         }
         let open = node.context().heads().open_runs();

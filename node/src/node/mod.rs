@@ -198,7 +198,7 @@ impl Node {
         self.parts.raft.as_ref().expect("this node is no simulated one")
     }
 
-    /// Whether it has only a model of Raft, which can't confirm reads.
+    /// Whether it has only a model of Raft, which can't hand the lead over.
     pub(crate) fn is_simulated(&self) -> bool {
         self.parts.raft.is_none()
     }

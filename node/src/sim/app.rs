@@ -3,38 +3,35 @@
 //! They write a [ledger].
 
 use super::Visit;
-use super::judge::{Attempt, Judge};
-use super::ledger::{self, PAGE};
+use super::files::Files;
+use super::judge::Attempt;
+use super::ledger;
+use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
-use crate::cluster::outcome::{self, Absent, TxnOutcome as Found};
 use crate::core::clock;
-use crate::db::sql;
 use quire_vfs::format::append::Appender;
-use quire_vfs::format::transaction::{Piece, TxnId, encode_piece};
-use quire_vfs::format::wal::{FRAME_HEADER_SIZE, Salts, frame_offset};
+use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_piece};
+use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
-use quire_vfs::format::{FrameNo, PageNo, PageSize};
-use quire_vfs::gate::lock::GateLock;
+use quire_vfs::format::{FrameNo, PageNo};
 use quire_vfs::gate::proto::{self, Hello, MAX_RESPONSE, Outcome, RefusalCode, Request, Response, WalTarget};
-use quire_vfs::holder::{Holder, IndexLock};
-use std::fs::{File, OpenOptions};
+use quire_vfs::holder::IndexLock;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
 /// How long it queues for the lease.
-const WAIT: Duration = Duration::from_millis(1500);
+pub(super) const WAIT: Duration = Duration::from_millis(1500);
 /// How much later than that, or than the commit's deadline, an answer may come.
-const GRACE: Duration = Duration::from_secs(2);
+pub(super) const GRACE: Duration = Duration::from_secs(2);
 /// For an open.
-const OPEN: Duration = Duration::from_secs(16);
+const OPEN: Duration = Duration::from_secs(30);
 
 /// Why an app goes no further.
 #[derive(Debug)]
-enum End {
+pub(super) enum End {
     /// It has died.
     Died,
     /// Its connection broke.
@@ -47,114 +44,16 @@ enum End {
 #[derive(Clone)]
 pub(crate) struct App {
     pub(crate) world: Arc<World>,
-    pub(crate) judge: Arc<Judge>,
     pub(crate) node: u64,
     pub(crate) slot: u64,
     pub(crate) name: &'static str,
 }
 
-/// A reader without the VFS, which needs no node: it has a database open now and then.
-pub(crate) async fn read(world: Arc<World>, judge: Arc<Judge>, node: u64) {
-    while !judge.is_over() {
-        sleep(world.rng(|rng| rng.millis(5, 800))).await;
-        let name = if world.rng(|rng| rng.chance(500)) { super::MAIN } else { super::OTHER };
-        let path = world.database_path(node, name);
-        let size = PageSize::new(PAGE).unwrap();
-        let Some(files) = path.exists().then(|| Files::open(&world, path, size)).flatten() else { continue };
-        let time = world.rng(|rng| rng.millis(50, 1500));
-        tokio::select! {
-            biased;
-            () = world.power_cut(node) => {}
-            () = sleep(time) => {}
-        }
-        drop(files);
-    }
-}
-
-/// Asks nodes what became of transactions, as `/outcome` does.
-pub(crate) async fn ask(world: Arc<World>, judge: Arc<Judge>) {
-    while !judge.is_over() {
-        sleep(world.rng(|rng| rng.millis(2, 200))).await;
-        let (which, node, with_base) = world.rng(|rng| (rng.number(), rng.number(), rng.chance(500)));
-        let nodes = world.live_nodes();
-        let live = nodes.get(node as usize % nodes.len().max(1)).and_then(|id| world.live(*id));
-        let (Some(attempt), Some(live)) = (judge.some_attempt(which), live) else { continue };
-        let (node, database) = (live.node.clone(), live.node.registry().id_of(attempt.name));
-        drop(live);
-        if database.is_none() {
-            continue;
-        }
-        let base = with_base.then_some(attempt.base);
-        let (world, judge) = (world.clone(), judge.clone());
-        node.clone().spawn(async move {
-            let said = outcome::find(&node, database, attempt.id, base).await;
-            note!(world, "node {} says of {}: {said:?}", node.id(), attempt.id);
-            match said {
-                Found::Logged { index, is_committed, .. } => {
-                    judge.answered(attempt.id, node.id(), is_committed.then_some(index));
-                }
-                Found::Absent(Absent { seen, doubt: None }) => {
-                    // Without a base, it speaks of the entries from there on.
-                    let since = seen.first().and_then(|(_, since)| *since);
-                    if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
-                        judge.answered(attempt.id, node.id(), None);
-                    }
-                }
-                Found::Absent(_) => {}
-            }
-        });
-    }
-}
-
-/// Its open files.
-struct Files {
-    world: Arc<World>,
-    path: PathBuf,
-    size: PageSize,
-    holder: Holder,
-    wal: File,
-    lock: GateLock,
-    inode: u64,
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        self.world.attach(&self.path, false);
-    }
-}
-
-impl Files {
-    fn open(world: &Arc<World>, path: PathBuf, size: PageSize) -> Option<Files> {
-        // SAFETY: the functions are those of the SQLite that is linked into this program.
-        let holder = unsafe { Holder::open(&sql::api(), &path) }.ok()?;
-        let wal = OpenOptions::new().read(true).write(true).open(crate::db::applier::wal_path(&path)).ok()?;
-        let lock = GateLock::open(&path, false).ok()?;
-        let inode = std::fs::metadata(&path).ok()?.ino();
-        world.attach(&path, true);
-        Some(Files { world: world.clone(), path, size, holder, wal, lock, inode })
-    }
-
-    /// Another database has taken its place.
-    fn is_replaced(&self) -> bool {
-        std::fs::metadata(&self.path).map_or(true, |found| found.ino() != self.inode)
-    }
-
-    fn read(&self, page: PageNo, max: FrameNo) -> Vec<u8> {
-        let mut out = vec![0; self.size.bytes()];
-        match wal_index::find(&self.holder, page, max).unwrap() {
-            Some(frame) => {
-                let at = frame_offset(frame, self.size) + FRAME_HEADER_SIZE as u64;
-                self.wal.read_exact_at(&mut out, at).unwrap();
-            }
-            None => self.holder.read_page(page, self.size, &mut out).unwrap(),
-        }
-        out
-    }
-}
-
 /// A transaction, as SQLite has it ready.
 struct Ready {
     id: TxnId,
+    /// Whether it adds itself to the ledger.
+    is_listed: bool,
     pages: Vec<(PageNo, Vec<u8>)>,
     db_size: u32,
     frames: Vec<(u64, Vec<u8>)>,
@@ -165,10 +64,10 @@ struct Ready {
 impl App {
     /// Lives and dies until the judge wants no more.
     pub(crate) async fn run(self) {
-        while !self.judge.is_over() {
+        while !self.world.judge.is_over() {
             let lived = tokio::select! {
                 biased;
-                () = self.world.power_cut(self.node) => Err(End::Died),
+                () = self.world.apps_end(self.node) => Err(End::Died),
                 lived = self.live() => lived,
             };
             match lived {
@@ -181,14 +80,22 @@ impl App {
         }
     }
 
-    async fn live(&self) -> Result<(), End> {
-        let Some(stream) = self.greet().await? else { return Ok(()) };
-        let mut stream = Some(stream);
+    /// Connects to its node, and opens the database.
+    pub(super) async fn open(&self) -> Result<Option<(DuplexStream, Files)>, End> {
+        let Some(stream) = self.greet().await? else { return Ok(None) };
         let path = self.world.database_path(self.node, self.name);
-        let size = PageSize::new(PAGE).unwrap();
-        let Some(files) = Files::open(&self.world, path, size) else { return Ok(()) };
+        Ok(Files::open(&self.world, path).map(|files| (stream, files)))
+    }
+
+    async fn live(&self) -> Result<(), End> {
+        let Some((stream, files)) = self.open().await? else { return Ok(()) };
+        let mut stream = Some(stream);
         let mut attempts = 0;
-        while !self.judge.is_over() {
+        while !self.world.judge.is_over() {
+            if self.world.is_lull() {
+                sleep(self.world.rng(|rng| rng.millis(20, 100))).await;
+                continue;
+            }
             if stream.is_none() {
                 stream = self.greet().await.unwrap_or(None);
                 if files.is_replaced() {
@@ -226,6 +133,7 @@ impl App {
                 .rng(|rng| if rng.chance(700) { rng.millis(1, 200) } else { rng.millis(200, 3000) });
             note!(self.world, "app {}.{} stands still for {time:?}", self.node, self.slot);
             let _stopped = self.world.stop(self.pid());
+            let _stalled = self.world.enter(self.node, self.name, State::StalledApp);
             sleep(time).await;
         }
         Ok(())
@@ -257,12 +165,12 @@ impl App {
         }
     }
 
-    fn odd<T>(&self, what: &str, answer: &Response) -> Result<T, End> {
+    pub(super) fn odd<T>(&self, what: &str, answer: &Response) -> Result<T, End> {
         self.world.fail(format!("{answer:?} in answer to {what}"));
         Err(End::Died)
     }
 
-    async fn ask(
+    pub(super) async fn ask(
         &self,
         stream: &mut DuplexStream,
         message: &[u8],
@@ -362,16 +270,17 @@ impl App {
         self.step().await?;
         let attempt = Attempt {
             id: ready.id,
+            is_listed: ready.is_listed,
             token,
             base,
             name: self.name,
             app: (self.node, self.slot),
             began: clock::now(),
         };
-        self.judge.begin(attempt);
+        self.world.judge.begin(attempt);
         let outcome = self.commit(stream, files, &ready, token, base, target).await?;
         note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.id);
-        self.judge.end(ready.id, &outcome, (self.node, self.slot, self.name));
+        self.world.judge.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
         if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
             self.world.saw(Visit::GaveWay);
         }
@@ -402,11 +311,35 @@ impl App {
         base: u64,
         target: WalTarget,
     ) -> Result<Outcome, End> {
-        let mut message = proto::commit_buffer(4096);
-        let numbers: Vec<_> = ready.pages.iter().map(|(page, _)| *page).collect();
-        encode_piece(&mut message, Piece::Whole, ready.id, files.size, ready.db_size, &numbers, 0);
-        ready.pages.iter().for_each(|(_, image)| message.extend_from_slice(image));
-        let message = proto::finish_commit(message, token, &target);
+        let encode = |piece, pages: &[(PageNo, Vec<u8>)]| {
+            let mut message = proto::commit_buffer(4096);
+            let numbers: Vec<_> = pages.iter().map(|(page, _)| *page).collect();
+            encode_piece(&mut message, piece, ready.id, files.size, ready.db_size, &numbers, 0);
+            pages.iter().for_each(|(_, image)| message.extend_from_slice(image));
+            message
+        };
+        // A large transaction is one in several parts; here they have a page or two.
+        let is_large = self.world.rng(|rng| rng.chance(self.world.how.large));
+        let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
+        let (mut rest, mut before) = (&ready.pages[..], Before::default());
+        while rest.len() > per_part {
+            let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
+            match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + GRACE, "Part").await {
+                Ok(Response::Taken { .. }) => {}
+                Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
+                Ok(other) => return self.odd("Part", &other),
+                Err(End::Cut) => return Ok(Outcome::Refused("its node ended before the last part".into())),
+                Err(end) => return Err(end),
+            }
+            (before.parts, before.pages) = (before.parts + 1, before.pages + per_part as u32);
+            rest = &rest[per_part..];
+            let most = if self.world.rng(|rng| rng.chance(150)) { 700 } else { 10 };
+            sleep(self.world.rng(|rng| rng.millis(0, most))).await;
+            self.step().await?;
+        }
+        let piece = if before.parts == 0 { Piece::Whole } else { Piece::Last(before) };
+        let message = proto::finish_commit(encode(piece, rest), token, &target);
+        let _committing = self.world.enter(self.node, self.name, State::Committing);
         let deadline = clock::now() + COMMIT_DEADLINE;
         if stream.write_all(&message).await.is_ok() {
             self.step().await?;
@@ -448,9 +381,12 @@ impl App {
         let mut id = TxnId::default();
         id.0[..8].copy_from_slice(&word.to_le_bytes());
         id.0[8..].copy_from_slice(&count.to_le_bytes());
-        self.judge.saw(self.name, &known, &self.world);
+        self.world.judge.saw(self.name, &known, &self.world);
 
-        let pages: Vec<_> = ledger::append(read, pages, count, word, noise).into_iter().collect();
+        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.how.flags));
+        let pages =
+            if is_listed { ledger::append(read, pages, count, word, noise) } else { ledger::toggle(read) };
+        let pages: Vec<_> = pages.into_iter().collect();
         let db_size = header.pages.max(pages.last().map_or(0, |(page, _)| page.0));
 
         let mut header = self.restart(files, header);
@@ -470,7 +406,7 @@ impl App {
         });
         let frames = frames.collect();
         header = appender.finish(db_size);
-        Ready { id, pages, db_size, frames, first, header }
+        Ready { id, is_listed, pages, db_size, frames, first, header }
     }
 
     /// Starts the WAL anew if all of it is in the file and nobody reads it (`walRestartLog`).

@@ -8,8 +8,7 @@
 //! A cut may come at any change: once it has, the disk does nothing any more, and the machine ends as soon as what runs comes
 //! to wait for something.
 
-use super::threads;
-use crate::core::boot::Boot;
+use super::{threads, times};
 use nix::libc::{self, c_char, c_int, c_void, off_t, size_t, ssize_t};
 use quire_raft::rng::Rng;
 use std::cell::RefCell;
@@ -36,6 +35,8 @@ enum Change {
 struct Unsynced {
     synced: Vec<u8>,
     changes: Vec<Change>,
+    /// Its times when it was synced, and after the last of these changes.
+    times: [Option<times::FileTimes>; 2],
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +45,8 @@ struct Disks {
     /// Which node's, by inode; `None` for files that are of no interest.
     nodes: BTreeMap<u64, Option<u64>>,
     files: BTreeMap<u64, Unsynced>,
+    /// Of the other files, such as WALs: how many bytes at their beginning are synced, and unchanged since.
+    prefixes: BTreeMap<u64, usize>,
     /// After so many more changes this node's machine loses power.
     due: Option<(u64, u64)>,
     /// It has.
@@ -57,15 +60,30 @@ thread_local! {
 /// From now on account is kept of the files in `dir/nN/db`, as far as this thread writes them.
 pub(super) fn begin(dir: &Path) {
     DISKS.set(Some(Disks { dir: dir.to_owned(), ..Disks::default() }));
+    times::begin();
 }
 
 pub(super) fn end() {
     DISKS.take();
+    times::end();
+}
+
+/// Changes files past the operating system, as a faulty disk does: no time of a file tells of it.
+pub(super) fn unnoticed<T>(change: impl FnOnce() -> T) -> T {
+    let disks = DISKS.take();
+    let done = change();
+    DISKS.set(disks);
+    done
 }
 
 /// Has a node's machine lose power after so many more changes of its files; `None`: no longer.
 pub(super) fn cut_after(due: Option<(u64, u64)>) {
     DISKS.with_borrow_mut(|disks| disks.as_mut().map(|disks| disks.due = due));
+}
+
+/// How many bytes at the beginning of a WAL survive a power cut.
+pub(super) fn synced_prefix(inode: u64) -> u64 {
+    with(|disks| disks.prefixes.get(&inode).copied()).flatten().unwrap_or(0) as u64
 }
 
 /// The node whose machine has just lost power.
@@ -106,18 +124,34 @@ impl Disks {
 
     fn changes(&mut self, fd: RawFd, change: impl FnOnce() -> Change) {
         let Some((inode, size)) = stat(fd) else { return };
-        let Some(node) = self.node_of(fd, inode) else { return };
+        let before = times::of(inode);
+        times::written(inode);
+        let Some(node) = self.node_of(fd, inode) else {
+            if let Some(prefix) = self.prefixes.get_mut(&inode) {
+                let (Change::Write { at, .. } | Change::Resize(at)) = change();
+                *prefix = at.min(*prefix);
+            }
+            return;
+        };
         let goes_on = self.tick(node);
         let file = self.files.entry(inode);
-        let file = file.or_insert_with(|| Unsynced { synced: read(fd, size), changes: Vec::new() });
+        let file = file.or_insert_with(|| Unsynced {
+            synced: read(fd, size),
+            changes: Vec::new(),
+            times: [before; 2],
+        });
         if goes_on {
             file.changes.push(change());
+            file.times[1] = times::of(inode);
         }
     }
 
     fn syncs(&mut self, fd: RawFd) {
-        let Some((inode, _)) = stat(fd) else { return };
-        let Some(node) = self.node_of(fd, inode) else { return };
+        let Some((inode, size)) = stat(fd) else { return };
+        let Some(node) = self.node_of(fd, inode) else {
+            self.prefixes.insert(inode, size);
+            return;
+        };
         if self.tick(node) {
             self.files.remove(&inode);
         }
@@ -154,7 +188,7 @@ fn put(file: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 
 /// What may be left of a file.
 fn left(file: Unsynced, rng: &mut Rng) -> Vec<u8> {
-    let Unsynced { mut synced, changes } = file;
+    let Unsynced { mut synced, changes, .. } = file;
     // In some cuts all that was written last is there, in some nothing.
     let likely = [0, 500, 900, 1000][rng.below(4) as usize];
     for change in changes {
@@ -175,7 +209,6 @@ fn left(file: Unsynced, rng: &mut Rng) -> Vec<u8> {
 
 /// A machine has lost power, and none of its processes is left: its files are what is on the disk.
 pub(super) fn lose_power(node: u64, dir: &Path, rng: &mut Rng) {
-    Boot::cut(dir);
     let mut disks = DISKS.take();
     if let Some(disks) = &mut disks {
         (disks.due, disks.cut) = (None, None);
@@ -186,12 +219,10 @@ pub(super) fn lose_power(node: u64, dir: &Path, rng: &mut Rng) {
         for path in paths {
             let Ok(found) = std::fs::metadata(&path) else { continue };
             let Some(file) = disks.files.remove(&found.ino()) else { continue };
-            std::fs::write(&path, left(file, rng)).expect("a file in memory");
             // The time of the last change is on the disk, or not, whatever is there of the change.
-            if rng.chance(500) {
-                let file = std::fs::File::options().write(true).open(&path).expect("a file in memory");
-                file.set_modified(found.modified().expect("a time")).expect("a file in memory");
-            }
+            let stored = rng.pick(&file.times);
+            std::fs::write(&path, left(file, rng)).expect("a file in memory");
+            stored.into_iter().for_each(|stored| times::set(found.ino(), stored));
         }
         disks.files.retain(|inode, _| disks.nodes.get(inode) != Some(&Some(node)));
     }

@@ -1,12 +1,15 @@
 //! A change feed of each node, as far as a checkpoint can take something away from it: it reads the log some time after that was applied, and has
 //! the pages before each transaction from where the product has them ([`crate::feed::before`]).
 //!
-//! These must be as earlier entries have left them, by the words of the log. And a checkpoint copies nothing that the feed has yet to
+//! It must find the transactions of the model, and these pages must be as earlier entries have left them. And a checkpoint copies nothing that the feed has yet to
 //! read: a node that dies then would never find out what that has changed.
 //!
-//! Where a node gets the state of a database from another one, its feed has a gap. From then on, nobody looks at that.
+//! Where a node gets the state of a database from another one, or its files are damaged, its feed has a gap. From then on,
+//! nobody looks at the pages.
 
+use super::follower::{Follower, database_of};
 use super::world::World;
+use crate::archive::cursor::Effect;
 use crate::archive::images::Images;
 use crate::archive::written::{HELD, NextPages, Pool, Shared};
 use crate::core::command::{Command, DbId};
@@ -31,20 +34,13 @@ pub(super) struct Kept {
     without: BTreeSet<DbId>,
 }
 
-/// A database as the log's entries have left it.
-#[derive(Debug)]
-struct Truth {
-    last: u64,
-    pages: BTreeMap<u32, Vec<u8>>,
-}
-
 /// The feed of a node, for one life of it.
 struct Feed {
     world: Arc<World>,
     id: u64,
     /// The first entry that it has yet to read.
     next: u64,
-    truths: BTreeMap<DbId, Truth>,
+    followers: BTreeMap<DbId, Follower>,
     /// With the entry up to which the file had all when it began.
     chains: BTreeMap<DbId, (u64, Before)>,
     images: Shared,
@@ -53,6 +49,17 @@ struct Feed {
 impl World {
     fn kept<T>(&self, id: u64, look: impl FnOnce(&mut Kept) -> T) -> T {
         look(self.feeds.lock().unwrap().entry(id).or_default())
+    }
+
+    /// The feed's files were restored with the rest of a node's directory, to a state that isn't recorded.
+    pub(super) fn forget_feed(&self, id: u64) {
+        let all: Vec<_> = self.model().histories().map(|(database, _)| database).collect();
+        self.kept(id, |kept| kept.without.extend(all));
+    }
+
+    /// Whether a node has ever asked another one for the state of a database.
+    pub(super) fn has_asked_for(&self, id: u64, database: DbId) -> bool {
+        self.kept(id, |kept| kept.without.contains(&database))
     }
 
     /// A node is about to get the state of a database.
@@ -64,8 +71,9 @@ impl World {
 /// Reads for as long as the node lives.
 pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBuf) {
     let images = Arc::new(Mutex::new(Pool::new(Images::new(&dir).unwrap(), HELD)));
-    let (truths, chains) = (BTreeMap::new(), BTreeMap::new());
-    let mut feed = Feed { world: world.clone(), id, next: 0, truths, chains, images };
+    let (followers, chains) = (BTreeMap::new(), BTreeMap::new());
+    let next = node.machine().durable().map_or(0, |at| at.index + 1);
+    let mut feed = Feed { world: world.clone(), id, next, followers, chains, images };
     loop {
         let lag = |rng: &mut quire_raft::rng::Rng| match rng.chance(100) {
             true => rng.millis(100, 3000),
@@ -79,8 +87,9 @@ pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBu
                 open.insert(database, found);
             }
         }
+        let ours = node.clone();
         let reading = node.context().on_thread(move || {
-            feed.take(entries, &open);
+            feed.take(&ours, entries, &open);
             feed
         });
         match reading.await {
@@ -92,28 +101,40 @@ pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBu
 }
 
 impl Feed {
-    fn take(&mut self, entries: Vec<(LogPosition, Payload)>, open: &BTreeMap<DbId, Arc<Database>>) {
+    fn take(
+        &mut self,
+        node: &Node,
+        entries: Vec<(LogPosition, Payload)>,
+        open: &BTreeMap<DbId, Arc<Database>>,
+    ) {
         for (at, payload) in entries {
             self.next = at.index + 1;
-            let Payload::Command(bytes) = payload else { continue };
-            let Command::Transaction { head, body } = Command::decode(&bytes).unwrap() else { continue };
-            let id = head.database;
-            let truth = self.truths.entry(id).or_insert_with(|| Truth { last: id.0, pages: BTreeMap::new() });
-            if head.base != truth.last || head.lease_term != at.term {
+            let Payload::Command(bytes) = payload else {
+                self.followers.values_mut().for_each(|follower| follower.cursor.new_term(at.term));
                 continue;
-            }
-            let txn = Transaction::decode(&body).unwrap();
+            };
+            let command = Command::decode(&bytes).unwrap();
+            let Some(id) = database_of(&command) else { continue };
             // One that was dropped meanwhile is of no interest.
-            if let Some(database) = open.get(&id)
-                && !self.world.kept(self.id, |kept| kept.without.contains(&id))
-                && let Err(why) = self.look(database, at.index, &txn)
-            {
-                self.world.fail(format!("GAP: the feed of node {}, at entry {}: {why}", self.id, at.index));
+            let Some(database) = open.get(&id) else {
+                self.followers.remove(&id);
+                continue;
+            };
+            let follower =
+                self.followers.entry(id).or_insert_with(|| Follower::new(database.stored().position.index));
+            let looked = match follower.take(&self.world, node, at, &command) {
+                Effect::Change(parts) if !self.may_have_gap(id) => self.look(database, at.index, &parts),
+                Effect::Gap if !self.may_have_gap(id) => Err("it lacks an earlier entry".into()),
+                Effect::Gap => {
+                    self.followers.remove(&id);
+                    Ok(())
+                }
+                Effect::Change(_) | Effect::Nothing => Ok(()),
+            };
+            if let Err(why) = looked {
+                self.world
+                    .fail_early(format!("GAP: the feed of node {}, at entry {}: {why}", self.id, at.index));
             }
-            let truth = self.truths.get_mut(&id).unwrap();
-            truth.last = at.index;
-            truth.pages.extend(txn.pages().map(|(page, image)| (page.0, image.to_vec())));
-            truth.pages.retain(|page, _| *page <= txn.db_size());
         }
         let next = self.next;
         self.world.kept(self.id, |kept| kept.index = kept.index.max(next.saturating_sub(1)));
@@ -124,8 +145,12 @@ impl Feed {
         });
     }
 
+    fn may_have_gap(&self, id: DbId) -> bool {
+        self.world.has_asked_for(self.id, id) || self.world.injuries().was_injured(self.id)
+    }
+
     /// Looks at the pages before a transaction.
-    fn look(&mut self, database: &Database, index: u64, txn: &Transaction<'_>) -> Result<(), String> {
+    fn look(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let images = &self.images;
         let read = self.world.kept(self.id, |kept| kept.index);
@@ -147,13 +172,23 @@ impl Feed {
             return Ok(());
         }
         let mut next = NextPages::default();
-        before.take(&mut next, txn).map_err(|error| text(&error))?;
+        for index in parts.iter().chain([&index]) {
+            let Payload::Command(bytes) = self.world.inner().commands[*index as usize].clone() else {
+                continue;
+            };
+            let (Command::Part { body, .. } | Command::Transaction { body, .. }) =
+                Command::decode(&bytes).unwrap()
+            else {
+                continue;
+            };
+            before.take(&mut next, &Transaction::decode(&body).unwrap()).map_err(|error| text(&error))?;
+        }
         // What was read in an earlier life may be in the file.
         if index > read {
             let state = FeedState { before, next: None, database };
-            let pages = &self.truths[&database.id].pages;
+            let pages = self.world.model().history(database.id).since(index - 1)[0].pages.clone();
             for page in next.pages() {
-                let Some(expected) = pages.get(&page) else { continue };
+                let Some(expected) = pages.get(page as usize - 1) else { continue };
                 if state.read(page).map_err(|error| text(&error))? != expected[..] {
                     return Err(format!("page {page} is not as it was before"));
                 }

@@ -3,7 +3,7 @@
 
 use super::nemesis::{self, End};
 use super::world::{World, note};
-use super::{MAIN, OTHER, Visit, disk};
+use super::{MAIN, OTHER, Visit, disk, rest};
 use crate::core::clock;
 use quire_raft::rng::Rng;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(super) async fn fall_asleep(world: &Arc<World>) {
     sleep(world.rng(|rng| rng.millis(10, 100))).await;
     let hasty = world.rng(|rng| rng.chance(800));
     world.weather.lock().unwrap().hasty = if hasty { 1000 } else { 0 };
-    world.live_nodes().into_iter().for_each(|id| world.purge(id));
+    world.live_nodes().into_iter().for_each(|id| world.purge(id, world.weather().hasty));
     if world.rng(|rng| rng.chance(400)) {
         sleep(world.rng(|rng| rng.millis(0, 100))).await;
         note!(world, "all nodes end");
@@ -76,7 +76,7 @@ pub(super) async fn recover(world: &Arc<World>) {
         }
         let wait = |rng: &mut Rng| if rng.chance(700) { rng.micros(1, 40_000) } else { rng.millis(1, 1000) };
         sleep(world.rng(wait)).await;
-        if !nemesis::is_readable(world) {
+        if !rest::is_readable(world) {
             world.saw(Visit::Idle);
         }
         nemesis::end(world, node, End::random(world)).await;
@@ -89,6 +89,9 @@ pub(super) async fn recover(world: &Arc<World>) {
     disk::cut_after(None);
     demand_reads(world).await;
     if let Some(id) = away.filter(|_| world.failure().is_none()) {
+        if world.live(id).is_some() {
+            world.saw(Visit::BackEarly);
+        }
         world.start(id);
         demand_reads(world).await;
     }
@@ -112,11 +115,11 @@ async fn demand_reads(world: &Arc<World>) {
                 }
             }
         }
-        if missing.is_empty() && nemesis::is_readable(world) || world.failure().is_some() {
+        if missing.is_empty() && rest::is_readable(world) || world.failure().is_some() {
             return;
         }
         if clock::now() >= deadline {
-            nemesis::describe(world);
+            rest::describe(world);
             return world
                 .fail(format!("can't be read after {PATIENCE:?}, though a quorum runs: {missing:?}"));
         }

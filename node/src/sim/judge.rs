@@ -1,31 +1,29 @@
 //! What must be true of a run.
 //!
-//! The judge reads the committed log by the words of the design, not by the product's code, and so knows of each
-//! database which transactions it consists of. Then
-//! - every acknowledged transaction is among them, at the index that its app was told; every refused one is not;
-//! - the ledger in each node's files is exactly that list, and the files are what the checksum says;
+//! The judge records what apps have sent and were told, and compares that with the [model](super::model):
+//! - every acknowledged transaction took effect, at the index that its app was told; no refused one did;
+//! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
 //! - one that began after another was acknowledged comes after it;
 //! - within a leader's term, each transaction's token is higher than that of the one before.
 
-use super::ledger::{self, PAGE};
+use super::ledger;
+use super::model::History;
 use super::world::World;
 use crate::core::clock;
-use crate::core::command::{Command, DbId};
-use crate::db::database::Database;
-use quire_raft::{LogPosition, Payload};
-use quire_vfs::format::checksum::PageHashes;
-use quire_vfs::format::transaction::{Transaction, TxnId};
-use quire_vfs::format::{PageNo, PageSize};
+use quire_raft::LogPosition;
+use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Outcome;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 /// A transaction that was sent to a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) id: TxnId,
+    /// Whether it adds itself to the ledger.
+    pub(crate) is_listed: bool,
     pub(crate) token: u64,
     pub(crate) base: u64,
     pub(crate) name: &'static str,
@@ -74,6 +72,11 @@ impl Judge {
         book.attempts.insert(attempt.id.0, attempt);
     }
 
+    /// Whether an app has sent this transaction.
+    pub(crate) fn knows(&self, id: TxnId) -> bool {
+        self.book.lock().unwrap().attempts.contains_key(&id.0)
+    }
+
     /// One of the last transactions that were sent.
     pub(crate) fn some_attempt(&self, which: u64) -> Option<Attempt> {
         let book = self.book.lock().unwrap();
@@ -86,8 +89,11 @@ impl Judge {
         self.book.lock().unwrap().answers.push((id, node, committed));
     }
 
-    pub(crate) fn end(&self, id: TxnId, outcome: &Outcome, app: (u64, u64, &'static str)) {
+    pub(crate) fn end(&self, world: &World, id: TxnId, outcome: &Outcome, app: (u64, u64, &'static str)) {
         let mut book = self.book.lock().unwrap();
+        if let Some(why) = lie(&book.attempts[&id.0], outcome, world.model().index_of(id)) {
+            world.fail_early(why);
+        }
         book.told.insert(id.0, Told { outcome: outcome.clone(), at: clock::now() });
         if matches!(outcome, Outcome::Committed(_)) {
             *book.committed.entry(app).or_default() += 1;
@@ -108,7 +114,7 @@ impl Judge {
         let seen = book.seen.entry(name).or_default();
         let common = seen.len().min(ledger.len());
         if seen[..common] != ledger[..common] {
-            world.fail(format!("a writer of {name} reads another past than one before it"));
+            world.fail_early(format!("a writer of {name} reads another past than one before it"));
         }
         if ledger.len() > seen.len() {
             *seen = ledger.to_vec();
@@ -123,74 +129,33 @@ impl Judge {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// What each database consists of, by the log.
-    fn histories(log: &[(LogPosition, Payload)]) -> BTreeMap<DbId, History> {
-        let mut databases: BTreeMap<DbId, History> = BTreeMap::new();
-        for (at, payload) in log {
-            let Payload::Command(bytes) = payload else { continue };
-            match Command::decode(bytes).expect("a command") {
-                Command::CreateDatabase { name, .. }
-                    if databases.values().all(|database| database.is_dropped || database.name != name) =>
-                {
-                    let (last, list) = (at.index, Vec::new());
-                    databases.insert(DbId(at.index), History { name, last, list, is_dropped: false });
-                }
-                Command::DropDatabase { database } => {
-                    if let Some(database) = databases.get_mut(&database) {
-                        database.is_dropped = true;
-                    }
-                }
-                Command::Transaction { head, body } => {
-                    let Some(database) = databases.get_mut(&head.database) else { continue };
-                    let counts = head.base == database.last && head.lease_term == at.term;
-                    if counts && !database.is_dropped {
-                        database.last = at.index;
-                        database.list.push((Transaction::decode(&body).expect("a transaction").id(), *at));
-                    }
-                }
-                _ => {}
-            }
-        }
-        databases
-    }
-
     /// Judges a run that has come to rest.
     pub(crate) fn judge(&self, world: &World) -> Sum {
         let book = self.book.lock().unwrap();
-        let log = world.committed();
-        let histories = Judge::histories(&log);
-        let mut places = BTreeMap::new();
-        for (id, history) in &histories {
+        let model = world.model();
+        for (id, history) in model.histories() {
             self.order(world, &book, history);
-            for (n, (txn, at)) in history.list.iter().enumerate() {
-                if places.insert(txn.0, (*id, n, at.index)).is_some() {
-                    world.fail(format!("transaction {txn} took effect twice"));
-                }
-            }
+            let copies = world.nodes().into_iter().filter_map(|node| {
+                let database = world.live(node)?.node.registry().get(id)?;
+                Some((node, database.contents().0))
+            });
+            files(world, &book, history, &copies.collect::<Vec<_>>());
         }
-        let mut sum = Sum { entries: log.len() as u64, ..Sum::default() };
+        let mut sum = Sum { entries: world.last_committed().map_or(0, |index| index + 1), ..Sum::default() };
         for (id, attempt) in &book.attempts {
-            let place = places.get(id).map(|(_, _, index)| *index);
-            let (txn, app) = (attempt.id, attempt.app);
-            match (book.told.get(id).map(|told| &told.outcome), place) {
-                (Some(Outcome::Committed(index)), found) if found != Some(*index) => {
-                    world.fail(format!(
-                        "LOST: {txn} of app {app:?} was told committed at {index}; found: {found:?}"
-                    ));
-                }
-                (Some(Outcome::Refused(why)), Some(index)) => {
-                    world.fail(format!(
-                        "{txn} of app {app:?} was told refused ({why}); it is committed at {index}"
-                    ));
-                }
-                (Some(Outcome::Committed(_)), _) => sum.committed += 1,
-                (Some(Outcome::Refused(_)), _) => sum.refused += 1,
-                (Some(Outcome::Unknown(_)), _) => sum.unknown += 1,
-                (None, _) => sum.dead += 1,
+            let outcome = book.told.get(id).map(|told| &told.outcome);
+            if let Some(why) = outcome.and_then(|outcome| lie(attempt, outcome, model.index_of(attempt.id))) {
+                world.fail(why);
+            }
+            match outcome {
+                Some(Outcome::Committed(_)) => sum.committed += 1,
+                Some(Outcome::Refused(_)) => sum.refused += 1,
+                Some(Outcome::Unknown(_)) => sum.unknown += 1,
+                None => sum.dead += 1,
             }
         }
         for (id, node, said) in &book.answers {
-            let found = places.get(&id.0).map(|(_, _, index)| *index);
+            let found = model.index_of(*id);
             if found != *said {
                 world.fail(format!("node {node} said of {id}: committed at {said:?}; found: {found:?}"));
             }
@@ -198,14 +163,9 @@ impl Judge {
         for node in world.nodes() {
             let Some(live) = world.live(node) else { continue };
             let found = live.node.registry().ids();
-            let expected = histories.iter().filter(|(_, history)| !history.is_dropped).map(|(id, _)| *id);
+            let expected = model.histories().filter(|(_, history)| !history.is_dropped).map(|(id, _)| id);
             if found != expected.collect::<BTreeSet<_>>() {
                 world.fail(format!("node {node} has the databases {found:?}"));
-            }
-            for database in live.node.registry().open_ones() {
-                if let Some(history) = histories.get(&database.id) {
-                    self.files(world, node, &database, history);
-                }
             }
         }
         sum
@@ -214,18 +174,16 @@ impl Judge {
     fn order(&self, world: &World, book: &Book, history: &History) {
         let mut before: Option<(LogPosition, u64)> = None;
         let mut latest_start: Option<Instant> = None;
-        for (txn, at) in &history.list {
-            let Some(attempt) = book.attempts.get(&txn.0) else {
-                world.fail(format!("transaction {txn} is nobody's"));
-                continue;
-            };
+        for (txn, at) in history.transactions() {
+            // The others are offline changes that a node has adopted.
+            let Some(attempt) = book.attempts.get(&txn.0) else { continue };
             if let Some((last, token)) = before
                 && (last.term, last.leader) == (at.term, at.leader)
                 && token >= attempt.token
             {
                 world.fail(format!("{at} was written under token {}, {last} under {token}", attempt.token));
             }
-            before = Some((*at, attempt.token));
+            before = Some((at, attempt.token));
             if let Some(told) = book.told.get(&txn.0)
                 && matches!(told.outcome, Outcome::Committed(_))
                 && latest_start.is_some_and(|start| start > told.at)
@@ -235,40 +193,48 @@ impl Judge {
             latest_start = latest_start.max(Some(attempt.began));
         }
     }
+}
 
-    fn files(&self, world: &World, node: u64, database: &Arc<Database>, history: &History) {
-        let name = &history.name;
-        let size = PageSize::new(PAGE).unwrap();
-        let (found, sum) = database.contents();
-        let pages = found.len() as u32;
-        let read = |page: PageNo| found[page.0 as usize - 1].clone();
-        let expected: Vec<_> = history.list.iter().map(|(id, _)| word(id)).collect();
-        let got = ledger::read(read, pages);
-        if got != expected {
-            let (n, m) = (got.len(), expected.len());
-            let same = got.iter().zip(&expected).take_while(|(a, b)| a == b).count();
-            world.fail(format!(
-                "DIFFERENT: node {node}: {name} lists {n} transactions, the log {m}, {same} are equal"
+/// Compares the pages of each node's copy with the model.
+fn files(world: &World, book: &Book, history: &History, copies: &[(u64, Vec<Vec<u8>>)]) {
+    let name = &history.name;
+    let list =
+        |pages: &[Vec<u8>]| ledger::read(|page| pages[page.0 as usize - 1].clone(), pages.len() as u32);
+    let is_listed = |id: &TxnId| book.attempts.get(&id.0).is_some_and(|attempt| attempt.is_listed);
+    let listed: Vec<_> = history.transactions().map(|(id, _)| id).filter(is_listed).collect();
+    let lists: Vec<BTreeSet<_>> = copies.iter().map(|(_, pages)| list(pages).into_iter().collect()).collect();
+    for id in listed.iter().filter(|_| !lists.is_empty()) {
+        if let Some(Told { outcome: Outcome::Committed(index), .. }) = book.told.get(&id.0)
+            && lists.iter().all(|list| !list.contains(&word(id)))
+        {
+            return world.fail(format!(
+                "LOST on all nodes: {id}, which was acknowledged at {index}, is not in {name}"
             ));
         }
-        let mut hashes = PageHashes::new(size);
-        let all = (1..).map(PageNo).zip(found.iter().map(Vec::as_slice));
-        hashes.apply(&PageHashes::delta(pages, all));
-        if hashes.checksum() != sum {
-            let wrong: Vec<_> = (1..=pages).filter(|page| !database.is_sound(*page, &found)).collect();
-            let text =
-                format!("node {node}: the files of {name} are not what its checksum says: pages {wrong:?}");
-            super::note!(world, "{}", database.debug());
-            world.fail(text);
-        }
+    }
+    let expected = &history.newest().pages;
+    if list(expected) != listed.iter().map(word).collect::<Vec<_>>() {
+        world.fail(format!("LOST: the ledger of {name} doesn't list the transactions that took effect"));
+    }
+    for (node, _) in copies.iter().filter(|(_, pages)| pages != expected) {
+        world.fail(format!(
+            "DIFFERENT: in the end, the pages of {name} on node {node} are not those of the log"
+        ));
     }
 }
 
-struct History {
-    name: String,
-    last: u64,
-    list: Vec<(TxnId, LogPosition)>,
-    is_dropped: bool,
+/// What is wrong with an outcome, of a transaction that took effect at this index, or never did.
+fn lie(attempt: &Attempt, outcome: &Outcome, found: Option<u64>) -> Option<String> {
+    let (txn, app) = (attempt.id, attempt.app);
+    match (outcome, found) {
+        (Outcome::Committed(index), _) if found != Some(*index) => {
+            Some(format!("LOST: {txn} of app {app:?} was told committed at {index}; found: {found:?}"))
+        }
+        (Outcome::Refused(why), Some(index)) => {
+            Some(format!("{txn} of app {app:?} was told refused ({why}); it is committed at {index}"))
+        }
+        _ => None,
+    }
 }
 
 fn word(id: &TxnId) -> u64 {

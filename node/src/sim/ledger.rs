@@ -1,14 +1,30 @@
-//! What apps write: page 2 counts the transactions, the pages from 7 on list their ids, so that a database holds its whole
-//! history. Pages 3 to 6 are filled with noise.
+//! What apps write. A database lists the ids of its transactions, and so holds its whole history.
+//!
+//! | page | content |
+//! |---|---|
+//! | 1, 2 | SQLite's header, and the trunk of its freelist |
+//! | 3 | the number of listed transactions |
+//! | 4 | a flag. A transaction that only toggles it isn't listed, so the database can return to an earlier content |
+//! | 5 | written once |
+//! | 6 to 9 | noise |
+//! | from 10 | the list |
+//!
+//! For SQLite the pages from 3 on are free, so the file passes `integrity_check` whatever they contain.
 
 use quire_vfs::format::PageNo;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Size of a page.
 pub(crate) const PAGE: u32 = 512;
-const COUNT: PageNo = PageNo(2);
-const NOISE: std::ops::Range<u32> = 3..7;
-const LIST: u32 = 7;
+const HEADER: PageNo = PageNo(1);
+const TRUNK: PageNo = PageNo(2);
+const COUNT: PageNo = PageNo(3);
+const FLAG: PageNo = PageNo(4);
+const NOISE: Range<u32> = 6..10;
+/// Pages that apps never read. An app that reads a corrupt page may write it back, which no node can prevent.
+pub(super) const UNREAD: Range<u32> = 5..10;
+const LIST: u32 = 10;
 const PER_PAGE: u64 = PAGE as u64 / 8;
 
 /// The ids of the transactions in a database of so many pages.
@@ -44,8 +60,12 @@ pub(crate) fn append(
     let mut counter = if is_new { vec![0; PAGE as usize] } else { page_of(COUNT) };
     counter[..8].copy_from_slice(&(count + 1).to_le_bytes());
     changed.insert(COUNT, counter);
-    for page in NOISE {
-        if is_new || noise >> page & 1 == 1 {
+    // Often as it is: nodes leave such pages out of the entry.
+    if is_new || noise & 1 == 1 {
+        changed.insert(FLAG, if is_new { vec![0; PAGE as usize] } else { page_of(FLAG) });
+    }
+    for page in UNREAD {
+        if is_new || NOISE.contains(&page) && noise >> page & 1 == 1 {
             changed.insert(PageNo(page), noise.to_le_bytes().repeat(PAGE as usize / 8));
         }
     }
@@ -53,5 +73,26 @@ pub(crate) fn append(
     let mut list = if entry.0 > pages { vec![0; PAGE as usize] } else { page_of(entry) };
     list[(count % PER_PAGE) as usize * 8..][..8].copy_from_slice(&id.to_le_bytes());
     changed.insert(entry, list);
+    if entry.0 > pages {
+        changed.extend(grown(page_of(HEADER), entry.0));
+    }
     changed
+}
+
+/// The page that a transaction changes which toggles the flag.
+pub(crate) fn toggle(mut page_of: impl FnMut(PageNo) -> Vec<u8>) -> BTreeMap<PageNo, Vec<u8>> {
+    let mut flag = page_of(FLAG);
+    flag[0] ^= 1;
+    BTreeMap::from([(FLAG, flag)])
+}
+
+/// Header and freelist of a database of so many pages (SQLite file format, 1.3 and 1.5).
+fn grown(mut header: Vec<u8>, pages: u32) -> [(PageNo, Vec<u8>); 2] {
+    for (at, value) in [(28, pages), (32, TRUNK.0), (36, pages - 1)] {
+        header[at..at + 4].copy_from_slice(&value.to_be_bytes());
+    }
+    let words = [0, pages - 2].into_iter().chain(COUNT.0..=pages);
+    let mut trunk: Vec<_> = words.flat_map(u32::to_be_bytes).collect();
+    trunk.resize(PAGE as usize, 0);
+    [(HEADER, header), (TRUNK, trunk)]
 }

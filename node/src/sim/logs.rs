@@ -126,8 +126,8 @@ impl World {
     }
 
     /// Has a node give up the entries that no restart of it needs, or no restart of any; or else write what it writes when it
-    /// is idle.
-    pub(crate) fn purge(&self, id: u64) {
+    /// is idle. `hasty` is the chance, in thousandths, that it doesn't wait for other nodes.
+    pub(crate) fn purge(&self, id: u64, hasty: u64) {
         let mut inner = self.inner();
         for member in inner.members.values_mut() {
             if let Some(at) = member.live.as_ref().and_then(|live| live.machine.durable()) {
@@ -136,8 +136,7 @@ impl World {
         }
         let all_have = inner.members.values().map(|member| member.durable).min().unwrap_or(0);
         let Some(member) = inner.members.get_mut(&id) else { return };
-        let is_hasty = self.weather().hasty;
-        let given_up = if self.rng(|rng| rng.chance(is_hasty)) { member.durable } else { all_have };
+        let given_up = if self.rng(|rng| rng.chance(hasty)) { member.durable } else { all_have };
         let Some(log) = &mut member.log else { return };
         log.rest();
         let Some(upto) = given_up.checked_sub(1) else { return };

@@ -4,18 +4,30 @@
 //!
 //! | module | what it is |
 //! |---|---|
-//! | [`world`] | the nodes: how they start and how they crash |
+//! | [`world`] | the nodes, and all that a run keeps track of |
+//! | [`lifecycle`] | how they start and how they crash |
 //! | [`net`] | what connects them |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
 //! | [`app`] | what SQLite and the VFS do for an app, with accidents |
+//! | [`readers`] | apps that only read, or ask for outcomes |
+//! | [`files`] | the files that an app has open |
 //! | [`ledger`] | what apps write |
 //! | [`nemesis`] | accidents of nodes and of the network |
-//! | [`judge`] | what must be true of a run |
+//! | [`damage`] | corruption, removed files, and changes while a node is down |
+//! | [`restore`] | directories that are restored from older copies |
+//! | [`model`] | what each database must contain after each entry |
+//! | [`check`] | what must be true after each step |
+//! | [`judge`] | what must be true of the outcomes, and at the end of a run |
+//! | [`pairs`] | which rare states occurred together |
 //! | [`logs`] | the log store of each node, on a disk in memory |
 //! | [`disk`] | what a power cut leaves of the files of databases |
+//! | [`times`] | the times of files |
+//! | [`follower`] | how the archive and the feed find the transactions of a database |
+//! | [`uploader`] | the leader's uploads to the archive |
 //! | [`feed`] | a change feed, which checkpoints wait for |
 //! | [`transfer`] | snapshots, and the streams that databases' states come by |
 //! | [`idle`] | nodes that recover while nobody writes |
+//! | [`rest`] | whether the nodes have come to rest |
 //! | [`random`] | random numbers of the system |
 //! | [`threads`] | threads that block, one at a time |
 //!
@@ -25,31 +37,44 @@
 //!
 //! - Every request of an app is answered within its deadline. After healing, each app can write again within a minute, and all
 //!   nodes reach the same state.
-//! - Every node can apply and restart. No node fences a database, unless a stopped app keeps it from receiving a state.
+//! - Every node can apply and restart. No node fences a database, unless its files were damaged, or it couldn't
+//!   receive a state. Damage is repaired, and abandoned large transactions are voided, without a write.
 //! - Once a quorum runs, each database can be opened on each node within a minute, although no app writes.
 //! - After a crash a log opens with everything that was reported as synced, the vote, and nothing that was never written.
 //! - Nothing panics, nothing keeps a crashed node in memory, and a seed runs twice the same.
 
 mod app;
+mod check;
+mod damage;
 mod disk;
 mod feed;
+mod files;
+mod follower;
 mod idle;
 mod judge;
 mod ledger;
+mod lifecycle;
 mod logs;
+mod model;
 mod nemesis;
 mod net;
+mod pairs;
 mod raft;
 mod random;
+mod readers;
+mod rest;
+mod restore;
 mod tests;
 pub(crate) mod threads;
+mod times;
 mod transfer;
+mod uploader;
 mod world;
 
 use crate::core::clock;
 use app::App;
-use judge::{Judge, Sum};
-use nemesis::Nemesis;
+use judge::Sum;
+use nemesis::{Fault, Nemesis};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -72,12 +97,13 @@ pub(crate) struct Hooks(OnceLock<Simulated>);
 #[derive(Debug)]
 struct Simulated {
     world: Arc<World>,
+    node: u64,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
 impl Hooks {
-    fn of(world: Arc<World>) -> Hooks {
-        Hooks(OnceLock::from(Simulated { world, tasks: Mutex::default() }))
+    fn of(world: Arc<World>, node: u64) -> Hooks {
+        Hooks(OnceLock::from(Simulated { world, node, tasks: Mutex::default() }))
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
@@ -97,13 +123,18 @@ impl Hooks {
     /// Runs what may block.
     pub(crate) fn run(&self, work: Box<dyn FnOnce() + Send>) {
         let Some(simulated) = self.0.get() else { return };
-        let world = simulated.world.clone();
-        let delay = world.rng(|rng| rng.micros(1, 300));
+        let (world, node) = (simulated.world.clone(), simulated.node);
+        let slow = world.weather().slow_work;
+        let delay = world.rng(|rng| if rng.chance(slow) { rng.millis(2, 200) } else { rng.micros(1, 300) });
         self.started(
             tokio::runtime::Handle::current()
                 .spawn(async move {
                     tokio::time::sleep(delay).await;
-                    threads::drive(work, || world.look_at_power()).await;
+                    let waits = || {
+                        world.look_at_power();
+                        check::step(&world, node);
+                    };
+                    threads::drive(work, waits).await;
                 })
                 .abort_handle(),
         );
@@ -168,10 +199,16 @@ pub(crate) enum Rule {
     Memory,
     /// A checkpoint takes away nothing that the change feed has yet to read.
     Fed,
+    /// A copy that differs from its database's head is fenced.
+    Head,
+    /// The leader voids a large transaction whose writer is gone.
+    Abandoned,
+    /// An offline change is adopted only if it was made on the last entry.
+    Proof,
 }
 
 impl Rule {
-    const ALL: [Rule; 11] = [
+    const ALL: [Rule; 14] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -183,6 +220,9 @@ impl Rule {
         Rule::Newest,
         Rule::Memory,
         Rule::Fed,
+        Rule::Head,
+        Rule::Abandoned,
+        Rule::Proof,
     ];
 
     /// Those that are named.
@@ -233,10 +273,20 @@ pub(crate) enum Visit {
     Idle,
     /// A writer that stood still, or was cut off, was refused.
     GaveWay,
+    /// A node has committed an offline change.
+    Adopted,
+    /// The archive has got all pages of a database.
+    Archived,
+    /// A node refuses a snapshot that is older than its log, and names a database that was dropped since.
+    LateSnapshot,
+    /// All nodes were restarted, and lack the last entries alike until they have a leader.
+    LackingAlike,
+    /// A node that is to stay away comes back from an earlier accident.
+    BackEarly,
 }
 
 impl Visit {
-    const ALL: [Visit; 7] = [
+    const ALL: [Visit; 12] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -244,6 +294,11 @@ impl Visit {
         Visit::Snapshot,
         Visit::Idle,
         Visit::GaveWay,
+        Visit::Adopted,
+        Visit::Archived,
+        Visit::LateSnapshot,
+        Visit::LackingAlike,
+        Visit::BackEarly,
     ];
 }
 
@@ -251,14 +306,24 @@ impl Visit {
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) broken: Vec<Rule>,
+    /// Only these accidents; if there are none, the seed chooses.
+    pub(crate) faults: Vec<Fault>,
     pub(crate) verbose: bool,
+    /// See [`How::checks_at_end`].
+    pub(crate) checks_at_end: bool,
     /// No more accidents than this.
     pub(crate) steps: u64,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { broken: Vec::new(), verbose: false, steps: u64::MAX }
+        Options {
+            broken: Vec::new(),
+            faults: Vec::new(),
+            verbose: false,
+            checks_at_end: false,
+            steps: u64::MAX,
+        }
     }
 }
 
@@ -271,6 +336,8 @@ pub(crate) struct Report {
     /// Accidents that happened.
     pub(crate) steps: u64,
     pub(crate) visits: Vec<Visit>,
+    /// The combinations of rare states that copies were in.
+    pub(crate) combinations: Vec<u32>,
     pub(crate) virtual_time: Duration,
 }
 
@@ -285,7 +352,11 @@ pub(crate) fn run(seed: u64, options: &Options) -> Report {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
     let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|panic| PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()))));
+    std::panic::set_hook(Box::new(|panic| {
+        // A panic of the main task leaves no report.
+        eprintln!("{panic}");
+        PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()));
+    }));
     disk::begin(dir.path());
     let mut report = runtime.block_on(simulate(seed, options, dir.path()));
     runtime.shutdown_timeout(Duration::ZERO);
@@ -310,6 +381,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         twice: some(60),
         slow: some(60),
         slow_sync: some(100),
+        slow_work: some(200),
         dies: some(25),
         pauses: some(25),
         hasty: some(1000),
@@ -317,22 +389,45 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     // In some runs, and to find what a missing rule does, everything happens all the time.
     let is_storm = !options.broken.is_empty() || seed.is_multiple_of(4);
     if is_storm {
-        weather =
-            Weather { drop: 60, twice: 60, slow: 150, slow_sync: 150, dies: 15, pauses: 50, hasty: 300 };
+        weather = Weather {
+            drop: 60,
+            twice: 60,
+            slow: 150,
+            slow_sync: 150,
+            slow_work: 0,
+            dies: 15,
+            pauses: 50,
+            hasty: 300,
+        };
     }
-    let nemesis = Nemesis::new(&mut rng, options.steps, is_storm);
+    let is_swarm = !is_storm && !seed.is_multiple_of(10);
+    let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
     // Writers give way to others after a while, or only if they stand still.
     let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
     // Not where another rule is missing: what that does to feeds says nothing of it.
     let has_feeds = options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::Fed];
-    let world = World::new(dir, nodes, rng, How { has_feeds, is_limited, verbose: options.verbose });
-    note!(world, "seed {seed}: {nodes} nodes, {weather:?}");
-    let judge = Arc::new(Judge::default());
+    let how = How {
+        has_feeds,
+        has_archive: options.broken.is_empty() && rng.chance(500),
+        is_limited,
+        large: rng.pick(&[0, 100, 400, 900]),
+        flags: rng.pick(&[0, 0, 300, 700]),
+        verbose: options.verbose,
+        checks_at_end: options.checks_at_end,
+    };
+    let world = World::new(dir, nodes, rng, how);
+    note!(
+        world,
+        "seed {seed}: {nodes} nodes, {weather:?}, {} large and {} flags of 1000",
+        how.large,
+        how.flags
+    );
+    let judge = &world.judge;
     let mut sum = Sum::default();
     let mut steps = 0;
     {
         let run = async {
-            play(&world, &judge, nemesis, weather, &mut steps).await;
+            play(&world, nemesis, weather, &mut steps).await;
             if world.failure().is_none() {
                 sum = judge.judge(&world);
             }
@@ -354,15 +449,25 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         world.look_at_logs();
     }
     let visits = world.visits();
-    Report { failure: failure.or(world.failure()), fingerprint, sum, steps, visits, virtual_time }
+    let combinations = world.combinations.lock().unwrap().iter().copied().collect();
+    Report {
+        failure: failure.or(world.failure()),
+        fingerprint,
+        sum,
+        steps,
+        visits,
+        combinations,
+        virtual_time,
+    }
 }
 
 /// A run: a cluster comes up, has apps and accidents, and must come to rest.
-async fn play(world: &Arc<World>, judge: &Arc<Judge>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
+async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
     const HEALS: Duration = Duration::from_secs(60);
-    let ids = world.nodes();
+    let (ids, judge) = (world.nodes(), &world.judge);
     ids.iter().for_each(|id| world.start(*id));
     tokio::spawn(world.clone().tick());
+    tokio::spawn(check::audit(world.clone()));
     until(world, HEALS, "there is no leader", || world.leader().is_some()).await;
     for name in [MAIN, OTHER] {
         nemesis::create(world, name);
@@ -371,30 +476,34 @@ async fn play(world: &Arc<World>, judge: &Arc<Judge>, nemesis: Nemesis, weather:
     for node in &ids {
         for (slot, name) in [MAIN, MAIN, OTHER].into_iter().enumerate() {
             if ids.len() == 3 || slot > 0 {
-                apps.push(App {
-                    world: world.clone(),
-                    judge: judge.clone(),
-                    node: *node,
-                    slot: slot as u64,
-                    name,
-                });
+                apps.push(App { world: world.clone(), node: *node, slot: slot as u64, name });
             }
         }
     }
     let names: Vec<_> = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();
-    tokio::spawn(app::ask(world.clone(), judge.clone()));
+    tokio::spawn(readers::ask(world.clone()));
     for node in &ids {
-        tokio::spawn(app::read(world.clone(), judge.clone(), *node));
+        tokio::spawn(readers::read(world.clone(), *node));
+        let name = if world.rng(|rng| rng.chance(800)) { MAIN } else { OTHER };
+        tokio::spawn(App { world: world.clone(), node: *node, slot: 3, name }.read_fresh());
     }
     let running: Vec<_> = apps.into_iter().map(|app| tokio::spawn(app.run())).collect();
     tokio::time::sleep(Duration::from_millis(200)).await;
     *world.weather.lock().unwrap() = weather;
-    *steps = nemesis.rage(world).await;
+    nemesis.rage(world, steps).await;
 
     note!(world, "all is well again");
     *world.weather.lock().unwrap() = Weather::default();
     world.cut([]);
     ids.iter().for_each(|id| world.start(*id));
+    if world.rng(|rng| rng.chance(500)) {
+        world.lull(10 * HEALS);
+        // No later write comes that would end it.
+        let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
+        until(world, HEALS, "an abandoned large transaction is not voided", is_void).await;
+    }
+    heal(world, HEALS).await;
+    world.end_lull();
     // Everybody can write again, and nobody has to be told of it.
     let before: Vec<_> = names.iter().map(|app| judge.commits(*app)).collect();
     let moved = |n: usize| names[n].2 != MAIN || judge.commits(names[n]) > before[n];
@@ -407,8 +516,30 @@ async fn play(world: &Arc<World>, judge: &Arc<Judge>, nemesis: Nemesis, weather:
         }
     }
     idle::recover(world).await;
-    nemesis::open_all(world).await;
-    until(world, HEALS, "nodes do not come to the same state", || nemesis::is_at_rest(world)).await;
+    rest::open_all(world).await;
+    until(world, HEALS, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
+}
+
+/// Scrubs the damaged copies until all are repaired, and restored nodes have caught up.
+async fn heal(world: &Arc<World>, timeout: Duration) {
+    let deadline = clock::now() + timeout;
+    loop {
+        let injuries = world.injuries().open();
+        let is_restored = world.inner().members.values().any(|member| member.replica.restored.is_some());
+        if injuries.is_empty() && !is_restored || world.failure().is_some() {
+            return;
+        }
+        if clock::now() >= deadline {
+            rest::describe(world);
+            return world.fail(format!(
+                "not repaired {timeout:?} after all is well: {injuries:?}, restored: {is_restored}"
+            ));
+        }
+        for (node, id, _) in injuries {
+            damage::scrub(world, node, id).await;
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
 }
 
 /// Waits for something that must come.
@@ -416,7 +547,7 @@ async fn until(world: &Arc<World>, patience: Duration, what: &str, holds: impl F
     let deadline = clock::now() + patience;
     while !holds() && world.failure().is_none() {
         if clock::now() >= deadline {
-            nemesis::describe(world);
+            rest::describe(world);
             return world.fail(format!("{what}, {patience:?} after all is well"));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

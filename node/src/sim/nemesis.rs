@@ -1,7 +1,12 @@
-//! Accidents: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go.
+//! Accidents: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
+//!
+//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: an accident
+//! often waits until some copy is in one of them, and then strikes there.
 
+use super::pairs::State;
 use super::world::{World, note};
-use super::{MAIN, OTHER, Rule, disk, is_broken, ledger};
+use super::{MAIN, OTHER, Options, Rule, check, damage, disk, is_broken, ledger};
+use crate::core::clock;
 use crate::core::command::Command;
 use quire_raft::rng::Rng;
 use quire_vfs::format::PageSize;
@@ -9,12 +14,93 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// How long an accident waits for a rare state.
+const AIM_TIMEOUT: Duration = Duration::from_millis(700);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Kill,
+    PowerCut,
+    LeaderCrash,
+    Isolate,
+    Partition,
+    Reconnect,
+    Election,
+    Checkpoint,
+    DropOrCreate,
+    /// Apps stop writing for a while.
+    Lull,
+    /// A node is down while the others purge their logs.
+    FallBehind,
+    Corrupt,
+    Remove,
+    Edit,
+    Touch,
+    Restore,
+    /// Only the files of one database are restored.
+    Stale,
+    Upgrade,
+}
+
+impl Fault {
+    /// Those of processes and the network.
+    const PLAIN: [Fault; 9] = [
+        Fault::Kill,
+        Fault::PowerCut,
+        Fault::LeaderCrash,
+        Fault::Isolate,
+        Fault::Partition,
+        Fault::Reconnect,
+        Fault::Election,
+        Fault::Checkpoint,
+        Fault::DropOrCreate,
+    ];
+    const RARE: [Fault; 9] = [
+        Fault::Lull,
+        Fault::FallBehind,
+        Fault::Corrupt,
+        Fault::Remove,
+        Fault::Edit,
+        Fault::Touch,
+        Fault::Restore,
+        Fault::Stale,
+        Fault::Upgrade,
+    ];
+
+    pub(crate) fn named(names: &str) -> Vec<Fault> {
+        let all = || Fault::PLAIN.into_iter().chain(Fault::RARE);
+        names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
+    }
+
+    /// The rare states that it leads to.
+    fn states(self) -> &'static [State] {
+        match self {
+            Fault::FallBehind => &[State::Snapshot],
+            Fault::Corrupt => &[State::Corrupt, State::Fenced],
+            Fault::Remove => &[State::Removed],
+            Fault::Edit => &[State::Edited, State::Transfer],
+            Fault::Touch => &[State::Touched],
+            Fault::Restore => &[State::Restored],
+            Fault::Stale => &[State::Stale, State::Transfer],
+            Fault::Upgrade => &[State::Unverified],
+            _ => &[],
+        }
+    }
+
+    /// Whether it happens while a node is down.
+    fn is_offline(self) -> bool {
+        matches!(self, Fault::Edit | Fault::Touch | Fault::Restore | Fault::Stale | Fault::Upgrade)
+    }
+}
+
 /// The accidents of a run. They have random numbers of their own, so that fewer of them are the first of the same.
+#[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: Rng,
     steps: u64,
-    /// How likely each kind is.
-    weights: [u64; 9],
+    /// Each kind as often as it is likely.
+    faults: Vec<Fault>,
+    aims: Vec<State>,
     pause: u64,
 }
 
@@ -24,85 +110,261 @@ pub(crate) fn create(world: &World, name: &str) {
 }
 
 impl Nemesis {
-    pub(crate) fn new(rng: &mut Rng, most: u64, is_storm: bool) -> Nemesis {
+    /// A storm has all plain faults; a swarm has a few of all kinds.
+    pub(crate) fn new(rng: &mut Rng, options: &Options, is_storm: bool, is_swarm: bool) -> Nemesis {
         let mut rng = Rng::new(rng.number());
-        let steps = (rng.below(25) + if is_storm { 15 } else { 0 }).min(most);
-        // Some runs are all about one thing.
-        let weights =
-            std::array::from_fn(|_| if rng.chance(350) && !is_storm { 0 } else { 1 + rng.below(10) });
+        let steps = (rng.below(25) + if is_storm { 15 } else { 5 * u64::from(is_swarm) }).min(options.steps);
+        let mut weights =
+            Fault::PLAIN.map(|_| if rng.chance(350) && !is_storm { 0 } else { 1 + rng.index(10) });
         // Machines that lose power, and soon again: what is otherwise rare.
-        let weights = if is_broken(Rule::Void) { [1, 20, 2, 0, 0, 0, 1, 2, 0] } else { weights };
+        if is_broken(Rule::Void) {
+            weights = [1, 20, 2, 0, 0, 0, 1, 2, 0];
+        }
+        let mut faults: Vec<_> =
+            Fault::PLAIN.into_iter().zip(weights).flat_map(|(fault, n)| vec![fault; n]).collect();
+        let mut aims = Vec::new();
+        if is_swarm {
+            // Without checkpoints, database files have nothing that could be damaged.
+            faults = vec![Fault::Checkpoint];
+            for _ in 0..1 + rng.below(3) {
+                let rare = rng.pick(&Fault::RARE);
+                faults.extend([rare; 2]);
+                aims.extend(rare.states());
+                faults.push(rng.pick(&Fault::PLAIN));
+                aims.push(rng.pick(&[
+                    State::OpenRun,
+                    State::Committing,
+                    State::StalledApp,
+                    State::FreshRead,
+                    State::Leader,
+                    State::Election,
+                    State::Replaying,
+                ]));
+            }
+            if faults.contains(&Fault::Isolate) || faults.contains(&Fault::Partition) {
+                faults.push(Fault::Reconnect);
+            }
+        }
+        if !options.faults.is_empty() {
+            faults.clone_from(&options.faults);
+        }
         let pause = 20 + rng.below(300);
-        Nemesis { rng, steps, weights, pause }
+        Nemesis { rng, steps, faults, aims, pause }
     }
 
-    /// Lets all of them happen; returns how many.
-    pub(crate) async fn rage(mut self, world: &Arc<World>) -> u64 {
+    /// Lets all of them happen, and counts them.
+    pub(crate) async fn rage(mut self, world: &Arc<World>, steps: &mut u64) {
+        note!(world, "faults: {:?}, aimed at {:?}", self.faults, self.aims);
         for _ in 0..self.steps {
             sleep(self.rng.millis(0, 2 * self.pause)).await;
-            self.strike(world).await;
+            let rng = Rng::new(self.rng.number());
+            *steps += 1;
+            self.strike(world, rng).await;
         }
         sleep(self.rng.millis(0, 500)).await;
-        self.steps
     }
 
-    async fn strike(&mut self, world: &Arc<World>) {
-        let rng = &mut self.rng;
-        // Drawn whatever comes of it, so that what follows is the same.
-        let (kind, which, other) =
-            (rng.below(self.weights.iter().sum::<u64>().max(1)), rng.number(), rng.number());
-        let down = rng.millis(5, 1200);
-        let mut left = kind;
-        let kind = self.weights.iter().position(|weight| match left.checked_sub(*weight) {
-            Some(rest) => {
-                left = rest;
-                false
+    /// Chooses a copy: often one that is in a rare state, else any.
+    async fn aim(&self, world: &World, rng: &mut Rng) -> (u64, &'static str) {
+        let mut nodes = world.nodes();
+        rng.shuffle(&mut nodes);
+        let name = if rng.chance(800) { MAIN } else { OTHER };
+        if !self.aims.is_empty() && rng.chance(600) {
+            let state = rng.pick(&self.aims);
+            if let Some(node) = wait_for(world, &nodes, name, state).await {
+                return (node, name);
             }
-            None => true,
-        });
+        }
+        // Only a minority may be damaged at a time, so more damage goes where there is some.
+        let injured = nodes.iter().find(|node| world.may_injure(**node)).filter(|_| rng.chance(500));
+        (*injured.unwrap_or(&nodes[0]), name)
+    }
+
+    async fn strike(&self, world: &Arc<World>, mut rng: Rng) {
+        if self.faults.is_empty() {
+            return;
+        }
+        let (fault, down) = (rng.pick(&self.faults), rng.millis(5, 1200));
+        let (node, name) = self.aim(world, &mut rng).await;
         let nodes = world.nodes();
-        let node = nodes[(which % nodes.len() as u64) as usize];
-        match kind {
-            Some(0) => crash(world, node, false, down).await,
-            Some(1) => crash(world, node, true, down).await,
-            Some(2) => {
+        match fault {
+            Fault::Kill => crash(world, node, false, down).await,
+            Fault::PowerCut => crash(world, node, true, down).await,
+            Fault::LeaderCrash => {
                 if let Some(leader) = world.leader() {
-                    crash(world, leader, which & 1 == 0, down).await;
+                    crash(world, leader, rng.chance(500), down).await;
                 }
             }
-            Some(3) => {
+            Fault::Isolate => {
                 // Cut off: the leader or another, both ways or one.
-                let alone = world.leader().filter(|_| which & 2 == 0).unwrap_or(node);
+                let alone = world.leader().filter(|_| rng.chance(500)).unwrap_or(node);
+                let ways = rng.below(3);
                 let others = || nodes.iter().copied().filter(move |id| *id != alone);
-                let out = others().map(|id| (alone, id)).filter(|_| other % 3 != 0);
-                let back = others().map(|id| (id, alone)).filter(|_| other % 3 != 1);
+                let out = others().map(|id| (alone, id)).filter(|_| ways != 0);
+                let back = others().map(|id| (id, alone)).filter(|_| ways != 1);
                 world.cut(out.chain(back));
             }
-            Some(4) => {
-                let side = |id: u64| other >> id & 1;
+            Fault::Partition => {
+                let sides = rng.number();
+                let side = |id: u64| sides >> id & 1;
                 let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
                 world.cut(pairs.filter(|(a, b)| side(*a) != side(*b)));
             }
-            Some(5) => world.cut([]),
-            Some(6) => {
+            Fault::Reconnect => world.cut([]),
+            Fault::Election => {
                 note!(world, "node {node} is impatient");
-                world.rush(if which & 4 == 0 { node } else { world.leader().unwrap_or(node) });
+                world.rush(if rng.chance(500) { node } else { world.leader().unwrap_or(node) });
             }
-            Some(7) if which & 8 == 0 => world.close_idle(node),
-            Some(7) => world.checkpoint(node),
-            Some(8) => {
+            Fault::Checkpoint if rng.chance(500) => world.close_idle(node),
+            Fault::Checkpoint => world.checkpoint(node),
+            Fault::DropOrCreate => {
                 let id_of = |id: u64| world.live(id)?.node.registry().id_of(OTHER);
                 match world.live_nodes().into_iter().find_map(id_of) {
                     Some(database) => world.command(&Command::DropDatabase { database }),
                     None => create(world, OTHER),
                 }
-                if which & 1 == 0 {
+                if rng.chance(500) {
                     create(world, OTHER);
                 }
             }
+            Fault::Lull => world.lull(down * 2),
+            Fault::FallBehind => {
+                end(world, node, End::random(world)).await;
+                sleep(down).await;
+                purge_all(world).await;
+                world.start(node);
+            }
+            Fault::Corrupt | Fault::Remove => {
+                // The next write would show what the damage has left behind.
+                let is_quiet = rng.chance(300);
+                if is_quiet {
+                    world.lull(Duration::from_secs(3));
+                }
+                match fault {
+                    Fault::Corrupt => self.corrupt(world, (node, name), &mut rng).await,
+                    _ => damage::remove(world, node, name),
+                }
+                if is_quiet && rng.chance(500) {
+                    sleep(down).await;
+                    restart_and_lead(world, node).await;
+                }
+            }
+            Fault::Edit | Fault::Touch | Fault::Restore | Fault::Stale | Fault::Upgrade => {
+                self.offline(world, (node, name), fault, &mut rng).await
+            }
+        }
+    }
+
+    /// Corrupts a page. Mostly the scrub finds it soon, and often the node or the leader changes just then.
+    async fn corrupt(&self, world: &Arc<World>, (node, name): (u64, &str), rng: &mut Rng) {
+        world.checkpoint(node);
+        sleep(rng.millis(1, 60)).await;
+        damage::corrupt(world, node, name);
+        let Some(id) = world.model().id_of(name).filter(|_| rng.chance(750)) else { return };
+        if rng.chance(600) {
+            let state = if rng.chance(500) || self.aims.is_empty() {
+                State::Committing
+            } else {
+                rng.pick(&self.aims)
+            };
+            wait_for(world, &[node], name, state).await;
+        }
+        if !damage::scrub(world, node, id).await {
+            return;
+        }
+        sleep(rng.micros(0, 8000)).await;
+        match rng.below(5) {
+            0 => crash(world, node, rng.chance(300), rng.millis(5, 600)).await,
+            1 => self.offline(world, (node, name), rng.pick(&[Fault::Edit, Fault::Touch]), rng).await,
+            2 | 3 => world.rush(rng.pick(&world.nodes())),
             _ => {}
         }
     }
+
+    /// Stops a node and its apps, changes its files, and starts it again. Meanwhile the others write, or don't.
+    async fn offline(&self, world: &Arc<World>, (node, name): (u64, &str), fault: Fault, rng: &mut Rng) {
+        let needs_backup = matches!(fault, Fault::Restore | Fault::Stale) && !world.has_backup(node);
+        let other = world.nodes().into_iter().find(|id| needs_backup && world.has_backup(*id));
+        let node = other.filter(|_| rng.chance(700)).unwrap_or(node);
+        if rng.chance(300) {
+            world.lull(rng.millis(500, 3000));
+            sleep(rng.millis(0, 300)).await;
+        }
+        if rng.chance(500) {
+            world.checkpoint(node);
+            sleep(rng.millis(0, 60)).await;
+        }
+        end(world, node, if rng.chance(800) { End::Killed } else { End::random(world) }).await;
+        // Apps may outlive an upgrade of their node.
+        if fault != Fault::Upgrade || rng.chance(500) {
+            world.end_apps(node).await;
+        }
+        let more = (0..2).map(|_| rng.pick(&self.faults)).filter(|more| more.is_offline() && *more != fault);
+        for fault in [fault].into_iter().chain(more).collect::<Vec<_>>() {
+            match fault {
+                Fault::Edit => damage::edit(world, node, name),
+                Fault::Touch => {
+                    if rng.chance(400) {
+                        damage::corrupt(world, node, name);
+                    }
+                    damage::touch(world, node, name);
+                }
+                Fault::Upgrade => world.downgrade(node),
+                Fault::Restore => world.restore(node),
+                _ => {
+                    world.restore_database(node);
+                    // Earlier versions could leave a stale copy, and not notice.
+                    if rng.chance(500) {
+                        world.downgrade(node);
+                    }
+                }
+            }
+        }
+        if !world.has_backup(node) && rng.chance(700) {
+            world.back_up(node);
+        }
+        let (world, down) = (world.clone(), rng.millis(5, 1500));
+        let (purges, lull) = (rng.chance(300), rng.chance(400));
+        tokio::spawn(async move {
+            sleep(down).await;
+            if purges {
+                purge_all(&world).await;
+            }
+            if lull {
+                world.lull(Duration::from_secs(1));
+            }
+            world.start(node);
+        });
+    }
+}
+
+/// Restarts a node, which then stands for election, as in a rolling upgrade.
+async fn restart_and_lead(world: &Arc<World>, node: u64) {
+    world.checkpoint(node);
+    sleep(Duration::from_millis(100)).await;
+    end(world, node, End::Killed).await;
+    world.start(node);
+    sleep(Duration::from_millis(200)).await;
+    world.rush(node);
+}
+
+/// Waits for a while until the copy of one of these nodes is in a state, and returns that node.
+async fn wait_for(world: &World, nodes: &[u64], name: &str, state: State) -> Option<u64> {
+    let began = clock::now();
+    while clock::since(began) < AIM_TIMEOUT {
+        if let Some(node) = nodes.iter().find(|node| check::states(world, **node, name) & state.bit() != 0) {
+            return Some(*node);
+        }
+        sleep(Duration::from_millis(2)).await;
+    }
+    None
+}
+
+/// Has the running nodes purge their logs, whatever the others need.
+async fn purge_all(world: &World) {
+    world.live_nodes().into_iter().for_each(|id| world.checkpoint(id));
+    sleep(world.rng(|rng| rng.millis(10, 100))).await;
+    world.live_nodes().into_iter().for_each(|id| world.purge(id, 1000));
 }
 
 /// How a node ends.
@@ -180,84 +442,4 @@ async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
             }
         }
     });
-}
-
-/// Has all nodes open all databases.
-pub(crate) async fn open_all(world: &World) {
-    for id in world.nodes() {
-        let Some(live) = world.live(id) else { continue };
-        for database in live.node.registry().ids() {
-            match tokio::time::timeout(Duration::from_secs(10), live.node.registry().open(database)).await {
-                Ok(Ok(_)) => {}
-                found => world.fail(format!("node {id} does not open database {database}: {found:?}")),
-            }
-        }
-    }
-}
-
-/// Whether each node that runs has all databases, and they can be read there.
-pub(crate) fn is_readable(world: &World) -> bool {
-    let readable = |id| {
-        let live = world.live(id)?;
-        Some(
-            live.node.is_ready()
-                && live.node.registry().faults().is_empty()
-                && live.node.registry().arriving().is_empty(),
-        )
-    };
-    world.live_nodes().into_iter().all(|id| readable(id) == Some(true))
-}
-
-/// Whether all nodes have applied and published everything that was ever committed. Nodes that were all restarted may lack the
-/// last entries alike, until they have a leader.
-pub(crate) fn is_at_rest(world: &World) -> bool {
-    let last = world.last_committed();
-    let states: Vec<_> = world.nodes().into_iter().map(|id| state(world, id)).collect();
-    let has_all = |state: &State| Some(state.0) == last;
-    states.iter().all(|state| state.as_ref().is_some_and(has_all) && *state == states[0])
-}
-
-type State = (u64, Vec<(u64, u64, String)>);
-
-fn state(world: &World, id: u64) -> Option<State> {
-    let live = world.live(id)?;
-    if !live.node.registry().faults().is_empty() {
-        return None;
-    }
-    let mut databases = Vec::new();
-    for database in live.node.registry().open_ones() {
-        let status = database.status();
-        if !database.is_idle() {
-            return None;
-        }
-        databases.push((status.id, status.index, status.checksum));
-    }
-    Some((live.node.taken(), databases))
-}
-
-/// Notes how things stand.
-pub(crate) fn describe(world: &World) {
-    for id in world.nodes() {
-        let Some(live) = world.live(id) else {
-            note!(world, "node {id} is down");
-            continue;
-        };
-        let raft = live.node.raft_status();
-        note!(
-            world,
-            "node {id}: {:?}, term {}, leader {:?}, taken {}",
-            raft.state,
-            raft.term,
-            raft.leader,
-            live.node.taken()
-        );
-        for (name, why) in live.node.registry().faults() {
-            note!(world, "node {id}: {name}: {why}");
-        }
-        for database in live.node.registry().open_ones() {
-            if database.name == MAIN {
-                note!(world, "node {id}: {}", database.debug());
-            }
-        }
-    }
 }

@@ -1,17 +1,18 @@
 //! What connects the nodes: messages and syncs of their Raft, which come late, twice or never; the entries that it
 //! commits; and the requests that nodes send each other.
 
+use super::check;
 use super::raft::{Entry, Message, Output};
 use super::world::{World, note};
-use crate::cluster::leases;
 use crate::cluster::leases::message::{LeaseAnswer, why_not};
+use crate::cluster::{leases, serve};
 use crate::core::clock;
 use crate::core::command::Command;
 use crate::core::consensus::{Consensus, Frames};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::{
-    Committed, LogPosition, NodeId, Payload, ProposeError, RaftStatus, RequestError, StateMachine,
+    Committed, LogPosition, NodeId, Payload, ProposeError, RaftError, RaftStatus, RequestError, StateMachine,
 };
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -232,9 +233,10 @@ impl World {
                     None => unknown("another entry took its place"),
                 });
             }
+            check::step(self, id);
             self.changed(id);
             if self.rng(|rng| rng.chance(100)) {
-                self.purge(id);
+                self.purge(id, self.weather().hasty);
             }
         }
     }
@@ -267,6 +269,7 @@ impl World {
                         crate::core::command::describe(bytes).unwrap_or_default()
                     );
                 }
+                check::entry(self, entry);
             }
         }
     }
@@ -380,6 +383,27 @@ impl Consensus for Seat {
         })
     }
 
+    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>> {
+        Box::pin(async move {
+            let (asked, mut index) = (clock::now(), None);
+            while clock::since(asked) < timeout {
+                {
+                    let inner = self.world.inner();
+                    let replica = &inner.members[&self.id].replica;
+                    if replica.role != super::raft::Role::Leader {
+                        return Err(RaftError::NotLeader { leader: None });
+                    }
+                    index = index.or(replica.read_index());
+                    if let Some(index) = index.filter(|_| replica.is_followed_since(asked)) {
+                        return Ok(index);
+                    }
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            Err(RaftError::NoQuorum("no majority has answered".into()))
+        })
+    }
+
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {
         Box::pin(Seat::stream(self.world.clone(), self.id, to))
     }
@@ -431,7 +455,11 @@ impl World {
         live.context.spawn(async move {
             let answer = match is_unknown {
                 true => LeaseAnswer::refused(why_not(&request)).encode(),
-                false => leases::serve(&node, from, request).await,
+                false if leases::is_one(&request) => leases::serve(&node, from, request).await,
+                false => {
+                    let request = serde_json::from_slice(&request).expect("a request");
+                    serve::answer(&node, from, request).await.encode()
+                }
             };
             let _ = served.send(answer);
         });

@@ -79,6 +79,8 @@ pub(crate) struct Replica {
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     pub(crate) election: Instant,
+    /// Term and length of the log that it had before its disk was restored from an older copy, until it has caught up.
+    pub(crate) restored: Option<(u64, u64)>,
     heartbeat: Instant,
 }
 
@@ -102,6 +104,7 @@ impl Replica {
             commit: 0,
             applied: 0,
             election: now,
+            restored: None,
             heartbeat: now,
         }
     }
@@ -135,6 +138,13 @@ impl Replica {
         (self.synced, self.commit) = (kept, commit);
     }
 
+    /// Its disk is restored from an older copy. Until it has caught up, it doesn't stand for election, and votes as the lost
+    /// log would have. A real node learns of that log from the leader; one that votes before is beyond what Raft guarantees.
+    pub(crate) fn roll_back(&mut self, log: Vec<Entry>, synced: u64, commit: u64) {
+        self.restored = self.restored.max(Some((self.term_before(self.synced), self.synced)));
+        (self.log, self.synced, self.commit) = (log, synced, commit);
+    }
+
     /// It is started again, over a state machine that has so many entries durably.
     pub(crate) fn restart(&mut self, durable: u64, now: Instant, rng: &mut Rng) {
         self.applied = durable;
@@ -164,7 +174,7 @@ impl Replica {
                 self.heartbeat = now + HEARTBEAT;
                 self.others().into_iter().for_each(|to| self.append_to(to, now, &mut out));
             }
-        } else if now >= self.election {
+        } else if now >= self.election && self.restored.is_none() {
             self.stand(now, rng, &mut out);
         }
         out
@@ -252,6 +262,7 @@ impl Replica {
         // Without that rule, the disk says that it has what it has not.
         let is_lying = super::is_broken(super::Rule::Sync);
         self.synced = self.synced.max(upto);
+        self.restored = self.restored.filter(|lost| (self.term_before(self.synced), self.synced) < *lost);
         let (synced, term) = (if is_lying { self.len() } else { self.synced }, self.term);
         self.acks.retain(|ack| {
             if ack.term == term && ack.upto <= synced {
@@ -292,7 +303,8 @@ impl Replica {
                 if term > self.term {
                     self.step_down(term, &mut out);
                 }
-                let is_good = last >= (self.term_before(self.len()), self.len());
+                let own = (self.term_before(self.len()), self.len());
+                let is_good = last >= own.max(self.restored.unwrap_or_default());
                 let granted = term == self.term && is_good && self.voted.is_none_or(|id| id == from);
                 if granted {
                     self.voted = Some(from);
@@ -363,8 +375,9 @@ impl Replica {
                             }
                         }
                         Err(hint) => {
-                            let known = self.matched.get(&from).copied().unwrap_or(0);
-                            let next = hint.max(known);
+                            // The member may have lost entries that it has acknowledged.
+                            self.matched.entry(from).and_modify(|known| *known = hint.min(*known));
+                            let next = hint;
                             self.next.insert(from, next);
                             match next < self.first {
                                 true => out.push(Output::Offer(from)),
@@ -377,6 +390,16 @@ impl Replica {
             }
         }
         out
+    }
+
+    /// The last committed entry, once the leader has committed one of its own term.
+    pub(crate) fn read_index(&self) -> Option<u64> {
+        self.commit.checked_sub(1).filter(|_| self.term_before(self.commit) == self.term)
+    }
+
+    /// Whether a quorum has answered messages that the leader sent at this time or later.
+    pub(crate) fn is_followed_since(&self, time: Instant) -> bool {
+        1 + self.heard.values().filter(|sent| **sent >= time).count() >= self.quorum()
     }
 
     pub(crate) fn status(&self) -> RaftStatus {

@@ -1,10 +1,16 @@
-//! Random numbers that come from the system: of a process that runs one seed, they are always the same. What is random
+//! Random numbers that come from the system: of a process that runs one seed, they are always the same sequence. What is random
 //! in the standard library (the order of a `HashMap`) and in tokio (the order in which those who wait for a `watch`
 //! are woken) follows from them.
 
 use nix::libc;
+use quire_raft::rng::Rng;
+use std::cell::Cell;
 use std::ffi::c_void;
 use std::sync::OnceLock;
+
+thread_local! {
+    static CALLS: Cell<u64> = const { Cell::new(0) };
+}
 
 /// Whether this process runs one seed.
 pub(crate) fn is_one_seed() -> bool {
@@ -19,8 +25,11 @@ pub(crate) fn is_one_seed() -> bool {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: u32) -> isize {
     if is_one_seed() {
-        // SAFETY: the caller vouches for the buffer.
-        unsafe { std::ptr::write_bytes(buffer.cast::<u8>(), 0x5a, len) };
+        let mut rng = Rng::new(CALLS.replace(CALLS.get() + 1));
+        for at in 0..len {
+            // SAFETY: the caller vouches for the buffer.
+            unsafe { buffer.cast::<u8>().add(at).write(rng.number() as u8) };
+        }
         return len as isize;
     }
     // SAFETY: the caller's arguments, as they are.

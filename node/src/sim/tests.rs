@@ -1,6 +1,8 @@
 //! The simulation as a test. Each seed runs in a process of its own: this test program, told by the environment to run
 //! that one. So a seed that failed among thousands fails in the same way when it is run alone.
 
+use super::nemesis::Fault;
+use super::pairs::Coverage;
 use super::{Options, Rule, Visit, run, set_wall_clock};
 use crate::core::clock;
 use crate::db::context::Context;
@@ -8,6 +10,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// Seeds that run at the same time.
 const SIDE_BY_SIDE: usize = 2;
@@ -26,6 +30,10 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+fn names(of: &[impl std::fmt::Debug]) -> String {
+    of.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")
+}
+
 /// What the process of a seed says of it.
 #[derive(Clone, Debug, Default)]
 struct Told {
@@ -35,15 +43,25 @@ struct Told {
     millis: u64,
     fingerprint: String,
     visits: String,
+    combinations: Vec<u32>,
     /// All that it has printed.
     text: String,
 }
 
-/// Runs a seed in a process of its own, with these accidents at most and without these rules; `verbose` for all that happens.
-fn tell(seed: u64, steps: Option<u64>, broken: &[Rule], verbose: bool) -> Told {
+/// Runs a seed in a process of its own, with these accidents at most; `verbose` for all that happens.
+fn tell(seed: u64, steps: Option<u64>, verbose: bool) -> Told {
+    tell_with(seed, steps, (&[], &[]), verbose)
+}
+
+/// The same without some rules, and with only some faults.
+fn tell_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]), verbose: bool) -> Told {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sim::tests::seeds", "--nocapture"]).env("SEED", seed.to_string());
-    command.env("SIM_BROKEN", broken.iter().map(|rule| format!("{rule:?}")).collect::<Vec<_>>().join(","));
+    for (name, list) in [("SIM_BROKEN", names(broken)), ("SIM_FAULTS", names(faults))] {
+        if !list.is_empty() {
+            command.env(name, list);
+        }
+    }
     if let Some(steps) = steps {
         command.env("STEPS", steps.to_string());
     }
@@ -65,17 +83,18 @@ fn tell(seed: u64, steps: Option<u64>, broken: &[Rule], verbose: bool) -> Told {
     };
     let (steps, committed, millis) = (number("steps="), number("committed="), number("millis="));
     let [fingerprint, visits] = ["fingerprint=", "visits="].map(|name| word(name).unwrap_or_default());
-    Told { failure, steps, committed, millis, fingerprint, visits, text }
+    let combinations = word("states=").unwrap_or_default().split(',').flat_map(str::parse).collect();
+    Told { failure, steps, committed, millis, fingerprint, visits, combinations, text }
 }
 
 /// Says what became of a failed seed, with the smallest number of accidents that still shows a failure.
 fn explain(seed: u64) -> String {
-    let told = tell(seed, None, &[], true);
+    let told = tell(seed, None, true);
     let (mut low, mut high, mut worst) = (0, told.steps, told);
     // Fewer accidents are the first of the same, so that the search may halve.
     while low < high {
         let middle = (low + high) / 2;
-        let again = tell(seed, Some(middle), &[], true);
+        let again = tell(seed, Some(middle), true);
         if again.failure.is_some() {
             (high, worst) = (middle, again);
         } else {
@@ -92,10 +111,21 @@ fn replay(seed: u64) {
     let steps = variable("STEPS").unwrap_or(u64::MAX);
     let broken = Rule::named(&std::env::var("SIM_BROKEN").unwrap_or_default());
     let verbose = std::env::var_os("SIM_QUIET").is_none();
-    let report = run(seed, &Options { steps, broken, verbose });
+    let faults = Fault::named(&std::env::var("SIM_FAULTS").unwrap_or_default());
+    if let Ok(filter) = std::env::var("SIM_LOG") {
+        // On another thread, as it draws random numbers, and those of this one decide the run.
+        let init = move || {
+            let targets: Targets = filter.parse().expect("a filter such as quire_node=debug");
+            let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+            tracing_subscriber::registry().with(lines).with(targets).init();
+        };
+        std::thread::spawn(init).join().unwrap();
+    }
+    let checks_at_end = variable("SIM_AT_END").is_some();
+    let report = run(seed, &Options { steps, broken, faults, verbose, checks_at_end });
     let (sum, millis) = (report.sum, report.virtual_time.as_millis());
     println!(
-        "SUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={}",
+        "SUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
         sum.committed,
         sum.refused,
         sum.unknown,
@@ -103,7 +133,8 @@ fn replay(seed: u64) {
         sum.entries,
         report.steps,
         report.fingerprint,
-        report.visits.iter().map(|visit| format!("{visit:?}")).collect::<Vec<_>>().join(",")
+        names(&report.visits),
+        names(&report.combinations)
     );
     if let Some(why) = report.failure {
         println!("FAILED: {why}");
@@ -113,7 +144,7 @@ fn replay(seed: u64) {
 
 /// Runs seeds until one fails; in the suite a few, which are always the same. `SEED=n` replays one and prints what happens,
 /// with `STEPS=m` only its first accidents; `SIM_SECONDS=s` goes on for so long, `QUIRE_SIM=long` for ten minutes, from
-/// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures.
+/// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures. `SIM_AT_END=1` checks copies only at the end of a seed.
 #[test]
 fn seeds() {
     if let Some(seed) = variable("SEED") {
@@ -130,7 +161,7 @@ fn seeds() {
             if patience.map_or(seed >= first + FEW, |patience| began.elapsed() >= patience) {
                 return;
             }
-            let told = tell(seed, None, &[], false);
+            let told = tell(seed, None, false);
             if let Some(why) = &told.failure {
                 println!("SEED={seed}: {why}");
                 ends.fetch_or(!goes_on, Ordering::Relaxed);
@@ -155,22 +186,29 @@ fn seeds() {
         (name, n)
     });
     println!("come by: {visits:?}");
+    let coverage = Coverage::of(all.iter().map(|(_, told)| &told.combinations[..]));
+    println!("{coverage}");
     let failed: Vec<_> = all.into_iter().filter(|(_, told)| told.failure.is_some()).collect();
     if let Some((seed, _)) = failed.first() {
         let seeds: Vec<_> = failed.iter().map(|(seed, _)| *seed).collect();
         panic!("{seeds:?} failed. The first:\n{}", explain(*seed));
     }
     assert!(committed > n, "hardly anything was written");
-    // Each is there in a few percent of the seeds at least.
-    if n >= 1000 {
+    // The rarest are in about one seed of a thousand.
+    if n >= 5000 {
         assert!(visits.iter().all(|(_, n)| *n > 0), "{visits:?}");
+        assert_eq!(
+            coverage.unexpected(),
+            [],
+            "pairs of states that are uncovered, or wrongly listed as impossible"
+        );
     }
 }
 
 #[test]
 fn a_seed_repeats() {
     for seed in [3, 14, 15] {
-        let [a, b] = [(); 2].map(|()| tell(seed, None, &[], true));
+        let [a, b] = [(); 2].map(|()| tell(seed, None, true));
         if a.fingerprint != b.fingerprint || a.fingerprint.is_empty() {
             let differs = a.text.lines().zip(b.text.lines()).find(|(a, b)| a != b);
             panic!("seed {seed} differs: {differs:?}");
@@ -178,31 +216,37 @@ fn a_seed_repeats() {
     }
 }
 
+/// Demands that a seed with only these faults comes by something, and passes. `known` is tried first, as in [`notices`].
+fn passes_by(known: u64, faults: &[Fault], visit: Visit) {
+    for seed in candidates(known) {
+        let told = tell_with(seed, None, (&[], faults), false);
+        assert_eq!(told.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
+        if told.visits.split(',').any(|name| name == format!("{visit:?}")) {
+            return println!("{visit:?}: seed {seed}");
+        }
+    }
+    panic!("no seed comes by {visit:?}");
+}
+
+fn candidates(known: u64) -> impl Iterator<Item = u64> {
+    std::iter::once(known).chain((1..=1000).filter(move |seed| *seed != known))
+}
+
 /// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
 #[test]
 fn nodes_without_a_leader_are_not_judged() {
-    assert_eq!(tell(700_876, Some(26), &[], false).failure, None);
+    passes_by(1, &[Fault::Checkpoint], Visit::LackingAlike);
 }
 
-/// A node that is to stay away comes back from an accident before.
 #[test]
 fn a_node_that_is_back_is_not_started_again() {
-    assert_eq!(tell(800_833, Some(7), &[], false).failure, None);
+    passes_by(1, &[Fault::Kill], Visit::BackEarly);
 }
 
-/// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
-/// ready again.
+/// The node was never ready again.
 #[test]
 fn a_late_snapshot_brings_no_dropped_database() {
-    // The drop comes before the snapshot, and while it is fetched.
-    for (seed, steps) in [(1101, None), (1571, Some(18))] {
-        let told = tell(seed, steps, &[], true);
-        assert_eq!(told.failure, None);
-        assert!(
-            told.text.contains("which dropped other"),
-            "seed {seed} no longer leads there; find another one"
-        );
-    }
+    passes_by(1, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
@@ -220,16 +264,20 @@ async fn tokens_rise_although_the_clock_steps_back() {
 /// tried first: whatever changes the simulation may make it pass, and then the search takes longer until the seed that is
 /// found takes its place.
 fn notices(known: u64, rules: &[Rule], says: &[&str]) {
-    const MOST: u64 = 1000;
-    for seed in std::iter::once(known).chain((1..=MOST).filter(|seed| *seed != known)) {
-        if let Some(failure) = tell(seed, None, rules, false).failure {
+    notices_with(known, rules, &[], says);
+}
+
+/// The same with only these faults.
+fn notices_with(known: u64, rules: &[Rule], faults: &[Fault], says: &[&str]) {
+    for seed in candidates(known) {
+        if let Some(failure) = tell_with(seed, None, (rules, faults), false).failure {
             println!("without {rules:?}: seed {seed}: {failure}");
             if says.iter().any(|what| failure.contains(what)) {
                 return;
             }
         }
     }
-    panic!("{MOST} seeds notice nothing of {rules:?}");
+    panic!("no seed notices anything of {rules:?}");
 }
 
 #[test]
@@ -279,5 +327,25 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 
 #[test]
 fn the_simulation_notices_pages_that_a_checkpoint_left_out() {
-    notices(329, &[Rule::Newest], &["DIFFERENT", "not what its checksum", "fenced", "another past"]);
+    notices_with(
+        1,
+        &[Rule::Newest],
+        &[Fault::Checkpoint, Fault::Checkpoint, Fault::PowerCut, Fault::Kill],
+        &["DIFFERENT", "not what its checksum", "fenced", "another past"],
+    );
+}
+
+#[test]
+fn the_simulation_notices_copies_that_are_not_compared_with_their_head() {
+    notices_with(1, &[Rule::Head], &[Fault::Stale], &["STALE"]);
+}
+
+#[test]
+fn the_simulation_notices_abandoned_large_transactions() {
+    notices_with(1, &[Rule::Abandoned], &[Fault::Kill], &["is not voided"]);
+}
+
+#[test]
+fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
+    notices_with(1, &[Rule::Proof], &[Fault::Edit], &["undoes the commits"]);
 }

@@ -5,9 +5,7 @@ use super::net::Seat;
 use super::raft::{Entry, Message};
 use super::world::{World, note};
 use crate::core::clock;
-use crate::core::command::DbId;
 use crate::core::consensus::Frames;
-use crate::node::Node;
 use crate::transfer::frames::TransferRequest;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -107,28 +105,6 @@ impl Seat {
     }
 }
 
-/// As the product repairs databases, but for what has to do with files that somebody has touched, and with the lead.
-pub(super) async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
-    while let Some(id) = asked.recv().await {
-        let ours = node.clone();
-        node.spawn(async move {
-            while let Some(database) = ours.registry().get(id).filter(|it| it.fenced().is_some()) {
-                let peers: Vec<_> =
-                    ours.raft_status().peers.into_keys().filter(|id| *id != ours.id()).collect();
-                for peer in peers {
-                    if database.is_stuck() || database.is_dropped() || database.fenced().is_none() {
-                        break;
-                    }
-                    let taken = ours.taken();
-                    let _ = crate::transfer::get(ours.consensus(), &database, peer, taken).await;
-                }
-                drop(database);
-                sleep(Duration::from_millis(500)).await;
-            }
-        });
-    }
-}
-
 impl World {
     /// The first entries of all, as they were committed.
     pub(super) fn first(&self, count: u64) -> Vec<Entry> {
@@ -145,6 +121,9 @@ impl World {
             if !this.is_lost(from, to).await
                 && let Err(why) = this.receive(from, to).await
             {
+                if why.contains("which dropped") {
+                    this.saw(super::Visit::LateSnapshot);
+                }
                 note!(this, "node {to} did not get a snapshot of node {from}: {why}");
                 sleep(this.rng(|rng| rng.millis(5, 300))).await;
             }

@@ -156,12 +156,7 @@ impl Inspection<'_> {
     }
 
     fn history(&self) -> Result<FileHistory, DbError> {
-        let history = self.durable.stamp.history(self.holder.path())?;
-        #[cfg(test)]
-        if history == FileHistory::Written && self.boot.is_some_and(Boot::is_simulated) {
-            return Ok(FileHistory::Unwritten);
-        }
-        Ok(history)
+        self.durable.stamp.history(self.holder.path())
     }
 
     /// Records the file's present stamp, with a mark if it is corrupt.

@@ -20,8 +20,8 @@ use std::io;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-/// How often a thread checks whether another one has finished with an arriving database's files.
-const LOOK: Duration = Duration::from_millis(50);
+/// How often a thread checks whether another one has finished with a database's files.
+pub(super) const LOOK: Duration = Duration::from_millis(50);
 
 /// A database that a snapshot names, and that this node doesn't have yet.
 #[derive(Debug)]

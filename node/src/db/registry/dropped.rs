@@ -12,14 +12,16 @@ use super::super::closed::Closed;
 use super::super::creation::create_files;
 use super::super::database::database_path;
 use super::super::dropping;
+use super::arriving::LOOK;
 use super::slots::{Moving, Open, Slot, Slots, Step};
 use super::{RETRY, Registry};
+use crate::core::blocking;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::DbError;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tracing::warn;
 
 impl Registry {
@@ -142,7 +144,7 @@ impl Registry {
     pub fn wait_dropped(&self) {
         let mut slots = lock(&self.slots);
         while slots.dropped().next().is_some() {
-            slots = self.moved.wait(slots).unwrap_or_else(PoisonError::into_inner);
+            slots = blocking::pause(&self.slots, &self.moved, slots, LOOK);
         }
     }
 }

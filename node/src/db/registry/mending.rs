@@ -7,6 +7,7 @@ use super::super::mending::{is_of_side_file, mend, renew_side_file};
 use super::super::side_file::SideFile;
 use super::slots::{Moving, Slot, Step};
 use super::{RETRY, Registry};
+use crate::core::blocking;
 use crate::core::command::{DbId, Described};
 use crate::core::files::beside;
 use crate::core::lock::lock;
@@ -98,7 +99,7 @@ impl Registry {
             if !is_wanted || self.context.leases().is_none() {
                 return self.finish_drop(id);
             }
-            std::thread::sleep(RETRY);
+            blocking::sleep(RETRY);
         };
         match self.open_files(&described, false) {
             Ok(new) => {

@@ -1,0 +1,105 @@
+//! Apps that don't write: readers with and without the VFS, and clients that ask for outcomes.
+
+use super::app::{App, End, GRACE, WAIT};
+use super::check;
+use super::files::Files;
+use super::pairs::State;
+use super::world::{World, note};
+use crate::cluster::outcome::{self, Absent, TxnOutcome as Found};
+use crate::db::side_file::SideFile;
+use quire_vfs::gate::proto::{ReadGoal, Request, Response};
+use std::sync::Arc;
+use tokio::time::sleep;
+
+/// A reader without the VFS, which needs no node: it has a database open now and then.
+pub(crate) async fn read(world: Arc<World>, node: u64) {
+    while !world.judge.is_over() {
+        sleep(world.rng(|rng| rng.millis(5, 800))).await;
+        let name = if world.rng(|rng| rng.chance(500)) { super::MAIN } else { super::OTHER };
+        let path = world.database_path(node, name);
+        let is_there = path.exists() && !world.injuries().has_removed_files(node);
+        let Some(files) = is_there.then(|| Files::open(&world, path)).flatten() else { continue };
+        let time = world.rng(|rng| rng.millis(50, 1500));
+        tokio::select! {
+            biased;
+            () = world.apps_end(node) => {}
+            () = sleep(time) => {}
+        }
+        drop(files);
+    }
+}
+
+/// Asks nodes what became of transactions, as `/outcome` does.
+pub(crate) async fn ask(world: Arc<World>) {
+    while !world.judge.is_over() {
+        sleep(world.rng(|rng| rng.millis(2, 200))).await;
+        let (which, node, with_base) = world.rng(|rng| (rng.number(), rng.number(), rng.chance(500)));
+        let nodes = world.live_nodes();
+        let live = nodes.get(node as usize % nodes.len().max(1)).and_then(|id| world.live(*id));
+        let (Some(attempt), Some(live)) = (world.judge.some_attempt(which), live) else { continue };
+        let (node, database) = (live.node.clone(), live.node.registry().id_of(attempt.name));
+        drop(live);
+        if database.is_none() {
+            continue;
+        }
+        let base = with_base.then_some(attempt.base);
+        let world = world.clone();
+        node.clone().spawn(async move {
+            let said = outcome::find(&node, database, attempt.id, base).await;
+            note!(world, "node {} says of {}: {said:?}", node.id(), attempt.id);
+            match said {
+                Found::Logged { index, is_committed, .. } => {
+                    world.judge.answered(attempt.id, node.id(), is_committed.then_some(index));
+                }
+                Found::Absent(Absent { seen, doubt: None }) => {
+                    // Without a base, it speaks of the entries from there on.
+                    let since = seen.first().and_then(|(_, since)| *since);
+                    if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
+                        world.judge.answered(attempt.id, node.id(), None);
+                    }
+                }
+                Found::Absent(_) => {}
+            }
+        });
+    }
+}
+
+impl App {
+    /// Makes linearizable reads until the run is over.
+    pub(super) async fn read_fresh(self) {
+        while !self.world.judge.is_over() {
+            sleep(self.world.rng(|rng| rng.millis(20, 500))).await;
+            tokio::select! {
+                biased;
+                () = self.world.apps_end(self.node) => {}
+                _ = self.read_for_a_while() => {}
+            }
+        }
+    }
+
+    /// Each read must see everything that any node had applied when it began.
+    async fn read_for_a_while(&self) -> Result<(), End> {
+        let Some((mut stream, files)) = self.open().await? else { return Ok(()) };
+        let path = self.world.database_path(self.node, self.name);
+        let Ok(Some((id, _))) = SideFile::identify(&path) else { return Ok(()) };
+        let request = Request::Read { goal: ReadGoal::Newest, wait_ms: WAIT.as_millis() as u32 }.encode();
+        while !self.world.judge.is_over() && self.world.rng(|rng| rng.chance(900)) {
+            let least = self.world.model().history(id).newest().index;
+            let reading = self.world.enter(self.node, self.name, State::FreshRead);
+            let answer = self.ask(&mut stream, &request, WAIT + GRACE, "Read").await?;
+            drop(reading);
+            match answer {
+                Response::Reached { .. } => {
+                    let Some(pages) = files.pages() else { return Ok(()) };
+                    if let Err(why) = check::pages(&self.world, self.node, id, least, &pages) {
+                        self.world.fail_early(format!("STALE: a linearizable read of {why}"));
+                    }
+                }
+                Response::Refused(_) => {}
+                other => return self.odd("Read", &other),
+            }
+            sleep(self.world.rng(|rng| rng.millis(1, 400))).await;
+        }
+        Ok(())
+    }
+}

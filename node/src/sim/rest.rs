@@ -1,0 +1,90 @@
+//! Tells whether the nodes have come to rest, and how things stand if they don't.
+
+use super::world::{World, note};
+use super::{MAIN, Visit};
+use std::time::Duration;
+
+/// Has all nodes open all databases.
+pub(crate) async fn open_all(world: &World) {
+    for id in world.nodes() {
+        let Some(live) = world.live(id) else { continue };
+        for database in live.node.registry().ids() {
+            match tokio::time::timeout(Duration::from_secs(10), live.node.registry().open(database)).await {
+                Ok(Ok(_)) => {}
+                found => world.fail(format!("node {id} does not open database {database}: {found:?}")),
+            }
+        }
+    }
+}
+
+/// Whether each node that runs has all databases, and they can be read there.
+pub(crate) fn is_readable(world: &World) -> bool {
+    let readable = |id| {
+        let live = world.live(id)?;
+        Some(
+            live.node.is_ready()
+                && live.node.registry().faults().is_empty()
+                && live.node.registry().arriving().is_empty(),
+        )
+    };
+    world.live_nodes().into_iter().all(|id| readable(id) == Some(true))
+}
+
+/// Whether all nodes have applied and published everything that was ever committed. Nodes that were all restarted may lack the
+/// last entries alike, until they have a leader.
+pub(crate) fn is_at_rest(world: &World) -> bool {
+    let last = world.last_committed();
+    let states: Vec<_> = world.nodes().into_iter().map(|id| state(world, id)).collect();
+    let has_all = |state: &State| Some(state.0) == last;
+    let are_equal = states.iter().all(|state| state.is_some() && *state == states[0]);
+    let has_all = states[0].as_ref().is_some_and(has_all);
+    if are_equal && !has_all {
+        world.saw(Visit::LackingAlike);
+    }
+    are_equal && has_all
+}
+
+type State = (u64, Vec<(u64, u64, String)>);
+
+fn state(world: &World, id: u64) -> Option<State> {
+    let live = world.live(id)?;
+    if !live.node.registry().faults().is_empty() {
+        return None;
+    }
+    let mut databases = Vec::new();
+    for database in live.node.registry().open_ones() {
+        let status = database.status();
+        if !database.is_idle() {
+            return None;
+        }
+        databases.push((status.id, status.index, status.checksum));
+    }
+    Some((live.node.taken(), databases))
+}
+
+/// Notes how things stand.
+pub(crate) fn describe(world: &World) {
+    for id in world.nodes() {
+        let Some(live) = world.live(id) else {
+            note!(world, "node {id} is down");
+            continue;
+        };
+        let raft = live.node.raft_status();
+        note!(
+            world,
+            "node {id}: {:?}, term {}, leader {:?}, taken {}",
+            raft.state,
+            raft.term,
+            raft.leader,
+            live.node.taken()
+        );
+        for (name, why) in live.node.registry().faults() {
+            note!(world, "node {id}: {name}: {why}");
+        }
+        for database in live.node.registry().open_ones() {
+            if database.name == MAIN {
+                note!(world, "node {id}: {}", database.debug());
+            }
+        }
+    }
+}
