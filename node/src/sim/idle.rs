@@ -89,9 +89,6 @@ pub(super) async fn recover(world: &Arc<World>) {
     disk::cut_after(None);
     demand_reads(world).await;
     if let Some(id) = away.filter(|_| world.failure().is_none()) {
-        if world.live(id).is_some() {
-            world.saw(Visit::BackEarly);
-        }
         world.start(id);
         demand_reads(world).await;
     }

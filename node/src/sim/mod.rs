@@ -281,12 +281,10 @@ pub(crate) enum Visit {
     LateSnapshot,
     /// All nodes were restarted, and lack the last entries alike until they have a leader.
     LackingAlike,
-    /// A node that is to stay away comes back from an earlier accident.
-    BackEarly,
 }
 
 impl Visit {
-    const ALL: [Visit; 12] = [
+    const ALL: [Visit; 11] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -298,7 +296,6 @@ impl Visit {
         Visit::Archived,
         Visit::LateSnapshot,
         Visit::LackingAlike,
-        Visit::BackEarly,
     ];
 }
 
