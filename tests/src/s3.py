@@ -1,8 +1,8 @@
 """A small S3 server in memory. It checks signatures, lists a few objects at a time, and misbehaves as it is told.
 
 Its arguments are HOST:PORT, the key, the secret, its faults as JSON, and how many objects it lists at a time. `PUT
-/faults` changes the faults: each with how often it happens, such as 9 for every ninth time. `GET /uploads` names the
-files whose parts the server keeps, `GET /parts` the sizes of the parts that files were made of. `PUT /load` and `PUT
+/faults` changes the faults: each with how often it happens, such as 9 for every ninth time. `GET /uploads` has the
+ids of the uploads that are open, `GET /parts` the sizes of the parts that files were made of. `PUT /load` and `PUT
 /save` copy a bucket from and to a directory.
 """
 
@@ -32,6 +32,7 @@ FAULTS = {
     "deaf": "takes a request, does it, and breaks the connection without an answer",
     "plain": "doesn't know If-None-Match",
     "pages": "refuses files with pages",
+    "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
     "slow": "takes a second for each MiB",
 }
 
@@ -145,8 +146,7 @@ class Handler(BaseHTTPRequestHandler):
                     file = Path(told["directory"], name)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(found)
-        kept = [upload.key for upload in uploads.values()]
-        said = {"/uploads": kept, "/parts": made_of}.get(self.path, faults)
+        said = {"/uploads": list(uploads), "/parts": made_of}.get(self.path, faults)
         body = json.dumps(said).encode()
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
@@ -184,6 +184,8 @@ class Handler(BaseHTTPRequestHandler):
         if "uploads" in query or "partNumber" in query:
             return self.take_part(key, query, body)
         if "uploadId" in query:
+            if "stall" in faults:
+                return self.refuse(503, "SlowDown")
             upload = uploads.pop(query["uploadId"], None)
             if not upload:
                 return self.refuse(404, "NoSuchUpload")
@@ -211,8 +213,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def take_part(self, key: str, query: dict[str, str], body: bytes) -> None:
         if "uploads" in query:
-            number = str(next(numbers))
-            uploads[number] = Upload(key)
+            with lock:
+                if "stall" in faults and uploads:
+                    return self.refuse(503, "SlowDown")
+                number = str(next(numbers))
+                uploads[number] = Upload(key)
             text = f"<InitiateMultipartUploadResult><UploadId>{number}</UploadId></InitiateMultipartUploadResult>"
             return self.answer(200, text.encode())
         if query["partNumber"] == "2" and happens("forget"):

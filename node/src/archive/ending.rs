@@ -84,6 +84,8 @@ impl LastNode<'_> {
         let Err(why) = done else {
             return info!("all that was committed is archived");
         };
+        // Cancels uploads that still run, so that they can be aborted.
+        archive.end(Ending::Over(Err(why.clone())));
         let status = archive.status().unwrap_or_default();
         let why = status.error.unwrap_or(why);
         warn!(

@@ -45,16 +45,22 @@ impl S3 {
         assert_eq!(answer.status, 200, "{answer:?}");
     }
 
-    fn has_uploads(&self) -> bool {
-        get(&self.address, "/uploads").json() != json!([])
+    /// The ids of the uploads that the server has open.
+    fn uploads(&self) -> Vec<Value> {
+        serde_json::from_value(get(&self.address, "/uploads").json()).unwrap()
     }
 
-    /// Whether the node has noted uploads that go on.
-    fn has_notes(&self) -> bool {
-        let notes = std::fs::read_dir(self.dir.path().join("node/uploads"));
-        notes.is_ok_and(|mut notes| {
-            notes.any(|note| note.unwrap().path().extension() == Some("json".as_ref()))
-        })
+    fn has_uploads(&self) -> bool {
+        !self.uploads().is_empty()
+    }
+
+    /// The ids of the uploads that the node has noted.
+    fn noted_uploads(&self) -> Vec<Value> {
+        let notes = std::fs::read_dir(self.dir.path().join("node/uploads")).into_iter().flatten();
+        let paths = notes.map(|note| note.unwrap().path());
+        let complete = paths.filter(|path| path.extension() == Some("json".as_ref()));
+        let texts = complete.filter_map(|path| std::fs::read(path).ok());
+        texts.map(|text| serde_json::from_slice::<Value>(&text).unwrap()["upload"].take()).collect()
     }
 
     fn command(&self, program: &Path) -> Command {
@@ -212,10 +218,14 @@ fn uploads_that_a_node_did_not_finish_are_aborted() {
     store.start_node();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         store.await_archive();
-        store.tell("/faults", &json!({ "pages": 1 }));
+        // A node that dies before it has noted an upload can't abort it. So none ends or begins from the first one on.
+        store.tell("/faults", &json!({ "stall": 1 }));
         store.write(&rows(400));
-        // A node that dies before it has noted an upload can't abort it.
-        wait("an upload", || store.has_uploads() && store.has_notes()).unwrap();
+        let are_noted = || {
+            let (open, noted) = (store.uploads(), store.noted_uploads());
+            !open.is_empty() && open.iter().all(|upload| noted.contains(upload))
+        };
+        wait("an upload and its note", are_noted).unwrap();
         store.end_node(signal);
         assert_eq!(store.has_uploads(), signal == Signal::SIGKILL, "{signal}");
         store.tell("/faults", &json!({}));
