@@ -7,6 +7,7 @@
 //!   another page agrees with the number of transactions;
 //! - the files are sound, read by stock SQLite without the extension, and identical.
 
+use crate::breakpoint;
 use crate::chaos::net::Network;
 use crate::cluster::{NodeState as _, TestCluster, prove_same};
 use crate::hosts::{self, Program, rows};
@@ -326,6 +327,21 @@ impl Scene {
     pub fn app_by(&self, extension: &Path, node: u64) -> App {
         let mut app = App::start(extension, &self.journal, &[]);
         self.open(&mut app, node, 15);
+        app
+    }
+
+    /// An app that has run `sql` up to a fault point, and is stopped there until it gets SIGCONT.
+    pub fn app_stopped_at(&self, node: u64, point: &str, sql: &str) -> App {
+        let env = breakpoint::environment(point).unwrap();
+        let env: Vec<_> = env.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+        let mut app = self.app_with(node, &env, patience().as_secs());
+        app.tell(&format!("sql {sql}"));
+        self.test.wait(&format!("the app to stop at {point}"), || {
+            let lines = app.lines();
+            let has_ended = lines.iter().any(|line| line == "done" || line.starts_with("failed "));
+            assert!(!has_ended, "it has not reached {point}: {lines:?}\n{}", self.test.cluster.logs(15));
+            breakpoint::is_stopped(app.pid())
+        });
         app
     }
 

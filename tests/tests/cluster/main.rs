@@ -24,6 +24,7 @@ mod host_matrix;
 mod hosts;
 mod http;
 mod imports;
+mod integrity;
 mod judges;
 mod large;
 mod lost_disk;
