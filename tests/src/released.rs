@@ -1,5 +1,4 @@
-//! The programs of commit 427364e, which counts as released: what they left on disk, and they themselves beside today's,
-//! must go on working.
+//! The programs of the released commits: what they left on disk, and they themselves beside today's, must go on working.
 //!
 //! They are built from this repository's own history, once, under `target/released`, with the crates from elsewhere that
 //! today's build has compiled: by today's lock file and profiles, and with the features that today's programs have turned
@@ -13,24 +12,28 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
-/// The commit.
-pub const COMMIT: &str = "427364ea24b0bc75f35799104527814edddb4779";
+/// The released commits, oldest first.
+const COMMITS: [&str; 3] = [
+    "427364ea24b0bc75f35799104527814edddb4779",
+    "67ea524c6c53325ac0007b1b812f998dee1c8db5",
+    "ed28026b051df948d29977a6ae829f2d6028c389",
+];
 
-/// The released programs, with the fault points of the end-to-end tests. Where the repository's history is missing, says
-/// so and returns `None`: a copy of the sources, or of the newest commits alone, is no fault of the machine.
-pub fn released() -> Option<&'static Programs> {
-    static RELEASED: OnceLock<Option<Programs>> = OnceLock::new();
-    RELEASED.get_or_init(|| build().unwrap()).as_ref()
+/// The programs of the released commit whose hash begins with `prefix`, with the fault points of the end-to-end tests.
+/// Where the repository's history is missing, says so and returns `None`: a copy of the sources, or of the newest commits
+/// alone, is no fault of the machine.
+pub fn released(prefix: &str) -> Option<Programs> {
+    let commit = COMMITS.iter().find(|commit| commit.starts_with(prefix));
+    build(commit.unwrap_or_else(|| panic!("{prefix} is not a released commit"))).unwrap()
 }
 
-fn build() -> io::Result<Option<Programs>> {
+fn build(commit: &str) -> io::Result<Option<Programs>> {
     // `target/debug`, or `target/release`.
     let today = programs().quire.parent().unwrap();
-    let home = today.with_file_name("released").join(COMMIT).join(today.file_name().unwrap());
+    let home = today.with_file_name("released").join(commit).join(today.file_name().unwrap());
     std::fs::create_dir_all(&home)?;
-    // Another run of the tests may be at it.
+    // Another test may be building them.
     let turn = File::create(home.join("lock"))?;
     turn.lock()?;
     let built = Programs { quire: home.join("quire"), extension: home.join("libquire_vfs.so") };
@@ -43,8 +46,8 @@ fn build() -> io::Result<Option<Programs>> {
         std::fs::remove_dir_all(&scratch)?;
     }
     std::fs::create_dir_all(&source)?;
-    if let Err(why) = check_out(&source) {
-        eprintln!("skipped: commit {COMMIT} isn't in this repository's history: {why}");
+    if let Err(why) = check_out(commit, &source) {
+        eprintln!("skipped: commit {commit} isn't in this repository's history: {why}");
         return Ok(None);
     }
     let profile = target.join(today.file_name().unwrap());
@@ -79,12 +82,12 @@ fn build() -> io::Result<Option<Programs>> {
 }
 
 /// Puts the commit's files in a directory.
-fn check_out(directory: &Path) -> Result<(), String> {
+fn check_out(commit: &str, directory: &Path) -> Result<(), String> {
     let archive = directory.with_extension("tar");
     let mut git = Command::new("git");
     // A checkout that belongs to another user, as in containers, is this one all the same.
     git.args(["-c", "safe.directory=*", "-C"]).arg(crate::package_file(".."));
-    step(git.args(["archive", "--format=tar", "-o"]).arg(&archive).arg(COMMIT))?;
+    step(git.args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
     step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))
 }
 

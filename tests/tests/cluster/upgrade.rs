@@ -2,6 +2,7 @@
 //! have its extension loaded, and its nodes beside today's while a cluster is upgraded.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::integrity::{self, LargeCommit};
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{Members as _, NodeState as _, STEADY, TestCluster};
@@ -9,7 +10,7 @@ use quire_tests::crash::{App, DATABASE, Said, Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::released::released;
-use quire_tests::{Ends, programs};
+use quire_tests::{Ends, Programs, programs};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -148,7 +149,7 @@ fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
 #[test]
 #[ignore = "makes a golden file"]
 fn the_released_build_leaves_a_cluster() {
-    let released = released().unwrap();
+    let released = released("427364e").unwrap();
     let mut test = TestCluster::prepare(
         4,
         &["--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 64 --commit-timeout-ms 5000"],
@@ -241,13 +242,48 @@ fn acked_over_http(scene: &Scene, first: u64) -> usize {
     scene.said().acked.range(first..).count()
 }
 
-#[test]
-fn a_released_cluster_is_upgraded_node_by_node_under_writes() {
-    let Some(released) = released().filter(|_| have_app()) else { return };
-    let mut test = TestCluster::prepare(3, &["--commit-timeout-ms", "5000", "--checkpoint-mib", "1"]);
+/// Three nodes of a released build, and the tables that the apps write.
+fn start_released(released: &Programs, flags: &[&str]) -> Scene {
+    let mut test = TestCluster::prepare(3, flags);
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
     test.cluster.start().unwrap();
-    let mut scene = Scene::on(test);
+    Scene::on(test)
+}
+
+/// Restarts a node with today's build.
+fn upgrade(scene: &mut Scene, node: u64) {
+    scene.test.stop(node);
+    scene.test.node_mut(node).program.clone_from(&programs().quire);
+    scene.restart(node);
+}
+
+/// Runs these functions as tests with the programs of each released commit.
+macro_rules! for_each_release {
+    ($($test:ident),+) => {
+        for_each_release!(from_427364e = "427364e": $($test),+);
+        for_each_release!(from_67ea524 = "67ea524": $($test),+);
+        for_each_release!(from_ed28026 = "ed28026": $($test),+);
+    };
+    ($module:ident = $commit:literal: $($test:ident),+) => {
+        mod $module {
+            $(#[test]
+            fn $test() {
+                if let Some(released) = super::released($commit).filter(|_| super::have_app()) {
+                    super::$test(&released);
+                }
+            })+
+        }
+    };
+}
+
+for_each_release!(
+    a_released_cluster_is_upgraded_node_by_node_under_writes,
+    an_app_with_the_released_extension_writes_on_todays_node,
+    snapshots_go_both_ways_between_a_released_node_and_todays
+);
+
+fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
+    let mut scene = start_released(released, &["--commit-timeout-ms 5000 --checkpoint-mib 1"]);
     // Apps are upgraded when they are started anew, before their node or after it.
     let mut apps: Vec<App> = (1..=3)
         .flat_map(|node| [(node, &released.extension), (node, &programs().extension)])
@@ -272,10 +308,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes() {
             let leader = scene.leader();
             let old: Vec<u64> = (1..=3).filter(is_released).collect();
             assert_eq!(old.len(), left);
-            let node = old.iter().copied().find(|id| *id != leader).unwrap_or(leader);
-            scene.test.stop(node);
-            scene.test.node_mut(node).program.clone_from(&programs().quire);
-            scene.restart(node);
+            upgrade(&mut scene, old.iter().copied().find(|id| *id != leader).unwrap_or(leader));
             more(&scene);
         }
     });
@@ -287,9 +320,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes() {
     println!("{} transactions, {} of them over HTTP", scene.check(), acked_over_http(&scene, first));
 }
 
-#[test]
-fn an_app_with_the_released_extension_writes_on_todays_node() {
-    let Some(released) = released().filter(|_| have_app()) else { return };
+fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs) {
     let scene = Scene::start(&[STEADY, "--part-kib", "64"]);
     for node in [scene.leader(), scene.followers()[0]] {
         let mut app = scene.app_by(&released.extension, node);
@@ -319,4 +350,110 @@ fn an_app_with_the_released_extension_writes_on_todays_node() {
         app.quit();
     }
     scene.check();
+}
+
+fn snapshots_go_both_ways_between_a_released_node_and_todays(released: &Programs) {
+    let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
+    let mut scene = start_released(released, &[STEADY, flags]);
+    // First node 3 comes back with today's build, to a released leader. Then it leads, and node 2 comes back as it was.
+    for (leader, follower, program) in [(1, 3, &programs().quire), (3, 2, &released.quire)] {
+        scene.test.make_leader(leader);
+        scene.test.stop(follower);
+        let mut app = scene.app(leader);
+        scene.must_write(&mut app);
+        // The follower's last chance to get that commit from the log goes.
+        let missed = scene.test.node(leader).database_status(DATABASE)["index"].as_u64().unwrap();
+        integrity::purge_log(&scene, missed);
+        scene.test.node_mut(follower).program.clone_from(program);
+        scene.restart(follower);
+        scene.check();
+        assert!(scene.test.node(follower).raft()["purged_index"].as_u64() >= Some(missed));
+
+        // It goes on from the snapshot, as a follower and as a writer.
+        scene.must_write(&mut app);
+        app.quit();
+        let mut app = scene.app(follower);
+        scene.must_write(&mut app);
+        app.quit();
+        scene.check();
+    }
+    for node in [1, 2] {
+        upgrade(&mut scene, node);
+    }
+    scene.check();
+}
+
+/// The follower of [`with_stale_replica`] that lacks a commit.
+const STALE: u64 = 3;
+
+/// A cluster of ed28026 in which a follower has lost its wal-index amid a large transaction. That build then skips the
+/// commit, and doesn't notice. Returns the checksum of the stale copy, too.
+fn with_stale_replica() -> Option<(Scene, String)> {
+    let released = released("ed28026").filter(|_| have_app())?;
+    let scene = start_released(&released, integrity::FLAGS);
+    scene.test.make_leader(1);
+    integrity::create_table(&scene);
+    let large = LargeCommit::begin(&scene, 1);
+    integrity::remove_wal_index(&scene, STALE);
+    large.finish();
+    assert_eq!(integrity::large_rows(&scene, 2), integrity::ROWS);
+    assert_eq!(integrity::large_rows(&scene, STALE), 0, "the released build has lost its fault");
+    let checksum = scene.test.node(STALE).database_status(DATABASE)["checksum"].as_str()?.to_owned();
+    Some((scene, checksum))
+}
+
+/// The stale copy was overruled, and is kept.
+fn assert_kept(scene: &Scene, checksum: &str) {
+    let kept = |node: u64| -> Vec<_> {
+        let files = std::fs::read_dir(scene.test.node(node).dir.join("db")).unwrap();
+        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.contains(".db.found-")).collect()
+    };
+    let name = format!("{DATABASE}.db.found-{checksum}");
+    assert_eq!([kept(1), kept(2), kept(STALE)], [vec![], vec![], vec![name.clone()]]);
+    let file = scene.test.node(STALE).dir.join("db").join(name);
+    assert_eq!(rows(&file, "PRAGMA integrity_check; SELECT count(*) FROM big"), ["ok", "0"]);
+}
+
+/// No write exposes the stale copy, and no other node is upgraded yet when it leads.
+#[test]
+fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
+    let Some((mut scene, checksum)) = with_stale_replica() else { return };
+    upgrade(&mut scene, STALE);
+    scene.test.make_leader(STALE);
+    for node in [1, 2] {
+        upgrade(&mut scene, node);
+    }
+    integrity::assert_everywhere(&scene);
+    integrity::lead_and_write(&scene, STALE);
+    integrity::assert_everywhere(&scene);
+    assert_kept(&scene, &checksum);
+}
+
+/// Its first commits as the leader made the released nodes take its copy for the right one.
+#[test]
+fn a_stale_replica_that_is_upgraded_and_written_at_once_rolls_nobody_back() {
+    let Some((mut scene, checksum)) = with_stale_replica() else { return };
+    upgrade(&mut scene, STALE);
+    integrity::lead_and_write(&scene, STALE);
+    for node in [1, 2] {
+        upgrade(&mut scene, node);
+    }
+    integrity::assert_everywhere(&scene);
+    assert_kept(&scene, &checksum);
+}
+
+/// It leads with the released build while the others are upgraded.
+#[test]
+fn a_stale_replica_that_is_upgraded_last_loses_no_commit() {
+    let Some((mut scene, checksum)) = with_stale_replica() else { return };
+    scene.test.make_leader(STALE);
+    for node in [1, 2, STALE] {
+        upgrade(&mut scene, node);
+    }
+    scene.test.make_leader(STALE);
+    integrity::assert_everywhere(&scene);
+    integrity::lead_and_write(&scene, STALE);
+    integrity::assert_everywhere(&scene);
+    assert_kept(&scene, &checksum);
 }
