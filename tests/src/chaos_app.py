@@ -47,4 +47,9 @@ def run(request):
 
 
 for line in sys.stdin:
-    os.write(1, (json.dumps(run(json.loads(line))) + "\n").encode())
+    request = json.loads(line)
+    answer = run(request)
+    # The database has got new files, and the error says what an app has to do.
+    if "open it again" in " ".join(reasons) and request["path"] in databases:
+        databases.pop(request["path"]).close()
+    os.write(1, (json.dumps(answer) + "\n").encode())

@@ -75,6 +75,8 @@ impl Lines {
 #[derive(Debug)]
 pub struct Replica {
     db: Connection,
+    /// The database that it copies.
+    name: &'static str,
     /// Lines of a transaction that goes on.
     parts: Vec<Value>,
     /// The last entry that it has.
@@ -97,13 +99,18 @@ fn sql(value: &Value) -> Sql {
 impl Replica {
     /// An empty file.
     pub fn new(path: &Path, index: u64) -> Replica {
-        Replica { db: Connection::open(path).unwrap(), parts: Vec::new(), index, count: 0 }
+        Replica { db: Connection::open(path).unwrap(), name: "main", parts: Vec::new(), index, count: 0 }
+    }
+
+    /// Has it copy another database than `main`.
+    pub fn of(self, name: &'static str) -> Replica {
+        Replica { name, ..self }
     }
 
     /// Takes what a node says, until it says no more or the copy has an entry.
     pub fn follow(&mut self, address: &str, until: &dyn Fn() -> Option<u64>) -> anyhow::Result<()> {
         self.parts.clear();
-        let mut lines = match Lines::open(address, &format!("from={}", self.index), &[])? {
+        let mut lines = match Lines::open(address, &format!("db={}&from={}", self.name, self.index), &[])? {
             Ok(lines) => lines,
             Err((status, why)) => bail!("{status}: {why}"),
         };
@@ -137,7 +144,8 @@ impl Replica {
     /// Compares all rows of a table with those of the cluster.
     pub fn prove(&self, address: &str, table: &str, order: &str) -> anyhow::Result<usize> {
         let sql = format!("SELECT * FROM {table} ORDER BY {order}");
-        let answer = post(address, "/db/query?level=strong", &json!([sql]).to_string()).json();
+        let path = format!("/db/query?db={}&level=strong", self.name);
+        let answer = post(address, &path, &json!([sql]).to_string()).json();
         let there = answer["results"][0]["values"].as_array().cloned().unwrap_or_default();
         let mut select = self.db.prepare(&sql)?;
         let count = select.column_count();

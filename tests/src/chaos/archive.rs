@@ -1,11 +1,12 @@
 //! The archive under chaos: its store fails at times ([`super::store`]), and one client counts. At the end, past states are restored by their
 //! entries and by times. `quire restore` proves each by its checksum, and the client's count must be in it.
 
+use super::idle::{IDLE, SELECT_COMMITS};
 use super::nodes::Nodes;
 use super::run::Shared;
 use super::store::Store;
 use super::web;
-use super::work::DATABASES;
+use super::work::{BANK, MAIN};
 use crate::hosts::rows;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -81,19 +82,8 @@ pub fn prove(
     seed: u64,
 ) -> anyhow::Result<()> {
     let (first, last) = counts.first().zip(counts.last()).context("nothing was counted")?;
-    wait("all to be archived", || {
-        let leader = nodes.leader().and_then(|id| nodes.cluster.node(id).ok());
-        let archive = leader.map(|node| node.store()["archive"].take()).unwrap_or_default();
-        archive["uploads"] == true && archive["index"].as_u64() >= Some(last.entry)
-    })?;
+    wait_archived(nodes, last.entry)?;
     let (mut rng, out) = (Rng::new(seed), dir.join("restored.db"));
-    let restore = |database: &str, at: &str| -> anyhow::Result<()> {
-        let mut command = Command::new(&crate::programs().quire);
-        command.args(["restore", "--from", &store.url(), "--db", database, "--at", at]);
-        let done = command.arg("--force").arg(&out).envs(store.environment()).output()?;
-        ensure!(done.status.success(), "{database} at {at}: {}", String::from_utf8_lossy(&done.stderr));
-        Ok(())
-    };
     for number in 0..restores {
         let count = rng.pick(counts);
         let time = first.done + AGREED + rng.below((last.done - first.done).max(1));
@@ -101,7 +91,7 @@ pub fn prove(
             0 => (count.entry.to_string(), (count.rows, count.rows)),
             _ => (rfc3339(time), at_time(counts, time)),
         };
-        restore(COUNTED, &at)?;
+        restore(store, COUNTED, &at, &out)?;
         let found = rows(&out, "SELECT count(*) FROM t");
         let found: u64 = found.first().context("a count")?.parse()?;
         ensure!(
@@ -109,8 +99,34 @@ pub fn prove(
             "{COUNTED} had {fewest} to {most} rows at {at}, restored are {found}"
         );
         // Any state of the others: its checksum is the proof.
-        restore(DATABASES[number % DATABASES.len()], &at)?;
+        restore(store, [MAIN, BANK, IDLE][number % 3], &at, &out)?;
     }
     println!("{restores} restores of {COUNTED} and of others, among {} states", counts.len());
+    Ok(())
+}
+
+/// Restores the newest state of the idle database. No later commit has exposed one that the uploader skipped.
+pub fn prove_idle(shared: &Shared, nodes: &Nodes, store: &Store) -> anyhow::Result<()> {
+    let last = nodes.cluster.nodes[0].database_status(IDLE)["index"].as_u64().context("no last entry")?;
+    wait_archived(nodes, last)?;
+    let out = shared.dir.join("restored.db");
+    restore(store, IDLE, &last.to_string(), &out)?;
+    let found = rows(&out, SELECT_COMMITS).iter().map(|id| id.parse()).collect::<Result<_, _>>()?;
+    shared.idle.check(&shared.idle.committed(), &found)
+}
+
+fn wait_archived(nodes: &Nodes, entry: u64) -> anyhow::Result<()> {
+    wait("all to be archived", || {
+        let leader = nodes.leader().and_then(|id| nodes.cluster.node(id).ok());
+        let archive = leader.map(|node| node.store()["archive"].take()).unwrap_or_default();
+        archive["uploads"] == true && archive["index"].as_u64() >= Some(entry)
+    })
+}
+
+fn restore(store: &Store, database: &str, at: &str, out: &Path) -> anyhow::Result<()> {
+    let mut command = Command::new(&crate::programs().quire);
+    command.args(["restore", "--from", &store.url(), "--db", database, "--at", at]);
+    let done = command.arg("--force").arg(out).envs(store.environment()).output()?;
+    ensure!(done.status.success(), "{database} at {at}: {}", String::from_utf8_lossy(&done.stderr));
     Ok(())
 }

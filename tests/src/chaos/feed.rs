@@ -1,5 +1,6 @@
 //! A client of the change feed: it copies a database from whichever node answers, and has every row in the end.
 
+use super::idle::IDLE;
 use super::nodes::Nodes;
 use super::run::Shared;
 use super::work::MAIN;
@@ -7,6 +8,7 @@ use crate::feed::Replica;
 use crate::retry;
 use anyhow::Context as _;
 use quire_raft::rng::Rng;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -40,5 +42,27 @@ pub fn prove(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
         replica.prove(&node.http, table, order)?;
     }
     println!("a copy of {MAIN} has followed {} transactions", replica.count);
+    Ok(())
+}
+
+/// Copies the idle database from the feed of each node, from the beginning. A node may say that it lacks changes, but
+/// must not skip them.
+pub fn prove_idle(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
+    let mut complete = 0;
+    for node in &nodes.cluster.nodes {
+        let mut replica = Replica::new(&dir.join(format!("replica-{IDLE}-{}.db", node.id)), 0).of(IDLE);
+        let last = node.database_status(IDLE)["index"].as_u64().context("no last entry")?;
+        let is_complete = retry(|| match replica.follow(&node.http, &|| Some(last)) {
+            Err(why) if why.to_string().starts_with("410: ") => Ok(false),
+            followed => followed.map(|()| true),
+        });
+        if is_complete.with_context(|| format!("node {}", node.id))? {
+            for table in ["commits", "payload", "filler"] {
+                replica.prove(&node.http, table, "id").with_context(|| format!("node {}", node.id))?;
+            }
+            complete += 1;
+        }
+    }
+    println!("{complete} of {} nodes have all changes of {IDLE}", nodes.cluster.nodes.len());
     Ok(())
 }

@@ -5,6 +5,8 @@
 //! clients ([`clients`], [`web`]) use the VFS and HTTP together and record what they did ([`history`]); the nemesis
 //! ([`nemesis`]) does the harm; [`run`] ends with all healed, and has the history checked ([`check`]).
 //!
+//! The nemesis also harms a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
+//!
 //! [`archive`] restores states of the past in the end, from a [`store`] that failed at times. [`feed`] has copied a database from its changes.
 //!
 //! [`single`] is a run of its own, for an app that runs on one node at a time.
@@ -16,7 +18,9 @@ pub mod check;
 pub mod clients;
 pub mod disk;
 pub mod feed;
+pub mod files;
 pub mod history;
+pub mod idle;
 pub mod links;
 pub mod nemesis;
 pub mod net;

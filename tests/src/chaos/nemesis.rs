@@ -1,27 +1,25 @@
 //! Brings the faults of a [`Step`] about, and heals them.
 
 use super::clients::Process;
+use super::files::{self, OfflineChange};
+use super::history::Outcome;
+use super::idle::LargeCommit;
 use super::links::Link;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, Whom};
 use super::run::Shared;
 use super::store::Store;
 use super::tally::Tally;
-use super::work::MAIN;
 use nix::libc::{EIO, ENOSPC};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 /// How long a node may end by a disk's fault, unless the fault goes sooner.
 const ENDS_WITHIN: Duration = Duration::from_secs(120);
 /// After a disk's fault has gone, its node may still end by what it met.
 const AFTERMATH: Duration = Duration::from_secs(30);
-const PAGE: usize = 4096;
 
 /// What a step has begun.
 #[derive(Debug)]
@@ -29,7 +27,9 @@ enum Begun {
     Nothing,
     Flap(u64),
     PausedApp(Process),
-    Corrupted,
+    Large(LargeCommit),
+    AbandonedLarge(LargeCommit),
+    OfflineChange(OfflineChange),
     Removing {
         id: u64,
         slot: usize,
@@ -53,12 +53,14 @@ pub struct Nemesis<'a> {
     store: &'a Store,
     /// The faults so far.
     pub tally: Tally,
+    /// Large transactions that were acknowledged, though they stood amid other faults.
+    pub large_commits: u64,
 }
 
 impl<'a> Nemesis<'a> {
     /// One who harms these nodes, these apps, and the archive's store.
     pub fn new(shared: &'a Shared, nodes: Nodes, apps: Vec<Process>, store: &'a Store) -> Nemesis<'a> {
-        Nemesis { shared, nodes, apps, store, tally: Tally::default() }
+        Nemesis { shared, nodes, apps, store, tally: Tally::default(), large_commits: 0 }
     }
 
     /// Runs one step: faults, their time, their end.
@@ -101,6 +103,9 @@ impl<'a> Nemesis<'a> {
         if fault.needs_network() && self.nodes.network.is_none() {
             anyhow::bail!("there is no network of our own");
         }
+        if fault.changes_files() && self.nodes.cluster.ids().len() < 3 {
+            anyhow::bail!("a repair needs a majority without that node");
+        }
         match *fault {
             Fault::Kill(whom) => {
                 let id = self.whom(whom)?;
@@ -140,7 +145,28 @@ impl<'a> Nemesis<'a> {
             }
             Fault::BadDisk(whom, count) => return self.fail(fault.kind(), whom, EIO, Some(count as i32)),
             Fault::FullDisk(whom) => return self.fail(fault.kind(), whom, ENOSPC, None),
-            Fault::Corrupt(whom, pick) => return self.corrupt(whom, pick),
+            Fault::Corrupt(whom, database, pick) => {
+                files::corrupt(&self.nodes, self.whom(whom)?, database, pick)?
+            }
+            Fault::CorruptAndRestart(whom, database, pick) => {
+                let id = self.whom(whom)?;
+                files::corrupt_and_end(&mut self.nodes, id, database, pick)?;
+            }
+            Fault::RemoveFile(whom, database, suffix) => {
+                files::remove(&self.nodes, self.whom(whom)?, database, suffix)?
+            }
+            Fault::OfflineChange(whom, pick) => {
+                let id = self.whom(whom)?;
+                return OfflineChange::make(self.shared, &mut self.nodes, id, pick).map(Begun::OfflineChange);
+            }
+            Fault::RollBack(pick, takes_new_copy) => {
+                let id = self.whom(Whom::Follower(pick))?;
+                let app = self.shared.slot_of(id).and_then(|slot| self.apps.get(slot));
+                let kill_app = || _ = app.map(|app| signal(app, Signal::SIGKILL));
+                files::roll_back(self.shared, &mut self.nodes, id, takes_new_copy, kill_app)?;
+            }
+            Fault::Large(whom, pick) => return self.large(whom, pick).map(Begun::Large),
+            Fault::AbandonedLarge(whom, pick) => return self.large(whom, pick).map(Begun::AbandonedLarge),
             Fault::Transfer => self.nodes.transfer()?,
             Fault::Replace(whom) => return self.remove(whom),
             Fault::Replica => {
@@ -186,30 +212,8 @@ impl<'a> Nemesis<'a> {
         Ok(Begun::Disk { id, kind, before })
     }
 
-    /// Changes bytes of a page that no client reads, where the file has it.
-    fn corrupt(&mut self, whom: Whom, pick: u64) -> anyhow::Result<Begun> {
-        let id = self.whom(whom)?;
-        let path = self.nodes.cluster.node(id)?.database(MAIN);
-        let file = File::options().read(true).write(true).open(&path)?;
-        let mut bytes = Vec::new();
-        (&file).read_to_end(&mut bytes)?;
-        let text = super::work::filler();
-        // An overflow page of the filler: a page number, then text to its end.
-        let inner = text.as_bytes().get(..PAGE / 2).unwrap_or_default();
-        let is_filler =
-            |page: &[u8]| (0..8).any(|shift| page[4 + shift..].starts_with(&inner[..PAGE / 2 - 8]));
-        let pages: Vec<usize> = bytes
-            .chunks_exact(PAGE)
-            .enumerate()
-            .filter(|(_, page)| is_filler(page))
-            .map(|(n, _)| n)
-            .collect();
-        anyhow::ensure!(!pages.is_empty(), "{} has no page of the filler", path.display());
-        let page = pages[pick as usize % pages.len()];
-        let at = page * PAGE + 100 + pick as usize % 3000;
-        let spoilt: Vec<u8> = bytes[at..at + 16].iter().map(|byte| !byte).collect();
-        file.write_all_at(&spoilt, at as u64)?;
-        Ok(Begun::Corrupted)
+    fn large(&self, whom: Whom, pick: u64) -> anyhow::Result<LargeCommit> {
+        LargeCommit::begin(self.shared, &self.nodes, self.whom(whom)?, pick)
     }
 
     fn remove(&mut self, whom: Whom) -> anyhow::Result<Begun> {
@@ -223,6 +227,7 @@ impl<'a> Nemesis<'a> {
     fn heal(&mut self, begun: Vec<Begun>) -> anyhow::Result<()> {
         self.store.heal()?;
         self.nodes.heal()?;
+        let mut offline_change = None;
         for what in begun {
             match what {
                 Begun::Nothing | Begun::Flap(_) => {}
@@ -232,12 +237,13 @@ impl<'a> Nemesis<'a> {
                         self.tally.in_vain(kind, "no operation met it");
                     }
                 }
-                // Also without this it would be found, within the hour.
-                Begun::Corrupted => {
-                    if let Some(id) = self.nodes.up().first() {
-                        let _ = self.nodes.ask(*id, "POST", "/verify?scrub", "", Duration::from_secs(20));
+                Begun::Large(large) => {
+                    if matches!(large.finish(self.shared)?, Outcome::Done(_)) {
+                        self.large_commits += 1;
                     }
                 }
+                Begun::AbandonedLarge(large) => large.abandon(self.shared),
+                Begun::OfflineChange(change) => offline_change = Some(change),
                 Begun::Removing { id, slot } => self.replace(id, slot)?,
                 Begun::Replica(id) => {
                     self.nodes
@@ -246,7 +252,7 @@ impl<'a> Nemesis<'a> {
                 }
             }
         }
-        Ok(())
+        offline_change.map_or(Ok(()), |change| change.check(&mut self.nodes))
     }
 
     /// Removes a member, which may have been removed already, and its process.

@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 const TICK: Duration = Duration::from_millis(150);
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
-                     --lease-timeout-ms 3000 --catch-up-ms 5000 --scrub-rate-mib 64 --changes main";
+                     --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
 
-/// By which runs differ beside their faults: some have transactions travel in parts.
-const VARIANTS: [&[&str]; 3] =
-    [&[], &["--part-kib", "8"], &["--part-kib", "64", "--election-timeout-ms", "1000"]];
+/// By which runs differ beside their faults: the size of a part in KiB, and further flags. With the smallest size, many
+/// transactions of the clients travel in parts, too.
+const VARIANTS: [(u64, &[&str]); 3] = [(256, &[]), (8, &[]), (64, &["--election-timeout-ms", "1000"])];
 
 /// The nodes.
 #[derive(Debug)]
@@ -41,10 +41,13 @@ pub struct Nodes {
     disks: BTreeMap<u64, Disk>,
     dir: PathBuf,
     shim: Option<PathBuf>,
+    part_kib: u64,
     variant: &'static [&'static str],
     /// Flags and environment that all nodes are started with beside that.
     flags: Vec<String>,
     environment: Vec<(String, String)>,
+    /// Whether a writer loses its turn after 3 s. If not, a stopped app keeps it through a step, as by default.
+    pub has_lease_timeout: bool,
     /// Which were killed, and are to be started.
     pub down: BTreeSet<u64>,
     /// Which have a SIGSTOP.
@@ -80,14 +83,17 @@ impl Nodes {
         // In a namespace nobody else is on loopback.
         let ip = if network.is_some() { Ipv4Addr::LOCALHOST.into() } else { own_address() };
         let cluster = LocalCluster::on(ip, program, dir, 0)?;
+        let (part_kib, variant) = VARIANTS[(seed % VARIANTS.len() as u64) as usize];
         Ok(Nodes {
             cluster,
             network,
             disks: BTreeMap::new(),
             dir: dir.to_owned(),
             shim,
-            variant: VARIANTS[(seed % VARIANTS.len() as u64) as usize],
+            part_kib,
+            variant,
             flags: Vec::new(),
+            has_lease_timeout: true,
             environment: Vec::new(),
             down: BTreeSet::new(),
             paused: BTreeSet::new(),
@@ -119,6 +125,10 @@ impl Nodes {
         let node = self.cluster.node_mut(id)?;
         let flags = FLAGS.split_whitespace().chain(self.variant.iter().chain(flags).copied());
         node.flags = flags.map(str::to_owned).chain(self.flags.iter().cloned()).collect();
+        node.flags.extend(["--part-kib".into(), self.part_kib.to_string()]);
+        if self.has_lease_timeout {
+            node.flags.extend(["--lease-timeout-ms".into(), "3000".into()]);
+        }
         if let Some(shim) = &self.shim {
             node.env = disk.environment(shim, &node.dir);
         }
@@ -140,8 +150,22 @@ impl Nodes {
         self.may_end.remove(&id);
         self.disks.remove(&id);
         // Its place in the network stays: what its kernel has to say to its clients must get through.
-        std::fs::remove_dir_all(dir)?;
+        std::fs::remove_dir_all(&dir)?;
+        let copy = Nodes::copy_of(&dir);
+        if copy.exists() {
+            std::fs::remove_dir_all(copy)?;
+        }
         Ok(())
+    }
+
+    /// Where an older copy of a node's directory is kept.
+    pub fn copy_of(dir: &Path) -> PathBuf {
+        dir.with_extension("copy")
+    }
+
+    /// The size of a large transaction's parts.
+    pub fn part_bytes(&self) -> u64 {
+        self.part_kib << 10
     }
 
     /// Starts a node, again or for the first time.
@@ -185,6 +209,18 @@ impl Nodes {
     pub fn stop(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.node(id)?.signal(Signal::SIGTERM)?;
         self.stopping.insert(id);
+        Ok(())
+    }
+
+    /// Ends a node by SIGKILL or SIGTERM, and returns when it has ended.
+    pub fn end(&mut self, id: u64, is_killed: bool) -> anyhow::Result<()> {
+        if is_killed {
+            self.kill(id)?;
+        } else {
+            self.stop(id)?;
+            self.wait_stopped();
+        }
+        ensure!(self.down.contains(&id), "node {id} has not ended");
         Ok(())
     }
 
@@ -296,8 +332,14 @@ impl Nodes {
     /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
     /// fences them rightly.
     fn look_for_strange_fences(&mut self) -> std::io::Result<()> {
-        const RIGHTLY: [&str; 4] =
-            ["changed or damaged", "changed while the node was down", "No space left", "Input/output error"];
+        const RIGHTLY: [&str; 6] = [
+            "changed or damaged",
+            "changed while the node was down",
+            "has not been repaired since",
+            "removed or renamed",
+            "No space left",
+            "Input/output error",
+        ];
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "log") {
@@ -346,10 +388,17 @@ impl Nodes {
     /// Proves that these databases are sound and the same on all nodes, once they have healed. No app may write.
     pub fn prove(&mut self, databases: &[&str]) -> anyhow::Result<()> {
         self.until("all nodes to be ready", |nodes| nodes.cluster.nodes.iter().all(LocalNode::is_ready))?;
-        let leader = self.cluster.wait_leader()?;
-        // The scrub finds and repairs damaged pages that no read has touched.
+        self.scrub()?;
+        prove_same(&self.cluster, databases)?;
+        self.reap();
+        Ok(self.look_for_strange_fences()?)
+    }
+
+    /// Has all nodes find and repair damaged pages that no read has touched, until their checksums agree.
+    pub fn scrub(&mut self) -> anyhow::Result<()> {
         let mut report = None;
         let same = self.until("damage to be repaired", |nodes| {
+            let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
             let patience = patience() / 6;
             let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, patience));
@@ -357,10 +406,7 @@ impl Nodes {
             report = Some(found);
             is_same
         });
-        same.with_context(|| format!("the last report: {report:#?}"))?;
-        prove_same(&self.cluster, databases)?;
-        self.reap();
-        Ok(self.look_for_strange_fences()?)
+        same.with_context(|| format!("the last report: {report:#?}"))
     }
 
     /// Who leads, as far as those know that answer.

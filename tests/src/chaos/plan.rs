@@ -1,6 +1,8 @@
 //! The schedule of a run: which faults, when, for how long, together with which others. It comes from the seed and
 //! nothing else; who leads at that moment is the cluster's affair.
 
+use super::idle::IDLE;
+use super::work::MAIN;
 use quire_raft::rng::Rng;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -48,7 +50,19 @@ pub enum Fault {
     /// Writes fail with ENOSPC.
     FullDisk(Whom),
     /// Bytes of a database file change behind the node's back.
-    Corrupt(Whom, u64),
+    Corrupt(Whom, &'static str, u64),
+    /// The same, and the node restarts.
+    CorruptAndRestart(Whom, &'static str, u64),
+    /// The file of a database with this suffix is removed.
+    RemoveFile(Whom, &'static str, &'static str),
+    /// A stopped node's copy of the idle database is changed, while the others commit to it.
+    OfflineChange(Whom, u64),
+    /// A follower's directory is restored from an older copy; the copy is new, or that of the last time.
+    RollBack(u64, bool),
+    /// A large transaction on the idle database stands between two parts while the other faults last. Then it goes on.
+    Large(Whom, u64),
+    /// The same, but its app is killed.
+    AbandonedLarge(Whom, u64),
     /// The lead is handed over.
     Transfer,
     /// A member is removed, and a new one joins.
@@ -85,6 +99,12 @@ impl Fault {
             Fault::BadDisk(..) => "EIO",
             Fault::FullDisk(_) => "ENOSPC",
             Fault::Corrupt(..) => "corrupted page",
+            Fault::CorruptAndRestart(..) => "corrupted page and restart",
+            Fault::RemoveFile(..) => "removed file",
+            Fault::OfflineChange(..) => "offline change",
+            Fault::RollBack(..) => "directory restored from an older copy",
+            Fault::Large(..) => "large transaction",
+            Fault::AbandonedLarge(..) => "abandoned large transaction",
             Fault::Transfer => "leader transfer",
             Fault::Replace(_) => "member replaced",
             Fault::Replica => "read replica added and removed",
@@ -101,11 +121,37 @@ impl Fault {
             Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 1,
             Fault::Loss(_) | Fault::Delay(_) | Fault::Disorder => 2,
             Fault::Clock(..) => 3,
-            Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::Corrupt(..) => 4,
+            Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) => 4,
+            // In the lane of the disks, so that only one node's copies are bad at a time.
+            Fault::Corrupt(..)
+            | Fault::CorruptAndRestart(..)
+            | Fault::RemoveFile(..)
+            | Fault::OfflineChange(..)
+            | Fault::RollBack(..) => 4,
             Fault::Transfer | Fault::Replace(_) | Fault::Replica => 5,
             Fault::KillApp(_) | Fault::PauseApp(_) => 6,
             Fault::Store(_) => 7,
+            Fault::Large(..) | Fault::AbandonedLarge(..) => 8,
         }
+    }
+
+    /// When it begins within its step. Those that need a commit come before the faults that may prevent one.
+    fn rank(&self) -> u8 {
+        match self {
+            Fault::OfflineChange(..) | Fault::RollBack(..) => 0,
+            Fault::Large(..) | Fault::AbandonedLarge(..) => 1,
+            _ => 2,
+        }
+    }
+
+    /// Whether it changes a node's files.
+    pub fn changes_files(&self) -> bool {
+        self.lane() == 4 && !matches!(self, Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_))
+    }
+
+    /// Whether it is a large transaction.
+    pub fn is_large(&self) -> bool {
+        self.lane() == 8
     }
 
     /// Whether it needs a network of our own.
@@ -130,11 +176,15 @@ pub struct Step<F = Fault, L = Duration> {
 /// The endless schedule of a seed.
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
-    std::iter::repeat_with(move || Step {
-        faults: bag.draw(&mut rng, every, Fault::lane),
-        lasts: rng.millis(300, 3500),
-        rest: rng.millis(100, 1500),
-        settle: rng.below(3) == 0,
+    std::iter::repeat_with(move || {
+        let mut faults = bag.draw(&mut rng, every, Fault::lane);
+        // By chance alone, a copy would too seldom be replaced amid a large transaction.
+        if faults.iter().any(Fault::changes_files) && !faults.iter().any(Fault::is_large) && rng.below(3) > 0
+        {
+            faults.push(Fault::Large(Whom::Any(rng.below(1 << 20)), rng.below(1 << 20)));
+        }
+        faults.sort_by_key(Fault::rank);
+        Step { faults, lasts: rng.millis(300, 3500), rest: rng.millis(100, 1500), settle: rng.below(3) == 0 }
     })
 }
 
@@ -157,6 +207,16 @@ fn every(rng: &mut Rng) -> Vec<Fault> {
             Fault::KillApp(pick()),
             Fault::Store(pick()),
             Fault::Clock(Whom::Any(pick()), pick() as i64 % 200_000 - 100_000),
+            Fault::Large(Whom::Any(pick()), pick()),
+        ]);
+    }
+    for database in [MAIN, IDLE] {
+        let suffix = rng.pick(&["", "-wal", "-shm", "-quire"]);
+        let mut pick = || rng.below(1 << 20);
+        all.extend([
+            Fault::Corrupt(Whom::Any(pick()), database, pick()),
+            Fault::CorruptAndRestart(Whom::Any(pick()), database, pick()),
+            Fault::RemoveFile(Whom::Any(pick()), database, suffix),
         ]);
     }
     let mut pick = || rng.below(1 << 20);
@@ -170,7 +230,10 @@ fn every(rng: &mut Rng) -> Vec<Fault> {
         Fault::SlowDisk(Whom::Any(pick()), pick() % 80 + 5),
         Fault::BadDisk(Whom::Any(pick()), pick() % 3 + 1),
         Fault::FullDisk(Whom::Any(pick())),
-        Fault::Corrupt(Whom::Any(pick()), pick()),
+        Fault::RemoveFile(Whom::Follower(pick()), IDLE, "-shm"),
+        Fault::OfflineChange(Whom::Any(pick()), pick()),
+        Fault::RollBack(pick(), pick() % 2 == 0),
+        Fault::AbandonedLarge(Whom::Any(pick()), pick()),
         Fault::Replace(Whom::Any(pick())),
         Fault::Replica,
         Fault::PauseApp(pick()),
@@ -226,11 +289,14 @@ mod tests {
     fn every_kind_comes_soon_and_faults_of_a_step_go_together() {
         let steps: Vec<Step> = plan(3).take(40).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 24, "{kinds:#?}");
+        assert_eq!(kinds.len(), 30, "{kinds:#?}");
         for step in &steps {
             let lanes: BTreeSet<u8> = step.faults.iter().map(Fault::lane).collect();
             assert_eq!(lanes.len(), step.faults.len(), "{step:?}");
         }
         assert!(steps.iter().any(|step| step.faults.len() == 3));
+        let meet =
+            |faults: &[Fault]| faults.iter().any(Fault::is_large) && faults.iter().any(Fault::changes_files);
+        assert!(steps.iter().any(|step| meet(&step.faults)));
     }
 }

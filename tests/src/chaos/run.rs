@@ -5,15 +5,17 @@ use super::check::{self, Last};
 use super::clients::{self, Place, Process, Via};
 use super::feed;
 use super::history::History;
+use super::idle::{self, IDLE, Model};
 use super::nemesis::Nemesis;
 use super::nodes::Nodes;
-use super::plan::plan;
+use super::plan::{Fault, Step, plan};
 use super::store::Store;
 use super::tally::Tally;
 use super::work::{BANK, DATABASES, MAIN, schema};
 use crate::cluster::create;
 use crate::feed::Replica;
 use crate::hosts::rows;
+use crate::http::snapshot;
 use anyhow::{Context as _, ensure};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -49,6 +51,8 @@ pub struct Shared {
     pub dir: PathBuf,
     /// What was done.
     pub history: History,
+    /// What the idle database must contain.
+    pub idle: Model,
     places: Mutex<Vec<Option<Place>>>,
     violations: Mutex<Vec<String>>,
     phase: AtomicU64,
@@ -61,6 +65,7 @@ impl Shared {
             seed: config.seed,
             dir: dir.to_owned(),
             history: History::default(),
+            idle: Model::default(),
             places: Mutex::new(places),
             violations: Mutex::default(),
             phase: AtomicU64::new(0),
@@ -203,6 +208,8 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     let store = Store::start(dir.path(), config.seed, nodes.network.as_mut())?;
     nodes.archive_to(&store);
+    // With it, most large transactions are refused, as they stand for longer.
+    nodes.has_lease_timeout = config.seed.is_multiple_of(4);
     nodes.start_all(config.nodes)?;
     let places =
         nodes.cluster.ids().iter().map(|id| nodes.place(*id).map(Some)).collect::<anyhow::Result<_>>()?;
@@ -210,7 +217,12 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     for database in DATABASES {
         create(&nodes.cluster, database, &schema(database).into())?;
     }
+    create(&nodes.cluster, IDLE, &idle::schema().into())?;
     create(&nodes.cluster, COUNTED, &json!([archive::TABLE]))?;
+    // Only pages that are in a database file can be corrupted there.
+    for node in &nodes.cluster.nodes {
+        snapshot(&node.http, "");
+    }
     let mut vias: Vec<Via> =
         (0..config.nodes as usize).map(|slot| Via::Vfs { slot, process: Process::default() }).collect();
     let apps = vias.iter().filter_map(|via| match via {
@@ -221,24 +233,35 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     vias.extend((0..HTTP_CLIENTS).map(|_| Via::Http));
     let mut nemesis = Nemesis::new(&shared, nodes, apps, &store);
     let mut replica = Replica::new(&dir.path().join("replica.db"), 0);
-    let counts = std::thread::scope(|scope| {
+    let (counts, idle_reads) = std::thread::scope(|scope| {
         scope.spawn(|| feed::follow(&shared, &mut replica));
         let counts = scope.spawn(|| archive::count(&shared));
+        let idle_reads = scope.spawn(|| idle::watch(&shared));
         for (client, via) in vias.iter().enumerate() {
             let shared = &shared;
             scope.spawn(move || clients::run(shared, client, via));
         }
         harm(config, &shared, &mut nemesis);
         shared.ends.store(true, Ordering::Relaxed);
-        counts.join().unwrap_or_default()
+        (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
     });
+    println!(
+        "{idle_reads} reads of {IDLE} amid faults; {} large transactions have committed",
+        nemesis.large_commits
+    );
     let last = prove(&shared, &mut nemesis);
     if let Err(why) = feed::prove(&nemesis.nodes, &mut replica) {
         shared.violation(format!("the change feed: {why:#}"));
     }
+    if let Err(why) = feed::prove_idle(&nemesis.nodes, dir.path()) {
+        shared.violation(format!("the change feed of {IDLE}: {why:#}"));
+    }
     let restores = config.lasts.as_secs().saturating_sub(30).clamp(10, 500) as usize;
     if let Err(why) = archive::prove(&nemesis.nodes, (&store, dir.path()), &counts, restores, config.seed) {
         shared.violation(format!("the archive: {why:#}"));
+    }
+    if let Err(why) = archive::prove_idle(&shared, &nemesis.nodes, &store) {
+        shared.violation(format!("the archive of {IDLE}: {why:#}"));
     }
     let records = shared.history.records();
     match last {
@@ -285,9 +308,7 @@ fn harm(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
         nemesis.step(&step);
         nemesis.aftermath(&step);
         sleep(step.rest);
-        if step.settle
-            && let Err(why) = settle(shared, nemesis)
-        {
+        if let Err(why) = check_step(shared, nemesis, &step) {
             shared.violation(format!("after {step:?}: {why:#}"));
             return;
         }
@@ -297,15 +318,29 @@ fn harm(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
     }
 }
 
-/// Waits until writes get through again.
-fn settle(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<()> {
-    let goal = shared.history.done_writes() + 5;
-    nemesis.nodes.until("writes to get through", |_| shared.history.done_writes() >= goal)
+/// Checks what a step may have left behind. After a step that needs no check, the next one meets the nodes as they are.
+fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow::Result<()> {
+    let changes_files = step.faults.iter().any(Fault::changes_files);
+    if step.settle || changes_files || step.faults.iter().any(Fault::is_large) {
+        idle::check(shared, &mut nemesis.nodes)?;
+    }
+    if changes_files {
+        // Before the next fault hits another node's copy: a repair needs an intact one.
+        nemesis.nodes.scrub()?;
+        idle::check_filler(&mut nemesis.nodes)?;
+    }
+    if step.settle {
+        let goal = shared.history.done_writes() + 5;
+        nemesis.nodes.until("writes to get through", |_| shared.history.done_writes() >= goal)?;
+    }
+    Ok(())
 }
 
 /// Heals everything, and proves that nothing is lost and all are the same.
 fn prove(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<Last> {
-    let proven = nemesis.nodes.prove(&DATABASES);
+    let proven = idle::check(shared, &mut nemesis.nodes)
+        .and_then(|()| nemesis.nodes.prove(&[MAIN, BANK, IDLE]))
+        .and_then(|()| idle::check_filler(&mut nemesis.nodes));
     nemesis.nodes.wrong.drain(..).for_each(|why| shared.violation(why));
     proven?;
     let mut last = None;

@@ -31,7 +31,8 @@ pub const VALUES: u64 = 10_000_000;
 const LISTS: u64 = 5;
 const CELLS: u64 = 12;
 const CHARS: u64 = 4000;
-const FILLERS: u64 = 60;
+/// Rows of the [`filler`].
+pub const FILLERS: u64 = 60;
 
 /// Chance in here is the database's: what it writes is on all nodes the same.
 const BALLAST: &str =
@@ -42,20 +43,25 @@ pub fn filler() -> String {
     "filler. ".repeat((CHARS * 2 / 8) as usize)
 }
 
+/// The table of the filler, statement by statement.
+pub fn filler_schema() -> Vec<Value> {
+    let fill = format!(
+        "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < {FILLERS}) \
+         INSERT INTO filler SELECT i, ?1 FROM n"
+    );
+    vec![json!(["CREATE TABLE filler(id INTEGER PRIMARY KEY, body TEXT)"]), json!([fill, filler()])]
+}
+
 /// The tables, statement by statement.
 pub fn schema(database: &str) -> Vec<Value> {
     if database == MAIN {
-        let fill = format!(
-            "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < {FILLERS}) \
-             INSERT INTO filler SELECT i, ?1 FROM n"
-        );
-        return vec![
-            json!(["CREATE TABLE filler(id INTEGER PRIMARY KEY, body TEXT)"]),
-            json!([fill, filler()]),
+        let mut statements = filler_schema();
+        statements.extend([
             json!(["CREATE TABLE lists(k INTEGER PRIMARY KEY, vs TEXT NOT NULL)"]),
             json!(["CREATE TABLE cells(k INTEGER PRIMARY KEY, v INTEGER NOT NULL)"]),
             json!(["CREATE TABLE ballast(id INTEGER PRIMARY KEY, body BLOB)"]),
-        ];
+        ]);
+        return statements;
     }
     let accounts = format!(
         "WITH RECURSIVE n(i) AS (VALUES(0) UNION ALL SELECT i + 1 FROM n WHERE i < {ACCOUNTS} - 1) \
