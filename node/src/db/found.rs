@@ -156,7 +156,7 @@ impl Database {
         self.unresolved().map_or(Ok(true), |(pages, _)| kept::is_intact(&self.holder, self.page_size, pages))
     }
 
-    /// Sets the changed state aside. `None`: there is no change, or it fails the integrity check. Blocks.
+    /// Sets the changed state aside. `None`: there is no change, or it is corrupt. Blocks.
     pub(crate) fn keep_found(&self) -> Result<Option<PathBuf>, DbError> {
         let Some((pages, checksum)) = self.unresolved() else { return Ok(None) };
         // The same state gets the same name at the next start.

@@ -65,7 +65,7 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
     let ours = database.clone();
     match database.context.on_thread(move || ours.is_found_intact()).await {
         Ok(Ok(true)) => {}
-        Ok(Ok(false)) => return database.give_up_found("SQLite finds it damaged"),
+        Ok(Ok(false)) => return set_aside(database, "it fails the integrity check").await,
         Ok(Err(error)) => return database.give_up_found(&format!("it can't be checked: {error}")),
         Err(_) => return,
     }

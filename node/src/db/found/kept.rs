@@ -7,6 +7,7 @@ use crate::db::{DbError, scrub};
 use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
@@ -63,7 +64,7 @@ pub(crate) fn list(directory: &Path) -> BTreeMap<String, Vec<KeptFile>> {
 }
 
 /// Keeps the first `pages` of the database file, without the WAL, as `NAME.db.found-TAG`, unless that exists.
-/// `None`: they fail the integrity check.
+/// `None`: they are corrupt.
 pub(super) fn keep(
     holder: &Holder,
     size: PageSize,
@@ -72,29 +73,42 @@ pub(super) fn keep(
 ) -> Result<Option<PathBuf>, DbError> {
     let path = beside(holder.path(), &format!(".found-{tag}"));
     let rename = |part: &Path| std::fs::rename(part, &path).and_then(|()| sync_dir(&path));
-    let is_kept = path.exists() || with_checked_copy(holder, size, pages, &beside(&path, PART), rename)?;
+    let part = beside(&path, PART);
+    let is_kept =
+        path.exists() || with_checked_copy(holder, size, pages, &part, rename)? != Integrity::Corrupt;
     Ok(is_kept.then_some(path))
 }
 
 /// Whether the first `pages` of the database file pass the integrity check.
 pub(super) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
-    with_checked_copy(holder, size, pages, &beside(holder.path(), &format!(".found-check{PART}")), |_| Ok(()))
+    let part = beside(holder.path(), &format!(".found-check{PART}"));
+    Ok(with_checked_copy(holder, size, pages, &part, |_| Ok(()))? == Integrity::Intact)
 }
 
-/// Makes a temporary copy, and hands it to `take` if it passes the integrity check. Returns whether it did.
+/// What SQLite finds in a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Integrity {
+    Intact,
+    /// Rows violate constraints or differ from an index, or the file can't be checked. It may be its owner's work.
+    Doubtful,
+    /// Its structure is broken.
+    Corrupt,
+}
+
+/// Checks a temporary copy, and hands it to `take` unless it is corrupt.
 fn with_checked_copy(
     holder: &Holder,
     size: PageSize,
     pages: u32,
     part: &Path,
     take: impl FnOnce(&Path) -> io::Result<()>,
-) -> Result<bool, DbError> {
+) -> Result<Integrity, DbError> {
     let result = copy(holder, size, pages, part).and_then(|()| {
-        let is_intact = integrity_check(part)?;
-        if is_intact {
+        let integrity = integrity_check(part)?;
+        if integrity != Integrity::Corrupt {
             take(part).map_err(DbError::io(part, "renaming it"))?;
         }
-        Ok(is_intact)
+        Ok(integrity)
     });
     remove_if_there(part).map_err(DbError::io(part, "removing it"))?;
     result
@@ -116,23 +130,67 @@ fn copy(holder: &Holder, size: PageSize, pages: u32, to: &Path) -> Result<(), Db
     file.sync_all().map_err(io("syncing it"))
 }
 
-fn integrity_check(path: &Path) -> Result<bool, DbError> {
+fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let check = || -> rusqlite::Result<String> {
-        Connection::open_with_flags(path, flags)?.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
+    let open = || Connection::open_with_flags(path, flags);
+    let check = |opened: rusqlite::Result<Connection>, pragma: &str| {
+        match opened.and_then(|connection| connection.query_row(pragma, [], |row| row.get::<_, String>(0))) {
+            Ok(verdict) if verdict == "ok" => Ok(Some(Integrity::Intact)),
+            // SQLite reports faults of b-trees first, under this heading.
+            Ok(verdict) if verdict.starts_with("*** in database") => Ok(Some(Integrity::Corrupt)),
+            Ok(_) => Ok(Some(Integrity::Doubtful)),
+            Err(error) if scrub::is_damage(&error) => Ok(Some(Integrity::Corrupt)),
+            // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
+            Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(None),
+            Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
+        }
     };
-    match check() {
-        Ok(verdict) => Ok(verdict == "ok"),
-        Err(error) if scrub::is_damage(&error) => Ok(false),
-        // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
-        Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(true),
-        Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
+    if let Some(integrity) = check(open(), "PRAGMA integrity_check(1)")? {
+        return Ok(integrity);
     }
+    // The b-trees can be checked without the app's code, as long as its collations exist by name.
+    let with_stubs = open().and_then(|connection| {
+        connection
+            .collation_needed(|connection, name| connection.create_collation(name, |_, _| Ordering::Less))?;
+        connection.pragma_update(None, "ignore_check_constraints", true)?;
+        Ok(connection)
+    });
+    Ok(check(with_stubs, "PRAGMA quick_check(1)")?.unwrap_or(Integrity::Doubtful))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::FileExt;
+
+    fn database(dir: &Path, sql: &str) -> PathBuf {
+        let path = dir.join("a.db");
+        let connection = Connection::open(&path).unwrap();
+        connection.create_collation("own", |a, b| b.cmp(a)).unwrap();
+        connection.execute_batch(sql).unwrap();
+        path
+    }
+
+    /// A check that couldn't run counted as passed, so that corruption was committed on all nodes.
+    #[test]
+    fn a_file_with_a_collation_of_the_app_is_checked() {
+        let dir = tempfile::tempdir().unwrap();
+        let sql = "CREATE TABLE t(x); CREATE INDEX i ON t(x COLLATE own); INSERT INTO t VALUES ('a'), ('b');
+            CREATE TABLE u(k TEXT COLLATE own PRIMARY KEY) WITHOUT ROWID; INSERT INTO u VALUES ('a'), ('b')";
+        let path = database(dir.path(), sql);
+        assert_eq!(integrity_check(&path).unwrap(), Integrity::Intact);
+        File::options().write(true).open(&path).unwrap().write_all_at(&[0; 4096], 4096).unwrap();
+        assert_eq!(integrity_check(&path).unwrap(), Integrity::Corrupt);
+    }
+
+    /// The repair overwrote such a migration, and kept no copy.
+    #[test]
+    fn a_file_that_only_violates_a_constraint_is_not_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        let sql =
+            "CREATE TABLE t(x CHECK (x > 0)); PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES (0)";
+        assert_eq!(integrity_check(&database(dir.path(), sql)).unwrap(), Integrity::Doubtful);
+    }
 
     #[test]
     fn complete_copies_are_listed_with_their_command() {
