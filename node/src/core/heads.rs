@@ -209,6 +209,11 @@ impl Heads {
         self.table.heads.iter().filter(|(_, head)| !head.is_verified()).map(|(id, _)| *id).collect()
     }
 
+    /// Whether an entry after `index` was a transaction of this database, or a part of one.
+    pub fn is_written_after(&self, id: DbId, index: u64) -> bool {
+        self.recent.get(&id).is_some_and(|recent| recent.written > index)
+    }
+
     /// Verifies a head by the state that the members' replicas had from the entry `since` on. False: an entry
     /// after that may have changed the database, or the log hasn't come to that state yet.
     pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
@@ -241,7 +246,9 @@ impl Heads {
 
     /// Whether a committed transaction on the entry `base` would be remembered.
     pub fn reaches(&self, id: DbId, base: u64) -> bool {
-        self.get(id).is_some_and(|head| head.is_verified())
+        // An earlier base belongs to a dropped database of the same name.
+        base >= id.0
+            && self.get(id).is_some_and(|head| head.is_verified())
             && self.recent.get(&id).is_some_and(|recent| {
                 base >= recent.reach || recent.since.is_some_and(|since| since <= base.saturating_add(1))
             })

@@ -5,19 +5,24 @@
 //! state of their replicas, which every version tells at the start of a transfer. The state with the most votes
 //! wins; of two with as many, the later one, as a stale replica lacks a commit. It takes votes from a majority of
 //! the voters, so that one stale replica never decides.
+//!
+//! A leader of an earlier version doesn't notice that it is outvoted, and its next commits would overrule all other
+//! replicas. So it is asked to hand over first.
 
+use crate::cluster::{self, PeerRequest};
 use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::node::Node;
 use crate::transfer::{self, TransferError};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use quire_raft::NodeId;
 use quire_vfs::format::checksum::DbChecksum;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 /// How often the node checks for unverified heads. Without an upgrade there are none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,27 +78,27 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
         }
         return None;
     }
-    let (mut votes, mut voters) = (Vec::new(), 0);
-    let weight = |member| usize::from(status.voters.contains(&member));
+    let mut votes = BTreeMap::new();
     if let Ok(Ok(Some(database))) = timeout(VOTE_TIMEOUT, node.registry().open(id)).await
         && timeout(VOTE_TIMEOUT, database.caught_up()).await.is_ok()
         && let Some(vote) = database.vote()
     {
-        votes.push(vote);
-        voters += weight(node.id());
+        votes.insert(node.id(), vote);
     }
     let others = status.peers.keys().copied().filter(|peer| *peer != node.id());
     let probe = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.consensus(), id, peer, since));
     let ask = |peer| probe(peer).map(move |answer| (peer, answer));
     let mut answers: FuturesUnordered<_> = others.map(ask).collect();
     let (mut until, mut all_answered) = (since, true);
-    while winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len())
+    let leader = status.leader.filter(|leader| *leader != node.id());
+    let mut awaited = leader;
+    while (awaited.is_some() || winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len()))
         && let Some((peer, answer)) = answers.next().await
     {
+        awaited.take_if(|leader| *leader == peer);
         match answer {
             Ok(Ok(offer)) => {
-                votes.push((offer.position.index, offer.checksum));
-                voters += weight(peer);
+                votes.insert(peer, (offer.position.index, offer.checksum));
                 until = until.max(offer.as_of);
             }
             Ok(Err(TransferError::Refused { .. })) => {}
@@ -101,14 +106,26 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
         }
     }
     drop(answers);
-    let has_majority = 2 * voters > status.voters.len();
-    let ((last, checksum), _) =
-        winner(&votes).filter(|_| has_majority || all_answered && accepts_abstentions)?;
+    let voters: Vec<_> = votes.iter().filter(|(member, _)| status.voters.contains(member)).collect();
+    let has_majority = 2 * voters.len() > status.voters.len();
+    let (state, _) = winner(&votes).filter(|_| has_majority || all_answered && accepts_abstentions)?;
     // The votes are comparable if the log has no entry of this database between them.
     timeout(VOTE_TIMEOUT, node.wait_taken(until)).await.ok()?;
+    if let Some(leader) = leader.filter(|leader| votes.get(leader).is_some_and(|vote| *vote != state))
+        && !node.context().heads().is_written_after(id, since)
+    {
+        let to = voters.iter().find(|(_, vote)| **vote == state).map(|(member, _)| **member);
+        error!(
+            database = node.registry().name_of(id),
+            leader, to, "the leader's replica is outvoted; it has to hand over"
+        );
+        cluster::ask(node, leader, &PeerRequest::StepDown { to }, VOTE_TIMEOUT).await;
+        return None;
+    }
+    let (last, checksum) = state;
     node.machine().agree(id, since, last, checksum).then_some(())?;
     let database = node.registry().name_of(id);
-    if votes.iter().any(|vote| *vote != (last, checksum)) || last != seed {
+    if votes.values().any(|vote| *vote != state) || last != seed {
         warn!(database, here = seed, "the members' replicas differ; the one at entry {last} counts");
     } else {
         info!(database, index = last, "the members' replicas agree");
@@ -117,8 +134,8 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
 }
 
 /// The state that wins, and its votes.
-fn winner(votes: &[Vote]) -> Option<(Vote, usize)> {
-    let counted = votes.iter().map(|vote| (*vote, votes.iter().filter(|other| *other == vote).count()));
+fn winner(votes: &BTreeMap<NodeId, Vote>) -> Option<(Vote, usize)> {
+    let counted = votes.values().map(|vote| (*vote, votes.values().filter(|other| *other == vote).count()));
     counted.max_by_key(|((last, checksum), count)| (*count, *last, checksum.0))
 }
 
@@ -129,6 +146,7 @@ mod tests {
     #[test]
     fn one_replica_that_differs_never_wins_by_lacking_a_commit() {
         let [stale, healthy, forked] = [5, 8, 9].map(|last| (last, DbChecksum(last)));
+        let winner = |votes: &[Vote]| winner(&(1..).zip(votes.iter().copied()).collect());
         assert_eq!(winner(&[stale, healthy]), Some((healthy, 1)));
         assert_eq!(winner(&[healthy, stale, healthy]), Some((healthy, 2)));
         assert_eq!(winner(&[forked, healthy, healthy]), Some((healthy, 2)));

@@ -83,6 +83,10 @@ async fn give(
         }
         let view = database.wait_view()?;
         if !view.consistent {
+            // An offline change hides the pages, but not the replica's state, which is all that a probe asks for.
+            if ask.hashes == 0 && database.vote() == Some((view.position.index, view.checksum)) {
+                blocking::send(&frames, vec![offer(&view, as_of, view.pages).encode()]);
+            }
             return Err(refused("it is reading its log again".into()));
         }
         read_out(&database, &view, as_of, &theirs, peer, &frames)
@@ -91,6 +95,18 @@ async fn give(
         stream.send(frame).await?;
     }
     reading.await.unwrap_or(Err(TransferError::Stopping))
+}
+
+fn offer(view: &View, as_of: u64, differing: u32) -> Offer {
+    let &View { position, checksum, pages, .. } = view;
+    Offer {
+        page_size: view.page_size().get(),
+        position,
+        as_of: as_of.max(position.index),
+        checksum,
+        pages,
+        differing,
+    }
 }
 
 /// Reads the pages that differ, and sends them in frames.
@@ -108,14 +124,7 @@ fn read_out(
         theirs.get(at) != view.hashes.get(at)
     };
     let differing: Vec<PageNo> = (1..=view.pages).map(PageNo).filter(differs).collect();
-    let offer = Offer {
-        page_size: size.get(),
-        position: view.position,
-        as_of: as_of.max(view.position.index),
-        checksum: view.checksum,
-        pages: view.pages,
-        differing: differing.len() as u32,
-    };
+    let offer = offer(view, as_of, differing.len() as u32);
     let index = view.position.index;
     info!(
         database = database.name,

@@ -448,9 +448,12 @@ fn a_stale_replica_that_is_upgraded_and_written_at_once_rolls_nobody_back() {
 fn a_stale_replica_that_is_upgraded_last_loses_no_commit() {
     let Some((mut scene, checksum)) = with_stale_replica() else { return };
     scene.test.make_leader(STALE);
-    for node in [1, 2, STALE] {
+    for node in [1, 2] {
         upgrade(&mut scene, node);
     }
+    // Its next commits would overrule the others.
+    scene.test.wait("the stale leader to hand over", || scene.leader() != STALE);
+    upgrade(&mut scene, STALE);
     scene.test.make_leader(STALE);
     integrity::assert_everywhere(&scene);
     integrity::lead_and_write(&scene, STALE);

@@ -158,3 +158,12 @@ fn replicas_verify_a_seed_only_if_nothing_was_written_meanwhile() {
     assert!(heads.agree(DB, 9, 7, DbChecksum(7)));
     assert_eq!((heads.unverified(), heads.reaches(DB, 5), heads.reaches(DB, 7)), (vec![], false, true));
 }
+
+/// After a restart, a commit to a dropped database was reported as never in the log.
+#[test]
+fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
+    let mut heads = created();
+    heads.create(at(1, 9), DbChecksum(1));
+    let again = restarted(&heads, 1);
+    assert_eq!((again.reaches(DbId(9), 5), again.reaches(DbId(9), 9)), (false, true));
+}
