@@ -1,4 +1,4 @@
-//! Chaos in its short form: a seed that stays and one by chance, or the one in `SEED`. The long form: docs/testing.md.
+//! Chaos in its short form: a seed that stays and one by chance (or by `QUIRE_SEED`), or the one in `SEED`. The long form: docs/testing.md.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::chaos::run::{Config, run};
@@ -21,8 +21,7 @@ fn nothing_is_lost_different_or_stuck() {
         return survives(seed, 60);
     }
     survives(1, 45);
-    let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_millis() as u64);
-    survives(clock, 30);
+    survives(quire_raft::rng::seed().wrapping_add(1), 30);
 }
 
 #[test]
