@@ -297,9 +297,7 @@ impl Database {
             if !self.copy(snapshot)? {
                 return Ok(false);
             }
-            if holds!(Newest) {
-                newest = self.state().applied.last();
-            }
+            newest = self.state().applied.last();
         }
         if newest > index && !self.is_fed(newest, patience) {
             return Ok(false);

@@ -464,3 +464,28 @@ async fn the_scrub_finds_damage_in_the_file_while_the_wal_still_has_the_page() {
     file.write_all_at(b"rot", SIZE.bytes() as u64 + 100).unwrap();
     assert!(scrub().await.is_some_and(|why| why.starts_with("page 2 is not what it was")));
 }
+
+/// SQLite doesn't copy a page that was written again since the checkpoint's snapshot. So the file lacks it, and must not be
+/// served after a restart before the log has brought that later entry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, database) = created(dir.path()).await;
+    let (path, described) = (database.path().to_owned(), database.summary().database);
+    drop((database, registry));
+    let flushed = watch::Sender::new(1);
+    let context = Arc::new(Context { flushed: OnceLock::from(flushed.subscribe()), ..Context::alone() });
+    let database = Arc::new(Database::open(context, &path, &described, false).unwrap());
+    let (old, new) = (pages(&path, 10), pages(&path, 20));
+    take_at(&database, 10, 1, &old);
+    database.settled().await;
+    // The checkpoint waits for the log between its snapshot and the copy.
+    let ours = database.clone();
+    let checkpoint = tokio::task::spawn_blocking(move || ours.checkpoint());
+    until("the checkpoint has its snapshot", || database.state().applied.dirty.is_empty()).await;
+    take_at(&database, 20, 10, &new);
+    database.settled().await;
+    flushed.send_replace(20);
+    assert!(checkpoint.await.unwrap().unwrap());
+    assert_eq!((database.stored().position, database.stored().target), (at(10), 20));
+}

@@ -193,8 +193,6 @@ pub(crate) enum Rule {
     Sync,
     /// What a checkpoint has copied is on the disk before it is put on record as durable.
     Checkpoint,
-    /// A file of which a checkpoint left out pages that were written again is not served before the log has brought them.
-    Newest,
     /// What was published is known to be committed after a restart.
     Memory,
     /// A checkpoint takes away nothing that the change feed has yet to read.
@@ -208,7 +206,7 @@ pub(crate) enum Rule {
 }
 
 impl Rule {
-    const ALL: [Rule; 14] = [
+    const ALL: [Rule; 13] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -217,7 +215,6 @@ impl Rule {
         Rule::GateLock,
         Rule::Sync,
         Rule::Checkpoint,
-        Rule::Newest,
         Rule::Memory,
         Rule::Fed,
         Rule::Head,

@@ -327,12 +327,6 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 }
 
 #[test]
-#[ignore = "searches hundreds of seeds, as none is known to notice it"]
-fn the_simulation_notices_pages_that_a_checkpoint_left_out() {
-    notices(1, &[Rule::Newest], &["DIFFERENT", "STALE", "fenced", "another past"]);
-}
-
-#[test]
 fn the_simulation_notices_copies_that_are_not_compared_with_their_head() {
     notices_with(1, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
