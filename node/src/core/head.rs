@@ -35,7 +35,7 @@ pub enum Rejection {
     Conflict,
     #[error("the leader changed after it was written")]
     LateTerm,
-    #[error("the parts before it are void")]
+    #[error("the parts before it are void, or it does not continue them")]
     BrokenRun,
 }
 

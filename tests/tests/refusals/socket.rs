@@ -272,7 +272,8 @@ fn whoever_breaks_the_protocol_harms_only_himself() {
     // A question for a transaction that never was.
     let mut thief = Raw::greeted(directory);
     let target = WalTarget { salts: Salts([1; 8]), frame: FrameNo(1) };
-    thief.send(&Request::Resolve { base: 1, target, id: TxnId([9; 16]) }.encode());
+    let base = test.node(1).database_status("app")["id"].as_u64().unwrap();
+    thief.send(&Request::Resolve { base, target, id: TxnId([9; 16]) }.encode());
     match thief.receive() {
         Some(Response::Outcome(Outcome::Refused(_))) => {}
         other => panic!("{other:?} in answer to Resolve"),
