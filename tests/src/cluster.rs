@@ -19,8 +19,29 @@ use std::path::Path;
 use std::process::ExitStatus;
 use tempfile::TempDir;
 
-/// Flags of a cluster whose leader stays, however busy the machine is.
-pub const STEADY: &str = "--heartbeat-ms 200 --election-timeout-ms 6000";
+/// Among a node's flags: keep the product's default timeouts, so that a silent leader is replaced within seconds. For
+/// tests that kill or isolate a leader, or are about elections. A busy machine may cause further elections.
+pub const QUICK_ELECTIONS: &str = "<quick-elections>";
+
+/// The arguments of a node with these flags, of which one text may have several.
+///
+/// By default the leader stays and commits wait for it, however busy the machine is. [`QUICK_ELECTIONS`] or an explicit
+/// election timeout turns that off.
+fn node_args(flags: &[&str]) -> Vec<String> {
+    let mut args: Vec<_> = flags.iter().flat_map(|flags| flags.split(' ')).collect();
+    // Zero-filling large segments keeps a shared disk busy for seconds.
+    let mut defaults = vec![["--log-segment-mib", "4"]];
+    if !args.contains(&QUICK_ELECTIONS) && !args.contains(&"--election-timeout-ms") {
+        defaults.extend([
+            ["--heartbeat-ms", "200"],
+            ["--election-timeout-ms", "6000"],
+            ["--commit-timeout-ms", "60000"],
+        ]);
+    }
+    defaults.retain(|[flag, _]| !args.contains(flag));
+    args.retain(|arg| *arg != QUICK_ELECTIONS);
+    args.into_iter().chain(defaults.into_iter().flatten()).map(str::to_owned).collect()
+}
 
 /// What tests ask of a node's process, and give it.
 pub trait NodeState {
@@ -34,7 +55,7 @@ pub trait NodeState {
     fn is_ready(&self) -> bool;
     /// Whether it leads.
     fn leads(&self) -> bool;
-    /// Sets the further flags of its next start.
+    /// Sets the further flags of its next start, with the defaults of [`TestCluster::prepare`].
     fn set_flags(&mut self, flags: &[&str]);
 }
 
@@ -60,7 +81,7 @@ impl NodeState for LocalNode {
     }
 
     fn set_flags(&mut self, flags: &[&str]) {
-        self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+        self.flags = node_args(flags);
     }
 }
 
@@ -106,16 +127,12 @@ pub fn own_address() -> IpAddr {
 }
 
 impl TestCluster {
-    /// Prepares nodes with these flags, of which one text may have several; none is started.
+    /// Prepares nodes with these flags, of which one text may have several; none is started. Their timeouts are so
+    /// long that a busy machine causes no election, unless the flags have [`QUICK_ELECTIONS`] or an election timeout.
     pub fn prepare(count: u64, flags: &[&str]) -> TestCluster {
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();
         let mut cluster = LocalCluster::on(own_address(), &programs().quire, dir.path(), count).unwrap();
-        let mut flags: Vec<_> = flags.iter().flat_map(|flags| flags.split(' ')).collect();
-        if !flags.contains(&"--log-segment-mib") {
-            // Zero-filling large ones keeps a shared disk busy for seconds.
-            flags.extend(["--log-segment-mib", "4"]);
-        }
-        cluster.nodes.iter_mut().for_each(|node| node.set_flags(&flags));
+        cluster.nodes.iter_mut().for_each(|node| node.set_flags(flags));
         TestCluster { cluster, dir }
     }
 
@@ -124,13 +141,6 @@ impl TestCluster {
         let mut test = TestCluster::prepare(count, flags);
         test.cluster.start().unwrap();
         test
-    }
-
-    /// The same, with a leader that stays and commits that wait for it, however busy the machine is.
-    pub fn steady(count: u64, flags: &[&str]) -> TestCluster {
-        let has_deadline = flags.iter().any(|flags| flags.contains("--commit-timeout-ms"));
-        let patient: &[&str] = if has_deadline { &[] } else { &["--commit-timeout-ms 60000"] };
-        TestCluster::start(count, &[&[STEADY], patient, flags].concat())
     }
 
     /// A node.

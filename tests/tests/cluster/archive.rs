@@ -6,7 +6,7 @@ use quire_node::cli::verify::verify;
 use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::Scene;
 use quire_tests::hosts::{skip, stock, uri};
 use quire_tests::http::{get, ok, post, snapshot};
@@ -102,7 +102,7 @@ impl Archived {
 /// The rows that were there after each entry, as the writer has counted them.
 #[test]
 fn each_transaction_is_restored_though_uploaders_die() {
-    let mut archived = Archived::start(&[]);
+    let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     let mut counts = Vec::new();
     for n in 1..=90 {
@@ -480,7 +480,7 @@ fn a_database_that_can_not_be_read_costs_the_others_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("archive");
     let url = format!("file://{}", folder.display());
-    let test = TestCluster::steady(1, &["--archive", &url]);
+    let test = TestCluster::start(1, &["--archive", &url]);
     let address = &test.node(1).http;
     let write = |database: &str, sql: &str| {
         let path = format!("/db/execute?db={database}&raft_index");
@@ -516,7 +516,7 @@ fn a_database_that_can_not_be_read_costs_the_others_nothing() {
 /// What had not been archived when the nodes ended was dated to their next start, and a clock that is ahead hid what came after it.
 #[test]
 fn transactions_keep_their_times_over_restarts() {
-    let mut archived = Archived::start(&[]);
+    let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
     let away = folder.with_extension("away");
@@ -551,7 +551,7 @@ fn transactions_keep_their_times_over_restarts() {
 /// Of two clocks the earlier one counted, even if it was behind the log. So the archive's time stood still for two hours.
 #[test]
 fn time_goes_on_with_one_clock_behind_and_one_node_down() {
-    let mut archived = Archived::start(&[]);
+    let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
     let test = &mut archived.scene.test;
     test.wait_applied("main");
@@ -573,7 +573,7 @@ fn time_goes_on_with_one_clock_behind_and_one_node_down() {
 /// What a leader uploads to a directory shortly before its machine loses power may be there by name, and be empty.
 #[test]
 fn a_file_that_was_lost_with_the_power_is_archived_again() {
-    let mut archived = Archived::start(&[]);
+    let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
     let record = folder.join("quire.json");
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");
@@ -615,7 +615,7 @@ fn a_file_that_was_lost_with_the_power_is_archived_again() {
 /// The next leader took its first transaction for one that lacks others before it, and archived only what came of several.
 #[test]
 fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_transaction() {
-    let mut archived = Archived::start(&[]);
+    let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     let leader = archived.scene.leader();
     ok(archived.address(leader), "/db/create?db=late", "");
     let record = Path::new(archived.url.strip_prefix("file://").unwrap()).join("quire.json");

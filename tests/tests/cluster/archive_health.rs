@@ -20,7 +20,7 @@ impl Archived {
     fn start(nodes: u64, flags: &[&str]) -> Archived {
         let dir = tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap();
         let url = format!("file://{}/archive", dir.path().display());
-        let test = TestCluster::steady(nodes, &[&["--archive", &url], flags].concat());
+        let test = TestCluster::start(nodes, &[&["--archive", &url], flags].concat());
         Archived { test, dir }
     }
 

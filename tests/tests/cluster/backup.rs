@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_node::dump;
 use quire_tests::admin::{quire, quire_fails, quire_json};
-use quire_tests::cluster::{STEADY, TestCluster};
+use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
@@ -96,7 +96,7 @@ fn databases_go_in_and_out() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[STEADY]);
+    let scene = Scene::start(&[]);
     let address = |node: u64| scene.test.node(node).http.clone();
     let (leader, follower) = (address(scene.leader()), address(scene.followers()[0]));
     let dir = tempfile::tempdir().unwrap();

@@ -34,7 +34,7 @@ fn everything_is_as_in_plain_sqlite() {
     if !Program::Apsw.is_here() || !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let databases = test.node(leader).database("app").parent().unwrap().to_owned();
     let extension = programs().extension.to_str().unwrap();

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::feed::{Lines, Replica};
 use quire_tests::http::{ok, post};
@@ -41,7 +41,8 @@ fn a_client_has_every_row_whichever_nodes_die() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
+    let mut scene =
+        Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
     let addresses: Vec<String> = (1..=3).map(|id| scene.test.node(id).http.clone()).collect();
     let dir = tempfile::tempdir().unwrap();
     let (end, mut replica) = (OnceLock::new(), Replica::new(&dir.path().join("copy.db"), 0));
@@ -101,7 +102,7 @@ fn a_client_has_every_row_whichever_nodes_die() {
 
 #[test]
 fn every_node_says_the_same_and_goes_on_after_a_restart() {
-    let mut test = TestCluster::steady(3, &["--changes main --checkpoint-mib 1"]);
+    let mut test = TestCluster::start(3, &["--changes main --checkpoint-mib 1"]);
     let addresses: Vec<String> = (1..=3).map(|id| test.node(id).http.clone()).collect();
     let address = &addresses[0];
     ok(address, "/db/create?db=main", "");
@@ -159,7 +160,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
 
 #[test]
 fn a_reader_that_reads_nothing_holds_up_nobody_and_is_told_what_is_gone() {
-    let test = TestCluster::steady(1, &["--changes main --changes-mib 1 --checkpoint-mib 1"]);
+    let test = TestCluster::start(1, &["--changes main --changes-mib 1 --checkpoint-mib 1"]);
     let address = &test.node(1).http;
     let first = write(address, "CREATE TABLE t(a)");
     let mut stalled = feed(address, "from=0");
@@ -193,7 +194,7 @@ fn a_reader_that_reads_nothing_holds_up_nobody_and_is_told_what_is_gone() {
 fn what_is_no_longer_kept_comes_from_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let archive = format!("--archive file://{}/archive", dir.path().display());
-    let test = TestCluster::steady(1, &["--changes main --changes-mib 1", &archive]);
+    let test = TestCluster::start(1, &["--changes main --changes-mib 1", &archive]);
     let address = &test.node(1).http;
     let mut written = vec![write(address, "CREATE TABLE t(a)")];
     for _ in 0..30 {
@@ -209,7 +210,7 @@ fn what_is_no_longer_kept_comes_from_the_archive() {
 
 #[test]
 fn a_node_without_a_feed_says_what_to_do() {
-    let test = TestCluster::steady(1, &["--changes other"]);
+    let test = TestCluster::start(1, &["--changes other"]);
     let address = &test.node(1).http;
     write(address, "CREATE TABLE t(a)");
     let (code, why) = Lines::open(address, "from=1", &[]).unwrap().unwrap_err();
@@ -231,7 +232,7 @@ fn purge(test: &TestCluster, id: u64, last: u64) {
 /// A node that was away for long gets the pages of a database, and no changes.
 #[test]
 fn a_node_that_was_away_has_another_one_answer_for_that_time() {
-    let mut test = TestCluster::steady(3, &[SMALL]);
+    let mut test = TestCluster::start(3, &[SMALL]);
     let away = test.followers()[0];
     let (there, back) = (test.node(test.leader()).http.clone(), test.node(away).http.clone());
     let mut written = vec![write(&there, "CREATE TABLE t(a)"), write(&there, "CREATE TABLE other(a)")];
@@ -272,7 +273,7 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
 /// It was told that there was nothing.
 #[test]
 fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
-    let test = TestCluster::steady(3, &[SMALL]);
+    let test = TestCluster::start(3, &[SMALL]);
     let (leader, still) = (test.leader(), test.followers()[0]);
     let (there, here) = (test.node(leader).http.clone(), test.node(still).http.clone());
     let first = write(&there, "CREATE TABLE t(a)");

@@ -37,7 +37,7 @@ fn transactions_that_read_first_fail_no_more_often_than_on_a_plain_file() {
         return;
     }
     const SCHEMA: &str = "CREATE TABLE stock(n); INSERT INTO stock VALUES (0)";
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let plain = test.dir.path().join("plain.db").display().to_string();
     let open = |load, database: &str| {
         let mut host = Host::start(Program::Python, load);

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::stock;
 use quire_tests::matrix::{MatrixHost, all_said, build_clients, until};
 use std::sync::mpsc::channel;
@@ -36,7 +36,7 @@ fn every_client_works_and_goes_on_when_the_leader_dies() {
     if built.is_empty() {
         return;
     }
-    let mut test = TestCluster::start(3, &[]);
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let mut hosts: Vec<_> = test.cluster.nodes.iter().map(|node| (node.id != leader, &node.http)).collect();
     hosts.sort();

@@ -53,7 +53,7 @@ fn the_console_in_a_browser() {
     };
     let guarded = guarded();
     let archive = tempfile::tempdir().unwrap();
-    let mut test = TestCluster::steady(3, &[&format!("--archive file://{}", archive.path().display())]);
+    let mut test = TestCluster::start(3, &[&format!("--archive file://{}", archive.path().display())]);
     let leader = test.leader();
     let mut command = driver;
     // The console of the leader, which dies.

@@ -235,7 +235,7 @@ fn all_that_sqlite_does_to_pages_ends_in_identical_files() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(3, &["--checkpoint-mib", "1"]);
+    let test = TestCluster::start(3, &["--checkpoint-mib", "1"]);
     let leader = test.leader();
     for is_older in [true, false] {
         for &(what, parameters, lines) in WORKLOADS {
@@ -283,7 +283,7 @@ fn logs_are_checkpointed_under_many_small_commits() {
     const COMMITS: u32 = 1000;
     // On a machine that is so busy that checkpoints come late.
     const MOST: u32 = 10 * COMMITS;
-    let test = &TestCluster::steady(3, &["--checkpoint-mib", "1", "--log-segment-mib", "1"]);
+    let test = &TestCluster::start(3, &["--checkpoint-mib", "1", "--log-segment-mib", "1"]);
     let leader = test.leader();
     // The header counts how often SQLite has started the log anew, which it does when all of it was checkpointed.
     let restarts = |name: &str, node: u64| {

@@ -5,7 +5,6 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::STEADY;
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::{step, was_killed};
 
@@ -25,7 +24,7 @@ fn apps_that_die_or_pause() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[STEADY]);
+    let scene = Scene::start(&[]);
     let mut watcher = scene.app(scene.leader());
     step("each fault point", || fault_points(&scene, &mut watcher));
     step("random kills", || random_kills(&scene, &mut watcher));

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::NodeState as _;
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use quire_tests::{is_long, retry, step, was_killed};
 use std::thread::sleep;
@@ -16,7 +16,7 @@ fn nodes_that_die_or_pause() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "3000"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000"]);
     step("the leader is killed under load", || leader_killed(&mut scene));
     step("a follower is killed under load", || follower_killed(&mut scene));
     step("fault points of a follower", || follower_points(&mut scene));
@@ -33,7 +33,7 @@ fn random_nodes_are_killed_under_load() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "3000"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000"]);
     let mut rng = Rng::new(seed());
     let mut apps: Vec<App> = (1..=3).map(|id| scene.app_with(id, &[], 1)).collect();
     for app in &mut apps {

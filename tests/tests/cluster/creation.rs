@@ -21,7 +21,7 @@ fn one_page_size_wins() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let mut winners = Vec::new();
     for round in 0..8 {
         winners.push(create(&test, &format!("same{round}")));
@@ -80,7 +80,7 @@ fn create(test: &TestCluster, name: &str) -> u32 {
 /// 7 of 20 first writes got 404: the node that was asked had yet to hear of the database.
 #[test]
 fn a_new_database_is_known_to_every_node_at_once() {
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let http = |node: usize| &test.cluster.nodes[node % 3].http;
     let one = |answer: &Answer| answer.json()["results"][0]["values"][0][0].clone();
     let levels = ["none", "weak", "auto", "strong", "linearizable"];

@@ -8,7 +8,7 @@ use quire_node::cli::local::LocalNode;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
-use quire_tests::cluster::NodeState as _;
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::{MAX_PATIENCE, http, is_long, patience, step};
 use serde_json::Value;
@@ -81,7 +81,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
         return;
     }
     // That all three vote in the end is the first half of it.
-    let mut scene = Scene::start_far(&[], FAR);
+    let mut scene = Scene::start_far(&[QUICK_ELECTIONS], FAR);
     if !scene.can_cut() {
         return;
     }
@@ -161,7 +161,7 @@ fn show(what: &str, mut seconds: Vec<f64>) {
 /// How long commits and reads take over a distance.
 fn times(delay: Duration) {
     const COUNT: usize = 50;
-    let scene = Scene::start_far(&[], delay);
+    let scene = Scene::start_far(&[QUICK_ELECTIONS], delay);
     assert!(scene.can_cut(), "needs root and /dev/net/tun");
     let (leader, follower) = (scene.leader(), scene.followers()[0]);
     let many = |one: &mut dyn FnMut() -> f64| (0..COUNT).map(|_| one()).collect();
@@ -191,7 +191,7 @@ fn times_of_failovers() {
         return;
     }
     const TRIALS: usize = 50;
-    let mut scene = Scene::start(&[]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
     let mut seconds = Vec::new();
     for _ in 0..TRIALS {
         let leader = scene.leader();
@@ -228,7 +228,7 @@ fn a_leader_stays_under_load_on_slow_disks() {
     }
     const LASTS: Duration = Duration::from_secs(600);
     const CHANGE: Duration = Duration::from_secs(5);
-    let mut scene = Scene::start(&[]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
     let dir = scene.test.dir.path().to_owned();
     let library = disk::build(&dir).unwrap();
     let mut disks = Vec::new();

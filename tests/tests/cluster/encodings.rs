@@ -10,7 +10,7 @@ use serde_json::json;
 /// Connections that the node keeps for HTTP had the encoding of what was there before, for 30 s and longer.
 #[test]
 fn a_database_may_be_replaced_by_one_of_another_encoding() {
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     test.leader();
     let nodes: Vec<String> = test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
     let dir = tempfile::tempdir().unwrap();

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use quire_tests::admin::quire_fails;
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::http::{get, ok, post};
 use quire_tests::receiver::Receiver;
 use quire_tests::{Owned, programs, retry, wait};
@@ -25,8 +25,8 @@ pub(crate) struct Shop {
 }
 
 impl Shop {
-    pub(crate) fn start(nodes: u64) -> Shop {
-        let shop = Shop { test: TestCluster::start(nodes, &["--changes", DATABASE]) };
+    pub(crate) fn start(nodes: u64, flags: &[&str]) -> Shop {
+        let shop = Shop { test: TestCluster::start(nodes, &[&["--changes", DATABASE], flags].concat()) };
         ok(shop.address(1), &format!("/db/create?db={DATABASE}"), "");
         shop.write("CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT)");
         shop
@@ -115,7 +115,7 @@ fn ids(transactions: &[Value]) -> Vec<u64> {
 
 #[test]
 fn each_change_comes_once_though_nodes_die() {
-    let mut shop = Shop::start(3);
+    let mut shop = Shop::start(3, &[QUICK_ELECTIONS]);
     let node = shop.test.followers()[0];
     let follower = shop.follow(node, &["--follow"]);
     follower.begin();
@@ -141,7 +141,7 @@ fn each_change_comes_once_though_nodes_die() {
 
 #[test]
 fn a_reader_without_nodes_waits_and_says_so_once() {
-    let mut shop = Shop::start(1);
+    let mut shop = Shop::start(1, &[]);
     let mut follower = shop.follow(1, &["-f"]);
     follower.begin();
     shop.test.kill(1);
@@ -155,7 +155,7 @@ fn a_reader_without_nodes_waits_and_says_so_once() {
 /// The node kept writing to deleted files, so readers got no changes until it restarted.
 #[test]
 fn readers_go_on_after_somebody_has_removed_the_files() {
-    let shop = Shop::start(1);
+    let shop = Shop::start(1, &[]);
     let remove = || std::fs::remove_dir_all(shop.test.node(1).dir.join("changes")).unwrap();
     let await_beginning = |gaps: u64| {
         let begun = retry(|| {
@@ -192,7 +192,7 @@ fn readers_go_on_after_somebody_has_removed_the_files() {
 /// It stayed until there was something to print.
 #[test]
 fn a_reader_ends_with_its_pipe() {
-    let shop = Shop::start(1);
+    let shop = Shop::start(1, &[]);
     let mut child = shop.command(1, &["--follow"]).spawn().unwrap();
     drop(child.stdout.take());
     wait("its end", || child.try_wait().unwrap().is_some()).unwrap();
@@ -201,7 +201,7 @@ fn a_reader_ends_with_its_pipe() {
 
 #[test]
 fn all_rows_come_first_and_none_is_missing_or_doubled() {
-    let shop = Shop::start(3);
+    let shop = Shop::start(3, &[]);
     shop.write("CREATE TABLE pair(a TEXT, b INT, v REAL, PRIMARY KEY (b, a)) WITHOUT ROWID");
     shop.write("INSERT INTO pair VALUES ('x', 1, 2)");
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1000 UNION ALL SELECT i + 1 FROM n WHERE i < 2999)";
@@ -234,7 +234,7 @@ fn all_rows_come_first_and_none_is_missing_or_doubled() {
 
 #[test]
 fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
-    let shop = Shop::start(3);
+    let shop = Shop::start(3, &[]);
     // Neither a failure nor a redirect means that it was received.
     let receiver = Receiver::start(|request| match request {
         0 => Some(302),
@@ -272,7 +272,7 @@ fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
 
 #[test]
 fn a_webhook_is_served_by_one_node_at_a_time() {
-    let mut shop = Shop::start(3);
+    let mut shop = Shop::start(3, &[QUICK_ELECTIONS]);
     let receiver = Receiver::start(|_| Some(200));
     let mut commands: BTreeMap<u64, Owned> = BTreeMap::new();
     for node in 1..=3 {

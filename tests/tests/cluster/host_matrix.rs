@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::stock;
 use quire_tests::matrix::{MatrixHost, all_said, build_hosts, until};
 use quire_tests::programs;
@@ -23,7 +23,7 @@ fn every_host_writes_and_reads_on_every_node_while_a_leader_dies() {
         return;
     }
     // A commit that is under way when its node dies is unknown only after this time.
-    let mut test = TestCluster::start(3, &["--commit-timeout-ms", "4000"]);
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms", "4000"]);
     let (tx, lines) = channel();
     let mut hosts: Vec<_> = built
         .into_iter()

@@ -30,7 +30,7 @@ fn what_hosts_write_on_the_leader_every_follower_shows() {
     if !programs.contains(&Program::Cli) {
         return;
     }
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let path = test.node(leader).database("app");
     let mut first = Host::open(programs[0], &path);
@@ -121,7 +121,7 @@ fn interactive_transactions_and_writers_that_are_refused() {
     if !programs.contains(&Program::Cli) {
         return;
     }
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let path = test.node(leader).database("app");
     let mut host = Host::open(programs[0], &path);

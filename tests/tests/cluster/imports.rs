@@ -53,7 +53,7 @@ fn utf_16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
 
 #[test]
 fn text_files_become_tables() {
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let address = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap().http.clone();
     let dir = tempfile::tempdir().unwrap();

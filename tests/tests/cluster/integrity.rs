@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use nix::sys::signal::Signal;
 use quire_tests::admin::quire_json;
 use quire_tests::breakpoint::is_stopped;
-use quire_tests::cluster::{NodeState as _, STEADY, TestCluster};
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{ok, post, snapshot};
@@ -18,8 +18,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 /// Small parts, and no timeout that ends the turn of a stopped app.
-pub(crate) const FLAGS: &[&str] =
-    &[STEADY, "--part-kib 64 --commit-timeout-ms 120000 --stopped-timeout-ms 600000"];
+pub(crate) const FLAGS: &[&str] = &["--part-kib 64 --commit-timeout-ms 120000 --stopped-timeout-ms 600000"];
 /// The log is purged as soon as nothing needs it.
 const SHORT_LOG: &str = "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
 /// Rows of the large transaction, 40 kB each.
@@ -248,7 +247,7 @@ fn abandon_large_transaction(on_leader: bool, restarts: bool) {
         return;
     }
     // A node that has died can't say that its app has, so the usual timeouts apply.
-    let mut scene = Scene::start(&[STEADY, "--part-kib 64 --commit-timeout-ms 60000", SHORT_LOG]);
+    let mut scene = Scene::start(&["--part-kib 64 --commit-timeout-ms 60000", SHORT_LOG]);
     create_table(&scene);
     let node = if on_leader { scene.leader() } else { scene.followers()[0] };
     let LargeCommit(app) = LargeCommit::begin(&scene, node);

@@ -142,7 +142,7 @@ fn they_judge_as_on_plain_files() {
     } else {
         (&[("main", "10"), ("orm", "10")], "1")
     };
-    let clusters = [TestCluster::steady(1, &[]), TestCluster::steady(3, &[])];
+    let clusters = [TestCluster::start(1, &[]), TestCluster::start(3, &[])];
     // On a plain file, on a node alone, and in both ways on a node that leads others.
     let [alone, leading] = [0, 1].map(|n| {
         let test: &TestCluster = &clusters[n];

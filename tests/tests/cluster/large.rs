@@ -2,7 +2,7 @@
 //! memory for all of one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use quire_tests::cluster::{STEADY, TestCluster};
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use quire_tests::hosts::{Host, Program};
 use quire_tests::memory::Peak;
@@ -63,7 +63,7 @@ fn a_large_transaction_is_one_for_everybody() {
         return;
     }
     // The log is kept, to be looked at in the end.
-    let scene = Scene::start(&[STEADY, "--log-retain-mib 4096"]);
+    let scene = Scene::start(&["--log-retain-mib 4096"]);
     let leader = scene.leader();
     let mut app = scene.app(leader);
     app.rows(TABLE).unwrap();
@@ -143,8 +143,7 @@ fn all_that_sqlite_does_to_pages_may_come_in_parts() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test =
-        TestCluster::steady(3, &["--part-kib", "8", "--checkpoint-mib", "1", "--log-segment-mib", "4"]);
+    let test = TestCluster::start(3, &["--part-kib", "8", "--checkpoint-mib", "1", "--log-segment-mib", "4"]);
     let leader = test.leader();
     for page_size in [512, 4096, 65536] {
         let name = format!("pages-{page_size}");
@@ -175,7 +174,7 @@ fn a_limit_is_kept_and_named() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &["--part-kib", "64", "--max-transaction-mib", "1"]);
+    let test = TestCluster::start(1, &["--part-kib", "64", "--max-transaction-mib", "1"]);
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
     host.sql(TABLE).unwrap();
     let why = host.sql(&insert(1, 20, 100_000)).unwrap_err();
@@ -195,7 +194,7 @@ fn whoever_dies_halfway_leaves_nothing() {
     if !have_app() {
         return;
     }
-    let flags = ["--part-kib", "64", "--checkpoint-mib", "4", "--commit-timeout-ms", "5000"];
+    let flags = [QUICK_ELECTIONS, "--part-kib", "64", "--checkpoint-mib", "4", "--commit-timeout-ms", "5000"];
     let mut scene = Scene::start(&flags);
     let mut app = scene.app(scene.leader());
     app.rows(TABLE).unwrap();

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_node::cli::local::LocalNode;
-use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::{step, was_killed};
 use std::time::{Duration, Instant};
@@ -55,7 +55,7 @@ fn a_voter_that_lost_its_disk_does_not_come_back() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "5000"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "5000"]);
     step("a read replica that lost its disk", || lost_replica(&mut scene));
     step("a follower with --join", || lost_follower(&mut scene));
     step("a quorum only with it", || no_quorum(&mut scene));
@@ -63,7 +63,7 @@ fn a_voter_that_lost_its_disk_does_not_come_back() {
 
 fn lost_replica(scene: &mut Scene) {
     let id = scene.test.cluster.add().unwrap();
-    scene.test.node_mut(id).set_flags(&["--log-segment-mib", "4", "--non-voter"]);
+    scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--non-voter"]);
     scene.test.start_node(id);
     scene.wait_ready(id);
     write_some(scene);
@@ -90,7 +90,7 @@ fn no_quorum(scene: &mut Scene) {
     scene.test.make_leader(2);
     let asks = node(scene, 3).raft.clone();
     scene.test.kill(1);
-    scene.test.node_mut(3).set_flags(&["--log-segment-mib", "4", "--join", &asks]);
+    scene.test.node_mut(3).set_flags(&[QUICK_ELECTIONS, "--join", &asks]);
     scene.test.start_node(3);
     scene.wait_ready(3);
     let mut app = scene.app_with(2, &[], 1);
@@ -115,7 +115,7 @@ fn a_first_node_that_lost_its_disk_stays_by_itself() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
     scene.test.make_leader(2);
     write_some(&scene);
     let join = node(&scene, 2).raft.clone();
@@ -139,7 +139,7 @@ fn a_first_node_that_lost_its_disk_stays_by_itself() {
     assert_eq!(node(&scene, 1).voters(), Some(vec![1]));
     // With --join it asks.
     lose_disk(&mut scene, 1);
-    scene.test.node_mut(1).set_flags(&["--log-segment-mib", "4", "--join", &join]);
+    scene.test.node_mut(1).set_flags(&[QUICK_ELECTIONS, "--join", &join]);
     is_refused(&mut scene, 1, "node id 1 is a voter");
 }
 
@@ -147,7 +147,8 @@ fn a_first_node_that_lost_its_disk_stays_by_itself() {
 fn together() -> TestCluster {
     let mut test = TestCluster::prepare(3, &[]);
     let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
-    let flags = ["--bootstrap-expect", "3", "--join", &all.join(","), "--log-segment-mib", "1"];
+    let flags =
+        [QUICK_ELECTIONS, "--bootstrap-expect", "3", "--join", &all.join(","), "--log-segment-mib", "1"];
     test.cluster.nodes.iter_mut().for_each(|node| node.set_flags(&flags));
     test
 }
@@ -211,7 +212,7 @@ fn new_nodes_are_killed_once_they_are_admitted() {
         scene.check();
         // The same for one that joins.
         let id = scene.test.cluster.add().unwrap();
-        scene.test.node_mut(id).set_flags(&["--log-segment-mib", "1"]);
+        scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--log-segment-mib", "1"]);
         scene.test.start_with(id, Some(FAULT));
         scene.test.dies(id);
         scene.test.start_with(id, None);

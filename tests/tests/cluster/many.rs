@@ -83,7 +83,7 @@ fn more_databases_than_are_kept_open() {
     };
     let most = size.most.to_string();
     let flags = ["--max-open-databases", &most, "--idle-timeout-ms", "1000", "--http-threads", "2"];
-    let mut test = TestCluster::steady(3, &flags);
+    let mut test = TestCluster::start(3, &flags);
     let before: Vec<_> = (1..=3).map(|node| cost(&test, node)).collect();
     step("create", || {
         in_parallel(size.databases, |n| {
@@ -132,7 +132,7 @@ fn a_member_with_few_descriptors_joins_many_databases() {
     let databases = if is_long("QUIRE_MANY") { 2000 } else { 200 };
     let keep = ["--max-open-databases", "8", "--idle-timeout-ms", "1000", "--http-threads", "2"];
     let purge = ["--log-segment-mib", "1", "--log-retain-mib", "0", "--checkpoint-mib", "1"];
-    let mut test = TestCluster::steady(1, &[&keep[..], &purge[..]].concat());
+    let mut test = TestCluster::start(1, &[&keep[..], &purge[..]].concat());
     step("create", || {
         in_parallel(databases, |n| {
             ok(&address(&test, 1), &format!("/db/create?db={}", name(n)), "");

@@ -4,7 +4,7 @@
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::admin::{quire, quire_fails, quire_json};
-use quire_tests::cluster::{Members as _, NodeState as _, TestCluster, own_address};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, own_address};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
@@ -30,7 +30,7 @@ fn write_some(scene: &Scene) {
 fn add(scene: &mut Scene, flags: &[&str]) -> u64 {
     let cluster = &mut scene.test.cluster;
     let id = cluster.add().unwrap();
-    let flags = [&["--log-segment-mib", "4", "--catch-up-ms", "1"], flags].concat();
+    let flags = [&[QUICK_ELECTIONS, "--catch-up-ms", "1"], flags].concat();
     cluster.node_mut(id).unwrap().set_flags(&flags);
     cluster.start_node(id).unwrap();
     id
@@ -59,7 +59,7 @@ fn members_come_move_and_go() {
         return;
     }
     // Nobody has caught up when an attempt to join gives up waiting for it.
-    let mut scene = Scene::start(&["--commit-timeout-ms", "3000", "--catch-up-ms", "1"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--catch-up-ms", "1"]);
     step("requests that make no sense", || bad_requests(&scene));
     step("a follower is removed", || follower_removed(&mut scene));
     step("a node joins", || joined(&mut scene));
@@ -73,7 +73,7 @@ fn members_come_move_and_go() {
 /// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
 #[test]
 fn a_node_names_the_leader_that_it_has_waited_for() {
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let asked = &test.node(1).http;
     for _ in 0..12 {
         let before = test.leader();
@@ -90,7 +90,7 @@ fn a_node_names_the_leader_that_it_has_waited_for() {
 /// Whoever tried an app on a second machine, and ended it there, had stopped the first one.
 #[test]
 fn of_two_nodes_either_may_stop() {
-    let mut test = TestCluster::prepare(2, &[]);
+    let mut test = TestCluster::prepare(2, &[QUICK_ELECTIONS]);
     for id in [1, 2] {
         // One that was still there asked for its vote again, got it, and ended.
         test.node_mut(id).env = vec![("QUIRE_LINGERS".into(), "1".into())];
@@ -127,7 +127,7 @@ fn addresses_change() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::start(1, &[]));
+    let mut scene = Scene::on(TestCluster::start(1, &[QUICK_ELECTIONS]));
     step("of a cluster of one", || moves(&mut scene, &[1]));
     // The only one that could commit the change doesn't know where the other is.
     add(&mut scene, &[]);
@@ -500,7 +500,8 @@ fn three_nodes_start_a_cluster_together() {
     for (round, order) in [[1, 2, 3], [3, 2, 1], [2, 3, 1]].into_iter().enumerate() {
         let mut test = TestCluster::prepare(3, &[]);
         let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
-        let flags = ["--bootstrap-expect", "3", "--join", &all.join(","), "--log-segment-mib", "1"];
+        let flags =
+            [QUICK_ELECTIONS, "--bootstrap-expect", "3", "--join", &all.join(","), "--log-segment-mib", "1"];
         test.cluster.nodes.iter_mut().for_each(|node| node.set_flags(&flags));
         for id in order {
             test.start_node(id);
@@ -564,7 +565,7 @@ fn one_name_stands_for_all_nodes() {
     for (node, ip) in test.cluster.nodes.iter_mut().zip((0..4).map(|_| own_address())) {
         node.raft = format!("{ip}:{port}");
         node.program.clone_from(&program);
-        node.flags = ["--join", &name].map(String::from).to_vec();
+        node.set_flags(&[QUICK_ELECTIONS, "--join", &name]);
         if node.id < 4 {
             node.flags.extend(["--bootstrap-expect", "3"].map(String::from));
             names += &format!("{ip} nodes.quire.test\n");

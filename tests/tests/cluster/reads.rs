@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, anyhow};
 use nix::sys::signal::Signal;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, uri};
 use quire_tests::retry;
 use quire_vfs::gate::lock::GateLock;
@@ -63,7 +63,7 @@ fn reads_are_as_new_as_they_are_asked_to_be() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
         return;
     }
-    let test = TestCluster::start(3, &["--commit-timeout-ms", "2000"]);
+    let test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms", "2000"]);
     let mut writer = write(&test, 1);
     let leader = test.leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();

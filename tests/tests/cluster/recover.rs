@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::{quire, quire_fails};
-use quire_tests::cluster::{Members as _, NodeState as _};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{Scene, have_app};
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ fn one_of_three_is_left() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "2000"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "2000"]);
     write_some(&scene, 10);
     scene.check();
     let survivor = 3;
@@ -92,6 +92,7 @@ fn one_of_three_is_left() {
     // Others join, under new ids.
     for _ in 0..2 {
         let id = scene.test.cluster.add().unwrap();
+        scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS]);
         scene.test.start_node(id);
     }
     let three = || scene.test.cluster.nodes.iter().all(|node| node.voters() == Some(vec![3, 4, 5]));

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Scene, have_app};
 use quire_tests::step;
 use serde_json::Value;
@@ -15,7 +15,7 @@ fn nodes_that_come_back() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "3000", "--checkpoint-mib", "1"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"]);
     step("nobody attached, no checkpoint", || nobody_attached(&mut scene, &[false, true]));
     step("an app attached", || app_attached(&mut scene));
     step("never older than before", || never_older(&mut scene));
@@ -31,7 +31,7 @@ fn nodes_that_come_back() {
 /// Each restart left warnings in the logs of all nodes, where nobody would have found a real one any more.
 #[test]
 fn a_healthy_restart_is_no_reason_for_a_warning() {
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     for node in [1, 2, 3] {
         test.stop(node);
         test.start_node(node);
@@ -48,7 +48,7 @@ fn a_healthy_restart_is_no_reason_for_a_warning() {
 /// write for as long as a silent connection lives.
 #[test]
 fn apps_of_other_nodes_write_once_a_killed_leader_is_back() {
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     let (leader, others) = test.roles();
     let app = test.open(others[0], "app");
     app.execute_batch("CREATE TABLE t(a)").unwrap();

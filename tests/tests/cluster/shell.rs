@@ -5,7 +5,7 @@
 mod https;
 mod import;
 
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::{programs, step};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -49,7 +49,7 @@ fn prints(address: &str, args: &[&str], input: &str) -> String {
 
 #[test]
 fn a_shell_on_three_nodes() {
-    let mut test = TestCluster::start(3, &[]);
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let address = test.node(leader).http.clone();
     let other = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap().http.clone();

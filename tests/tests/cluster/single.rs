@@ -4,6 +4,7 @@
 use anyhow::bail;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_tests::cluster::QUICK_ELECTIONS;
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::retry;
@@ -51,7 +52,7 @@ fn never_writes_on_two_nodes(python: &[&str]) {
     let app = Sort("apps").source("python/counter.py");
     let app = [python, &[app.to_str().unwrap()]].concat();
     let start = |scene: &Scene, node| Standby::start(scene.test.node(node), &["--restart"], &app);
-    let mut scene = Scene::start_apart(&[]);
+    let mut scene = Scene::start_apart(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
     for node in 1..=3 {
         all.push(start(&scene, node));
@@ -117,7 +118,7 @@ fn a_command_stands_by_while_its_node_starts_again() {
     }
     let app = Sort("apps").source("python/counter.py");
     let app = ["/usr/bin/python3", app.to_str().unwrap()];
-    let mut scene = Scene::start(&[]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
     for node in 1..=2 {
         all.push(Standby::start(scene.test.node(node), &["--restart"], &app));

@@ -97,7 +97,7 @@ impl Reader {
 /// `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
 #[test]
 fn a_checkpoint_on_request_waits_for_a_read_to_end() {
-    let test = TestCluster::steady(1, &["--log info,quire_node::db::checkpoint=debug"]);
+    let test = TestCluster::start(1, &["--log info,quire_node::db::checkpoint=debug"]);
     let (writer, reader) = (open(&test, 1), open(&test, 1));
     create(&writer);
     let begin_reading = || {
@@ -134,7 +134,7 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
 fn a_purge_on_request_spares_what_follows_a_transfer() {
     // On a busy machine, the transfer may end before the pause, or time out during it.
     let spared = retry(|| {
-        let mut test = TestCluster::steady(1, &[]);
+        let mut test = TestCluster::start(1, &[]);
         let writer = open(&test, 1);
         create(&writer);
         fill(&writer, 100);
@@ -276,7 +276,7 @@ fn wait_repaired(test: &TestCluster, node: u64, repairs: usize) {
 
 #[test]
 fn damaged_pages_are_found_and_fetched() {
-    let mut test = TestCluster::steady(3, SMALL);
+    let mut test = TestCluster::start(3, SMALL);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
     create(&writer);
@@ -361,7 +361,7 @@ fn damaged_pages_are_found_and_fetched() {
 /// A repair ends although others go on writing, and what they wrote meanwhile is not lost.
 #[test]
 fn repair_under_load() {
-    let test = TestCluster::steady(3, SMALL);
+    let test = TestCluster::start(3, SMALL);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
     create(&writer);
@@ -395,7 +395,7 @@ fn large_transactions_in_unbroken_sequence_do_not_make_the_wal_grow() {
     // With --checkpoint-mib 1 a WAL is long from 16 MiB on; some transactions of 3 MB were on their way, and on a busy disk
     // a writer that has waited for 10 s goes on. Without a bound, these would make 90 MB.
     const BOUND: u64 = 64 << 20;
-    let test = TestCluster::steady(1, SMALL);
+    let test = TestCluster::start(1, SMALL);
     create(&open(&test, 1));
     let mut wal = test.node(1).database(NAME).into_os_string();
     wal.push("-wal");

@@ -142,7 +142,7 @@ struct Place {
 
 impl Place {
     fn start(count: u64) -> Place {
-        let test = TestCluster::steady(count, &[]);
+        let test = TestCluster::start(count, &[]);
         let leader = test.leader();
         let db = test.node(leader).database("app").parent().unwrap().to_owned();
         Place { test, db }

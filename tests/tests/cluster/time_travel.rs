@@ -16,7 +16,7 @@ use std::process::Command;
 const COUNTS: &str = "SELECT kind || ' ' || count(*) FROM t GROUP BY kind";
 
 fn start(count: u64) -> TestCluster {
-    let test = TestCluster::steady(count, &[]);
+    let test = TestCluster::start(count, &[]);
     ok(&test.node(test.leader()).http, "/db/execute", r#"["CREATE TABLE t(kind)"]"#);
     insert(&test, "common", 3);
     test
@@ -168,7 +168,7 @@ fn a_node_with_commits_that_a_restored_cluster_lacks_stops_and_keeps_them() {
 fn a_replica_ahead_of_its_idle_leader_serves_no_fresh_reads() {
     let mut test = start(1);
     let replica = test.cluster.add().unwrap();
-    test.node_mut(replica).set_flags(&["--log-segment-mib", "4", "--non-voter"]);
+    test.node_mut(replica).set_flags(&["--non-voter"]);
     test.start_node(replica);
     test.wait("the replica to be ready", || serves(&test, replica, "/readyz?sync"));
     back_up(&test, 1);

@@ -5,7 +5,7 @@
 use crate::integrity::{self, LargeCommit};
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
-use quire_tests::cluster::{Members as _, NodeState as _, STEADY, TestCluster};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Said, Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
@@ -95,7 +95,7 @@ fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
     if !have_app() {
         return;
     }
-    let mut test = TestCluster::prepare(3, &["--log-segment-mib 1"]);
+    let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS, "--log-segment-mib 1"]);
     let unpacked = test.dir.path().join("unpacked");
     unpack(KILLED, &unpacked);
     std::fs::rename(unpacked.join("cluster.key"), test.dir.path().join("cluster.key")).unwrap();
@@ -152,7 +152,10 @@ fn the_released_build_leaves_a_cluster() {
     let released = released("427364e").unwrap();
     let mut test = TestCluster::prepare(
         4,
-        &["--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 64 --commit-timeout-ms 5000"],
+        &[
+            QUICK_ELECTIONS,
+            "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 64 --commit-timeout-ms 5000",
+        ],
     );
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
     test.cluster.start().unwrap();
@@ -283,7 +286,8 @@ for_each_release!(
 );
 
 fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
-    let mut scene = start_released(released, &["--commit-timeout-ms 5000 --checkpoint-mib 1"]);
+    let mut scene =
+        start_released(released, &[QUICK_ELECTIONS, "--commit-timeout-ms 5000 --checkpoint-mib 1"]);
     // Apps are upgraded when they are started anew, before their node or after it.
     let mut apps: Vec<App> = (1..=3)
         .flat_map(|node| [(node, &released.extension), (node, &programs().extension)])
@@ -321,7 +325,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
 }
 
 fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs) {
-    let scene = Scene::start(&[STEADY, "--part-kib", "64"]);
+    let scene = Scene::start(&["--part-kib", "64"]);
     for node in [scene.leader(), scene.followers()[0]] {
         let mut app = scene.app_by(&released.extension, node);
         scene.must_write(&mut app);
@@ -354,7 +358,7 @@ fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs)
 
 fn snapshots_go_both_ways_between_a_released_node_and_todays(released: &Programs) {
     let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
-    let mut scene = start_released(released, &[STEADY, flags]);
+    let mut scene = start_released(released, &[flags]);
     // First node 3 comes back with today's build, to a released leader. Then it leads, and node 2 comes back as it was.
     for (leader, follower, program) in [(1, 3, &programs().quire), (3, 2, &released.quire)] {
         scene.test.make_leader(leader);

@@ -24,7 +24,7 @@ fn every_sqlite_writes_what_it_writes_to_a_plain_file() {
     let sqlites = Sqlite::all();
     let transactions = if is_long("QUIRE_VERSIONS") { 400 } else { 25 };
     let mut rng = Rng::new(rng::seed());
-    let test = &TestCluster::steady(3, &["--checkpoint-mib 1"]);
+    let test = &TestCluster::start(3, &["--checkpoint-mib 1"]);
     let names: Vec<_> = std::thread::scope(|scope| {
         let running: Vec<_> = sqlites
             .iter()
@@ -60,7 +60,7 @@ fn connections_get_as_far_as_on_a_plain_file() {
     let sqlites = Sqlite::all();
     let steps = if is_long("QUIRE_VERSIONS") { 3000 } else { 200 };
     let mut rng = Rng::new(rng::seed());
-    let test = &TestCluster::steady(3, &[]);
+    let test = &TestCluster::start(3, &[]);
     std::thread::scope(|scope| {
         for (sqlite, node) in sqlites.iter().zip((1..=3).cycle()) {
             let seed = rng.below(u64::MAX);

@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_tests::Ends;
 use quire_tests::admin::quire;
-use quire_tests::cluster::{STEADY, TestCluster};
+use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{App, Scene, have_app};
 use quire_tests::hosts::{Host, Load, Program, uri};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -16,7 +16,7 @@ fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
         return;
     }
     const TIMEOUT: &str = "PRAGMA busy_timeout = 2000";
-    let test = TestCluster::steady(2, &["--lease-timeout-ms", "60000"]);
+    let test = TestCluster::start(2, &["--lease-timeout-ms", "60000"]);
     let leader = test.leader();
     let mut holder = Host::open(Program::Cli, &test.node(leader).database("app"));
     holder.sql("CREATE TABLE t(a)").unwrap();
@@ -58,7 +58,7 @@ fn a_long_transaction_commits_however_long_others_wait() {
         return;
     }
     // The writers below that give up do so after twice as long as a stopped app may keep its turn.
-    let test = TestCluster::steady(2, &["--stopped-timeout-ms", "3000"]);
+    let test = TestCluster::start(2, &["--stopped-timeout-ms", "3000"]);
     let leader = test.leader();
     let open = |node: u64| Host::open(Program::Cli, &test.node(node).database("app"));
     open(leader).sql("CREATE TABLE t(a)").unwrap();
@@ -97,7 +97,7 @@ fn a_stopped_app_gives_way() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[STEADY, "--stopped-timeout-ms", "2000"]);
+    let scene = Scene::start(&["--stopped-timeout-ms", "2000"]);
     for node in [scene.followers()[0], scene.leader()] {
         let mut asleep = scene.app(node);
         let mut other = scene.app(scene.followers()[1]);

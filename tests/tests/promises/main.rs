@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::quire_json;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::http::{get, ok, post};
 use quire_tests::powercut::run::{Config, run};
@@ -23,7 +23,7 @@ fn orders(file: &Path) -> BTreeSet<u64> {
 
 #[test]
 fn commits_outlive_a_killed_leader() {
-    let mut test = TestCluster::start(3, &[]);
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let follower = leader % 3 + 1;
     Host::open(Program::Cli, &test.node(leader).database("app")).sql(SCHEMA).unwrap();
@@ -53,7 +53,7 @@ fn commits_outlive_a_killed_leader() {
 
 #[test]
 fn a_commit_needs_a_quorum() {
-    let mut test = TestCluster::start(3, &["--commit-timeout-ms 2000"]);
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms 2000"]);
     let leader = test.leader();
     let file = test.node(leader).database("app");
     let mut app = Host::open(Program::Cli, &file);

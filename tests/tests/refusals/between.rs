@@ -91,7 +91,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
         return;
     }
     for nodes in [1, 3] {
-        let mut test = TestCluster::steady(nodes, &[]);
+        let mut test = TestCluster::start(nodes, &[]);
         let node = write_and_end(&mut test, End::Killed);
         assert_eq!(stock(&test.node(node).database("app"), COUNT).as_deref(), Ok("50"));
         goes_on(&mut test, node, (COUNT, "50"));
@@ -118,7 +118,7 @@ fn what_is_committed_while_no_node_runs_is_part_of_the_database() {
         (3, End::Killed, INSERT, COUNT, "51"),
     ];
     for (nodes, end, sql, query, expected) in cases {
-        let mut test = TestCluster::steady(nodes, &[]);
+        let mut test = TestCluster::start(nodes, &[]);
         let node = write_and_end(&mut test, end);
         stock(&test.node(node).database("app"), sql).unwrap();
         goes_on(&mut test, node, (query, expected));
@@ -132,7 +132,7 @@ fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
         return;
     }
     for end in [End::Stopped, End::Killed] {
-        let mut test = TestCluster::steady(1, &[]);
+        let mut test = TestCluster::start(1, &[]);
         let node = write_and_end(&mut test, end);
         let path = test.node(node).database("app");
         write_and_die(&path, &format!("{INSERT};\n{INSERT}"));
@@ -147,7 +147,7 @@ fn a_backup_that_is_copied_over_the_file_is_the_database() {
         return;
     }
     for (nodes, end) in [(1, End::Stopped), (1, End::Killed), (3, End::Stopped)] {
-        let mut test = TestCluster::steady(nodes, &[]);
+        let mut test = TestCluster::start(nodes, &[]);
         let node = write_and_end(&mut test, end);
         let path = test.node(node).database("app");
         let backup = path.with_file_name("backup");
@@ -164,7 +164,7 @@ fn another_database_in_the_place_of_the_file_is_kept() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(1, &[]);
+    let mut test = TestCluster::start(1, &[]);
     let node = write_and_end(&mut test, End::Stopped);
     let path = test.node(node).database("app");
     std::fs::remove_file(&path).unwrap();
@@ -193,7 +193,7 @@ fn nothing_that_owners_do_between_starts_loses_a_commit() {
     }
     const STEPS: u32 = 60;
     let mut rng = Rng::new(rng::seed());
-    let mut test = TestCluster::steady(1, &[]);
+    let mut test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     let [backup, aside] = ["backup", "aside"].map(|name| path.with_file_name(name));
     let mut app = Host::open(Program::Cli, &path);
@@ -301,7 +301,7 @@ fn what_is_written_to_a_file_while_other_nodes_go_on_is_kept_beside() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     let node = test.leader();
     let mut app = Host::open(Program::Cli, &test.node(node).database("app"));
     write_again(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");

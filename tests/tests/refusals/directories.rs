@@ -67,7 +67,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// A node with a database of some MiB, ended in order.
 fn stopped_node() -> (TestCluster, PathBuf) {
-    let mut test = TestCluster::steady(1, &["--log-segment-mib", "1"]);
+    let mut test = TestCluster::start(1, &["--log-segment-mib", "1"]);
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
     host.sql("CREATE TABLE t(a)").unwrap();
     for _ in 0..12 {

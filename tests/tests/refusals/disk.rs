@@ -3,7 +3,7 @@
 
 use quire_node::cli::local::LocalNode;
 use quire_tests::admin::quire;
-use quire_tests::cluster::{NodeState as _, STEADY, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::http::{get, snapshot};
 use serde_json::Value;
@@ -46,7 +46,8 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::prepare(3, &[STEADY, "--log-segment-mib 1 --checkpoint-mib 1"]);
+    let mut test =
+        TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1 --commit-timeout-ms 10000"]);
     // Only root may mount; whoever runs this as somebody else learns nothing from it.
     let is_root = nix::unistd::geteuid().is_root();
     let dir = test.node(1).dir.clone();
@@ -138,7 +139,7 @@ fn nodes_stop_while_a_vote_waits_for_room() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1"]);
+    let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS, "--log-segment-mib 1 --checkpoint-mib 1"]);
     let mut disks = Vec::new();
     for node in &mut test.cluster.nodes {
         match Small::mount(&node.dir, if node.id == 1 { 64 } else { 12 }) {
@@ -177,7 +178,7 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::prepare(1, &[STEADY]);
+    let mut test = TestCluster::prepare(1, &[]);
     let db = test.node(1).dir.join("db");
     let _small = match Small::mount(&db, 16) {
         Ok(small) => small,
@@ -238,7 +239,7 @@ fn a_transfer_waits_for_room() {
         return;
     }
     let flags = "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 256";
-    let mut test = TestCluster::steady(1, &[flags]);
+    let mut test = TestCluster::start(1, &[flags]);
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
     host.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, b)").unwrap();
     for n in 1..=30 {
@@ -248,7 +249,7 @@ fn a_transfer_waits_for_room() {
 
     let id = test.cluster.add().unwrap();
     let node = test.node_mut(id);
-    node.set_flags(&["--non-voter"].into_iter().chain(flags.split(' ')).collect::<Vec<_>>());
+    node.set_flags(&["--non-voter", flags]);
     let small = match Small::mount(&node.dir, 20) {
         Ok(small) => small,
         Err(why) if nix::unistd::geteuid().is_root() => return skip(&format!("can't mount a tmpfs: {why}")),

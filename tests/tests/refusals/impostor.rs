@@ -112,7 +112,7 @@ fn who_may_not_use_the_socket_is_told_so() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     Host::open(Program::Cli, &path).close();
     // Everybody may come as far as the socket.

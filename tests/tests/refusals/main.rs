@@ -50,7 +50,7 @@ fn a_node_that_is_dead_or_stopped_hangs_nobody() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(1, &["--commit-timeout-ms", "3000"]);
+    let mut test = TestCluster::start(1, &["--commit-timeout-ms", "3000"]);
     let path = test.node(1).database("app");
     let socket = path.with_file_name("quire.sock");
     let mut host = Host::open(Program::Cli, &path);
@@ -114,7 +114,7 @@ fn what_would_end_replication_is_refused() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     let mut host = Host::open(Program::Cli, &path);
     host.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();
@@ -198,7 +198,7 @@ impl Drop for Stray {
 /// An id that a member has: the newcomer ends, and says whose it is. The same member that comes twice is welcome.
 #[test]
 fn an_id_that_is_taken_is_refused() {
-    let mut test = TestCluster::steady(2, &["--log-segment-mib", "1"]);
+    let mut test = TestCluster::start(2, &["--log-segment-mib", "1"]);
     let key = test.dir.path().join("cluster.key");
     let taken = test.node(2).raft.clone();
     let stray = test.dir.path().join("stray");
@@ -237,7 +237,7 @@ fn a_node_with_another_key_never_joins() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(1, &[]);
+    let mut test = TestCluster::start(1, &[]);
     let key = test.dir.path().join("other.key");
     another_key(&key);
     let id = test.cluster.add().unwrap();

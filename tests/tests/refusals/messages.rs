@@ -20,7 +20,7 @@ fn said(args: &[&str]) -> String {
 
 #[test]
 fn commands_say_what_to_do() {
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let address = test.cluster.nodes[0].http.as_str();
     let dir = test.dir.path();
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
@@ -114,7 +114,7 @@ fn an_app_whose_driver_hides_the_log_learns_why() {
     if !Program::Python.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &["--max-transaction-mib", "1"]);
+    let test = TestCluster::start(1, &["--max-transaction-mib", "1"]);
     let path = test.node(1).database("app");
     let log = test.dir.path().join("app.log");
     let script = r#"
@@ -174,7 +174,7 @@ fn who_may_not_enter_the_directory_is_told_so() {
     if !Program::Cli.is_here() || !nix::unistd::geteuid().is_root() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("main");
     let extension = test.dir.path().join("libquire_vfs.so");
     std::fs::copy(&programs().extension, &extension).unwrap();

@@ -26,7 +26,7 @@ fn execute(test: &TestCluster, sql: &str) {
 
 /// A cluster with a database whose commits are all in the files. Returns the node to damage.
 fn bank(nodes: u64) -> (TestCluster, u64) {
-    let test = TestCluster::steady(nodes, &[]);
+    let test = TestCluster::start(nodes, &[]);
     let created = || http::post(&test.node(1).http, "/db/create?db=app", "").status == 200;
     test.wait("the database", created);
     for table in ["account", "flag", "note", "orders"] {
@@ -247,7 +247,7 @@ fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(1, &[]);
+    let mut test = TestCluster::start(1, &[]);
     write_and_end(&mut test, End::Stopped);
     let path = test.node(1).database("app");
     let other = path.with_file_name("other");

@@ -1,7 +1,7 @@
 //! Data directories in places that make trouble: mounted read-only for an app, of another user, with a long path.
 
 use super::directories::run;
-use quire_tests::cluster::{STEADY, TestCluster, another_key};
+use quire_tests::cluster::{TestCluster, another_key};
 use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::programs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -30,7 +30,7 @@ fn an_app_reads_where_it_may_not_write() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     let mut writer = Host::open(Program::Cli, &path);
     writer.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();
@@ -65,7 +65,7 @@ fn a_data_directory_may_have_a_long_path() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::prepare(3, &[STEADY]);
+    let mut test = TestCluster::prepare(3, &[]);
     // The first is one that had room for the socket, and none for the name under which it is made.
     let base = test.dir.path().as_os_str().len() + 1;
     for (node, length) in test.cluster.nodes.iter_mut().zip([107 - "/db/quire.sock".len(), 108, 260]) {

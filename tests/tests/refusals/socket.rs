@@ -94,7 +94,7 @@ fn whoever_breaks_the_protocol_harms_only_himself() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     let directory = path.parent().unwrap();
     let mut host = Host::open(Program::Cli, &path);
@@ -306,7 +306,7 @@ fn parts_that_make_no_transaction_are_refused() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     let directory = path.parent().unwrap();
     let mut host = Host::open(Program::Cli, &path);
@@ -373,7 +373,7 @@ fn parts_that_make_no_transaction_are_refused() {
 /// A cleaner of old files may remove the socket.
 #[test]
 fn the_node_writes_for_http_clients_without_its_socket() {
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let (node, rows) = (test.node(1), "/db/query?q=SELECT+sum(n)+FROM+t");
     std::fs::remove_file(node.dir.join("db/quire.sock")).unwrap();
     ok(&node.http, "/db/execute", r#"["CREATE TABLE t(n)", "INSERT INTO t VALUES (1)"]"#);

@@ -50,7 +50,7 @@ fn whoever_writes_past_the_gate_is_found_out() {
     if !Program::Cli.is_here() {
         return;
     }
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let node = (1..=3).find(|id| *id != leader).unwrap();
     let mut writer = Host::open(Program::Cli, &test.node(leader).database("app"));

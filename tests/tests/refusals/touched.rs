@@ -4,7 +4,7 @@
 
 use crate::write_again;
 use quire_node::cli::verify::verify;
-use quire_tests::cluster::{NodeState as _, STEADY, TestCluster};
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock, uri};
 use quire_tests::{http, patience};
 use rusqlite::Connection;
@@ -173,7 +173,7 @@ fn whatever_is_done_to_files_is_found_and_mended() {
     if !Program::Cli.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     let scratch = test.dir.path().join("db-scratch");
     std::fs::create_dir(&scratch).unwrap();
     create(&test, ["witness".to_owned()].into_iter());
@@ -288,7 +288,7 @@ fn whatever_is_done_to_files_is_found_and_mended() {
 /// A replaced database file had a second connection of the node truncate the wal-index under the node's own mapping.
 #[test]
 fn a_replaced_database_file_does_not_end_the_node() {
-    let test = TestCluster::steady(1, &[]);
+    let test = TestCluster::start(1, &[]);
     let address = test.cluster.nodes[0].http.clone();
     execute(&address, "main", "CREATE TABLE t(a, b)");
     execute(&address, "main", "INSERT INTO t VALUES (1, zeroblob(500000))");
@@ -318,7 +318,7 @@ fn a_replaced_database_file_does_not_end_the_node() {
 /// `: > t.db`, `rm t.db` and `rm t.db-wal` were never found. On the leader, no HTTP write went through any node after that.
 #[test]
 fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     create(&test, ["app".to_owned()].into_iter());
     let [leader, _] = roles(&test);
     for (n, (suffix, how)) in [("", Emptied), ("", Removed), ("-wal", Removed)].into_iter().enumerate() {
@@ -339,7 +339,7 @@ fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
 /// A stopped node whose database file was removed did not start at all.
 #[test]
 fn one_bad_database_keeps_no_node_from_starting() {
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     create(&test, ["bad", "worse", "worst", "good"].map(str::to_owned).into_iter());
     let [_, node] = roles(&test);
     test.stop(node);
@@ -375,7 +375,7 @@ fn a_journal_that_was_left_does_not_keep_a_database_closed() {
     if !Program::Python.is_here() {
         return;
     }
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     create(&test, ["app".to_owned()].into_iter());
     let [_, node] = roles(&test);
     test.stop(node);
@@ -402,7 +402,7 @@ fn a_journal_that_was_left_does_not_keep_a_database_closed() {
 /// A change whose time was put back was served as data until somebody asked for a scrub.
 #[test]
 fn a_change_with_an_old_date_is_found_at_the_start() {
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     create(&test, ["app".to_owned()].into_iter());
     let [_, node] = roles(&test);
     let address = test.cluster.nodes[0].http.clone();
@@ -443,7 +443,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
 /// Where there is no other node, somebody puts the file back, or restarts the node for what the log has.
 #[test]
 fn a_lone_node_says_what_is_missing_and_takes_it_back() {
-    let mut test = TestCluster::steady(1, &[]);
+    let mut test = TestCluster::start(1, &[]);
     create(&test, ["moved", "emptied"].map(str::to_owned).into_iter());
     let says = |test: &TestCluster, name: &str, text: &str| {
         let fenced = || test.node(1).database_status(name)["fenced"].take();
@@ -472,7 +472,7 @@ fn a_lone_node_says_what_is_missing_and_takes_it_back() {
 #[test]
 fn a_node_that_dies_before_new_files_are_in_their_place_has_them_at_its_next_start() {
     for point in ["renewal.written", "renewal.begun"] {
-        let mut test = TestCluster::prepare(1, &[STEADY]);
+        let mut test = TestCluster::prepare(1, &[]);
         test.start_with(1, Some(point));
         test.leader();
         create(&test, ["app".to_owned()].into_iter());
@@ -506,7 +506,7 @@ pub(crate) fn quire(test: &TestCluster, args: &[&str]) -> (bool, String) {
 #[test]
 fn a_backup_replaces_what_is_damaged_on_all_nodes() {
     for nodes in [1, 3] {
-        let test = TestCluster::steady(nodes, &[]);
+        let test = TestCluster::start(nodes, &[]);
         create(&test, ["app".to_owned()].into_iter());
         let backup = test.dir.path().join("backup.db");
         let backup = backup.to_str().unwrap();

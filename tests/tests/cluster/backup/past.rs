@@ -52,7 +52,7 @@ fn shell(address: &str, at: &str, input: &str) -> (String, String) {
 fn past_states_are_saved_and_put_back() {
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file://{}/archive", dir.path().display());
-    let test = TestCluster::steady(3, &["--archive", &url]);
+    let test = TestCluster::start(3, &["--archive", &url]);
     let address = test.node(test.leader()).http.clone();
     ok(&address, "/db/create?db=shop", "");
     let good = write(&address, "shop", &SHOP).to_string();
@@ -185,7 +185,7 @@ fn site(address: &str, url: &str, dir: &Path) {
     }
     quire_json(&["db", "drop", "gone", "--force", "--http-addr", address]);
     let last = write(address, "stays", &["INSERT INTO t VALUES (2)"]);
-    let there = TestCluster::steady(3, &[]);
+    let there = TestCluster::start(3, &[]);
     let node = there.node(there.leader()).http.clone();
     ok(&node, "/db/create?db=taken", "");
     write(&node, "taken", &["CREATE TABLE mine(a)"]);

@@ -106,7 +106,7 @@ fn a_page_updates_itself() {
 
 #[test]
 fn a_search_index_keeps_in_step() {
-    let shop = Shop::start(1);
+    let shop = Shop::start(1, &[]);
     shop.write("CREATE TABLE article(id INTEGER PRIMARY KEY, title TEXT, body TEXT)");
     shop.write("INSERT INTO article VALUES (1, 'Tea', 'leaves and water'), (2, 'Milk', 'from cows')");
     let index = shop.test.dir.path().join("index.db");

@@ -3,14 +3,14 @@
 //! without a quorum.
 
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::http::{Answer, get, ok, post};
 use serde_json::{Value, json};
 
 #[test]
 fn a_request_that_fails_says_so_wherever_clients_look() {
     let flags = "--commit-timeout-ms 1000 --max-transaction-mib 1 --foreign-keys";
-    let test = TestCluster::start(3, &[flags]);
+    let test = TestCluster::start(3, &[QUICK_ELECTIONS, flags]);
     let id = test.leader();
     let leader = test.node(id).http.clone();
     let others: Vec<_> = test.cluster.nodes.iter().filter(|node| node.id != id).collect();

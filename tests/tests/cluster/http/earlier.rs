@@ -1,6 +1,6 @@
 //! Nodes of an earlier version: one that doesn't know the newest form of a request says so, and has it in the older one.
 
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::http::{Answer, ok, post, request};
 use quire_tests::step;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn rows(address: &str, sql: &str) -> Value {
 
 #[test]
 fn a_leader_of_an_earlier_version() {
-    let mut test = TestCluster::prepare(3, &[]);
+    let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS]);
     for node in &mut test.cluster.nodes {
         node.env = vec![("QUIRE_AS_EARLIER".into(), "1".into())];
     }

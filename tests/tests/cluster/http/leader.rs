@@ -1,7 +1,7 @@
 //! A leader that ends with requests in flight: what a living node says of each is true, and none is left open.
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Scene, have_app};
 use quire_tests::http::{Answer, ok, post, request};
 use quire_tests::{patience, step, was_killed};
@@ -21,7 +21,7 @@ fn leaders_end_with_requests_in_flight() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::start(3, &[]));
+    let mut scene = Scene::on(TestCluster::start(3, &[QUICK_ELECTIONS]));
     step("it is killed", || {
         let leader = scene.leader();
         write_through(&mut scene, "killed", |cluster| cluster.kill(leader).unwrap());
@@ -62,7 +62,7 @@ fn queued_writes_whose_results_are_lost_are_written_once() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::steady(3, &[]));
+    let mut scene = Scene::on(TestCluster::start(3, &[]));
     let leader = scene.leader();
     let mut app = scene.app(leader);
     app.rows("CREATE TABLE queued(n)").unwrap();

@@ -33,7 +33,7 @@ struct Scene {
 
 impl Scene {
     fn start() -> Scene {
-        let test = TestCluster::steady(3, &[]);
+        let test = TestCluster::start(3, &[]);
         let id = test.leader();
         let leader = test.node(id).http.clone();
         let followers = test.cluster.nodes.iter().filter(|n| n.id != id).map(|n| n.http.clone()).collect();

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::http::{Answer, get, ok, post};
 use quire_tests::{retry, step};
@@ -50,7 +50,7 @@ fn lacks_leader(answer: &Answer) -> bool {
 
 #[test]
 fn paused_nodes() {
-    let test = &TestCluster::start(3, &[]);
+    let test = &TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let others: Vec<u64> = test.cluster.nodes.iter().map(|node| node.id).filter(|id| *id != leader).collect();
     let signal = |test: &TestCluster, ids: &[u64], signal| {
@@ -112,7 +112,7 @@ fn nodes_that_are_cut_off() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start_apart(&[]);
+    let scene = Scene::start_apart(&[QUICK_ELECTIONS]);
     if !scene.can_cut() {
         return;
     }
@@ -144,7 +144,7 @@ fn nodes_that_are_cut_off() {
 /// When the majority is gone, the last that led isn't called the leader, and nobody waits for it.
 #[test]
 fn without_a_majority_nobody_leads() {
-    let test = &TestCluster::start(3, &[]);
+    let test = &TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let last = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap();
     let (id, at) = (last.id, last.http.clone());

@@ -147,7 +147,7 @@ fn errors(log: &Path) -> String {
 #[test]
 fn programs_with_a_sqlite_of_their_own_write_on_every_node() {
     let apps = apps();
-    let test = TestCluster::steady(3, &[]);
+    let test = TestCluster::start(3, &[]);
     let on = |place: usize| test.node(place as u64 % 3 + 1);
     let mut readers = Vec::new();
     let mut writers = Vec::new();
@@ -270,7 +270,7 @@ fn nothing_is_lost_when_supervisors_programs_and_nodes_are_killed() {
     }
     let minutes = std::env::var("MINUTES").ok().and_then(|minutes| minutes.parse().ok()).unwrap_or(10.0);
     let least = if quire_tests::is_long("QUIRE_KILLS") { minutes * 60.0 } else { 0.0 };
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     // Otherwise a `quire run` would start a node again that this test has killed.
     let keep =
         |node| File::create(test.node(node).dir.join("run.lock")).and_then(|file| file.lock().map(|()| file));
@@ -351,7 +351,7 @@ fn a_program_reads_and_opens_files_while_it_commits() {
     if need("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
-    let mut test = TestCluster::steady(3, &[]);
+    let mut test = TestCluster::start(3, &[]);
     let (leader, followers) = test.roles();
     let place = test.node(leader).dir.with_extension("app");
     std::fs::create_dir_all(&place).unwrap();

@@ -4,7 +4,7 @@
 use super::{command, shell};
 use quire_node::ClientArgs;
 use quire_node::cli::client::Client;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::programs;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -27,8 +27,7 @@ fn a_shell_over_https() {
     ]);
     std::fs::write(&auth, users.to_string()).unwrap();
     for node in &mut test.cluster.nodes {
-        let flags = ["--http-cert", &cert, "--http-key", &key, "--auth", &auth];
-        node.flags = flags.map(str::to_owned).to_vec();
+        node.set_flags(&[QUICK_ELECTIONS, "--http-cert", &cert, "--http-key", &key, "--auth", &auth]);
     }
     let client = |address: &str| {
         let (http_addr, user) = (format!("https://{address}"), Some("ann:se:cret".to_owned()));
