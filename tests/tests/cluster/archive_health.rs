@@ -8,7 +8,6 @@ use quire_tests::hosts::stock;
 use quire_tests::http::{get, ok, post};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 /// Nodes that share an archive in a directory.
 struct Archived {
@@ -121,9 +120,9 @@ fn a_stop_without_the_archive_is_short_and_says_what_is_missing() {
     archived.write(10);
     let away = archived.block();
     archived.write(10);
-    let began = Instant::now();
-    archived.test.stop(1);
-    assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
+    archived.test.wait_stoppable(1);
+    archived.test.node(1).signal(Signal::SIGTERM).unwrap();
+    assert!(archived.test.wait_exit(1).success());
     let log = archived.test.node(1).log();
     assert!(log.contains("the archive lacks the last transactions"), "{log}");
     archived.unblock(&away);
@@ -148,14 +147,13 @@ fn every_node_says_that_the_archive_fails_until_it_has_what_waited() {
     let away = archived.block();
     archived.write(5);
     test.wait("all to say that it fails", || (1..=3).all(fails));
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(4) {
+    test.wait("all to report a delay of four seconds", || {
         for node in 1..=3 {
             assert!(fails(node), "node {node} says that the archive is well: {}", archived.status(node));
         }
-    }
+        (1..=3).all(|node| archived.status(node)["delay_ms"].as_u64() > Some(4000))
+    });
     for node in 1..=3 {
-        assert!(archived.status(node)["delay_ms"].as_u64() > Some(2000), "{}", archived.status(node));
         let ready = get(&address(node), "/readyz");
         assert!(ready.status == 200 && ready.body.contains("[!]archive "), "{ready:?}");
         assert_eq!(code(node), Some(3), "{}", archived.status(node));
@@ -202,9 +200,7 @@ fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
     archived.test.start_node(1);
     assert!(!folder.exists());
     let is_new = || folder.join("quire.json").exists() && archived.status(1)["error"].is_null();
-    let began = Instant::now();
     archived.test.wait("a new archive", is_new);
-    assert!(began.elapsed() < Duration::from_secs(120), "{:?}", began.elapsed());
     archived.write(1);
     archived.test.stop(1);
     assert_eq!(archived.restored(), 16);

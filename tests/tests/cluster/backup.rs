@@ -241,7 +241,7 @@ fn databases_go_in_and_out() {
     });
 
     step("hashing a large file keeps nobody from writing", || {
-        let is_beside = |_| {
+        let is_beside = || {
             let index = post(&leader, "/verify?files", "").json()["index"].clone();
             post(&leader, "/db/execute?db=large", r#"["INSERT INTO big(body) VALUES(NULL)"]"#);
             let complete =
@@ -254,7 +254,7 @@ fn databases_go_in_and_out() {
                 .wait("all files to be hashed", || nodes.iter().all(|node| complete(&node.http) == true));
             is_beside
         };
-        assert!((0..5).any(is_beside), "each write has waited for all of the file");
+        scene.test.wait("a write that ends before the hashing does", is_beside);
     });
 
     step("databases are dropped, and created anew", || drops(&scene, &follower));

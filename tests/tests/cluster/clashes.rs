@@ -1,10 +1,12 @@
 //! Transactions that read before they write, as object-relational mappers make them: they fail when somebody else commits in
-//! between. On Quire, where a commit takes longer, they mustn't fail more often than on a plain file.
+//! between. After such a failure, the next one waits for its turn before it reads.
+//!
+//! How many fail depends on scheduling; `tests/measure/clashes.py` compares that with a plain file.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use quire_tests::cluster::TestCluster;
-use quire_tests::hosts::{Host, Load, Program, uri};
+use quire_tests::hosts::{Host, Program, rows};
 
 const WORKERS: usize = 3;
 const ORDERS: u32 = 60;
@@ -31,40 +33,70 @@ fn take_orders(mut host: Host) -> u32 {
     failed
 }
 
+/// Three nodes with the table, their leader, and a follower.
+fn start() -> (TestCluster, u64, u64) {
+    let test = TestCluster::start(3, &[]);
+    let (leader, followers) = test.roles();
+    open(&test, leader).sql("CREATE TABLE stock(n); INSERT INTO stock VALUES (0)").unwrap();
+    test.wait_applied("app");
+    (test, leader, followers[0])
+}
+
+fn open(test: &TestCluster, node: u64) -> Host {
+    Host::open(Program::Python, &test.node(node).database("app"))
+}
+
 #[test]
-fn transactions_that_read_first_fail_no_more_often_than_on_a_plain_file() {
+fn after_a_conflict_a_transaction_waits_for_its_turn_before_it_reads() {
     if !Program::Python.is_here() {
         return;
     }
-    const SCHEMA: &str = "CREATE TABLE stock(n); INSERT INTO stock VALUES (0)";
-    let test = TestCluster::start(3, &[]);
-    let plain = test.dir.path().join("plain.db").display().to_string();
-    let open = |load, database: &str| {
-        let mut host = Host::start(Program::Python, load);
-        host.connect(database).unwrap();
-        host.sql("PRAGMA busy_timeout = 20000").unwrap();
-        host
-    };
-    let mut first = open(Load::Nothing, &plain);
-    first.sql(&format!("PRAGMA journal_mode = WAL; {SCHEMA}")).unwrap();
-    let on_plain = failures((0..WORKERS).map(|_| open(Load::Nothing, &plain)).collect());
+    let (test, leader, follower) = start();
+    let mut writer = open(&test, leader);
+    for node in [leader, follower] {
+        // The wait for a turn and the turn itself have time limits, which a busy machine may exceed.
+        test.wait("a read to wait for the open write transaction", || {
+            let mut app = open(&test, node);
+            app.sql("BEGIN").unwrap();
+            app.sql("SELECT n FROM stock").unwrap();
+            writer.sql("UPDATE stock SET n = n + 1").unwrap();
+            test.wait_applied("app");
+            let why = app.sql("UPDATE stock SET n = n - 1").unwrap_err();
+            assert!(why.contains("database is locked"), "{why}");
+            app.sql("ROLLBACK").unwrap();
 
-    let leader = test.leader();
-    let of = |node| test.node(node).database("app");
-    open(Load::Vfs, &uri(&of(leader))).sql(SCHEMA).unwrap();
-    test.wait_applied("app");
-    let other = (1..=3).find(|node| *node != leader).unwrap();
+            let waiting = || test.node(leader).database_status("app")["waiting"].as_u64().unwrap();
+            writer.sql("BEGIN IMMEDIATE").unwrap();
+            let written = writer.sql("UPDATE stock SET n = n + 1 RETURNING n").unwrap();
+            test.wait("no writer to be waiting", || waiting() == 0);
+            app.sql("BEGIN").unwrap();
+            let read = std::thread::scope(|scope| {
+                let read = scope.spawn(|| app.sql("SELECT n FROM stock").unwrap());
+                test.wait("the read to queue or to end", || waiting() > 0 || read.is_finished());
+                writer.sql("COMMIT").unwrap();
+                read.join().unwrap()
+            });
+            // Without the turn, it has read the state before that commit.
+            let had_turn = read == written && app.sql("UPDATE stock SET n = n - 1").is_ok();
+            app.sql("COMMIT").unwrap();
+            app.close();
+            had_turn
+        });
+    }
+}
+
+#[test]
+fn concurrent_transactions_that_read_first_lose_no_update() {
+    if !Program::Python.is_here() {
+        return;
+    }
+    let (test, leader, follower) = start();
     let mut taken = 0;
-    for nodes in [[leader; WORKERS], [leader, other, other]] {
-        let failed = failures(nodes.map(|node| open(Load::Vfs, &uri(&of(node)))).into());
-        println!(
-            "workers on {nodes:?}: {failed} failed, {on_plain} on a plain file, of {} each",
-            WORKERS as u32 * ORDERS
-        );
-        // Without a turn before they read, it is half of them and more.
-        assert!(failed <= on_plain / 2, "{failed} transactions failed, {on_plain} on a plain file");
+    for nodes in [[leader; WORKERS], [leader, follower, follower]] {
+        let failed = failures(nodes.map(|node| open(&test, node)).into());
+        println!("workers on {nodes:?}: {failed} of {} failed", WORKERS as u32 * ORDERS);
         taken += WORKERS as u32 * ORDERS - failed;
     }
     test.assert_identical("app", &["SELECT n FROM stock"]);
-    assert_eq!(quire_tests::hosts::rows(&of(leader), "SELECT -n FROM stock"), [taken.to_string()]);
+    assert_eq!(rows(&test.node(leader).database("app"), "SELECT -n FROM stock"), [taken.to_string()]);
 }

@@ -4,20 +4,19 @@
 //! trips, is a whole number and what this machine needs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use anyhow::ensure;
 use quire_node::cli::local::LocalNode;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Scene, have_app};
-use quire_tests::{MAX_PATIENCE, http, is_long, patience, step};
+use quire_tests::{MAX_PATIENCE, http, is_long, patience, retry, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Of a packet between two nodes; a round trip takes twice that.
 const FAR: Duration = Duration::from_millis(150);
-/// How many attempts there are at each thing that is counted.
-const ATTEMPTS: usize = 5;
 
 fn term(scene: &Scene) -> u64 {
     scene.test.node(scene.leader()).raft()["term"].as_u64().unwrap()
@@ -71,8 +70,15 @@ fn await_bytes_for_a_row(scene: &Scene, leader: u64, app: &mut App, most: f64) {
     }
 }
 
-fn quickest(attempt: impl FnMut() -> f64) -> f64 {
-    std::iter::repeat_with(attempt).take(ATTEMPTS).fold(f64::INFINITY, f64::min)
+/// Waits for an operation that takes fewer than `limit` round trips, and returns how many it took. A busy machine only
+/// adds time, so one sample proves that the protocol needs no more.
+fn await_round_trips(what: &str, limit: f64, mut seconds: impl FnMut() -> f64) -> f64 {
+    let trips = retry(|| {
+        let trips = seconds() / (2.0 * FAR.as_secs_f64());
+        ensure!(trips < limit, "{what} takes {trips:.2} round trips");
+        Ok(trips)
+    });
+    trips.unwrap()
 }
 
 #[test]
@@ -85,15 +91,14 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     if !scene.can_cut() {
         return;
     }
-    let round_trips = |seconds: f64| seconds / (2.0 * FAR.as_secs_f64());
     let (leader, before) = (scene.leader(), term(&scene));
     let follower = scene.followers()[0];
     let mut app = scene.app(leader);
-    let trips = round_trips(quickest(|| commit(&scene, &mut app)));
-    assert!((1.0..1.9).contains(&trips), "a commit on the leader takes {trips:.2} round trips");
+    let trips = await_round_trips("a commit on the leader", 1.9, || commit(&scene, &mut app));
+    assert!(trips >= 1.0, "a commit on the leader takes {trips:.2} round trips");
     for (level, most) in [("none", 0.9), ("weak", 1.9), ("linearizable", 2.9), ("strong", 3.9)] {
-        let trips = round_trips(quickest(|| read(&scene, follower, level)));
-        assert!(trips < most, "a read at level {level} on a follower takes {trips:.2} round trips");
+        let what = format!("a read at level {level} on a follower");
+        await_round_trips(&what, most, || read(&scene, follower, level));
     }
     assert_eq!(term(&scene), before, "nobody had reason to stand for election");
     await_bytes_for_a_row(&scene, leader, &mut app, 400.0);

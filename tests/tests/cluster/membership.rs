@@ -9,9 +9,11 @@ use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::toolchains::needs;
-use quire_tests::{patience, step, was_killed};
+use quire_tests::{MAX_PATIENCE, patience, step, was_killed};
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
+
+/// At least as long as any wait of a test.
+const MAX_COMMIT_TIMEOUT: &str = "--commit-timeout-ms 600000";
 
 fn node(scene: &Scene, id: u64) -> &LocalNode {
     scene.test.node(id)
@@ -59,7 +61,7 @@ fn members_come_move_and_go() {
         return;
     }
     // Nobody has caught up when an attempt to join gives up waiting for it.
-    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--catch-up-ms", "1"]);
+    let mut scene = Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
     step("requests that make no sense", || bad_requests(&scene));
     step("a follower is removed", || follower_removed(&mut scene));
     step("a node joins", || joined(&mut scene));
@@ -217,10 +219,9 @@ fn assert_removed(scene: &Scene, id: u64) {
     assert_eq!(get(&node.http, "/leader").status, 503);
     let mut app = scene.app_with(id, &[], 1);
     assert!(app.number("SELECT count(*) FROM log") > 0, "what it has can be read");
-    let began = Instant::now();
+    // A write that waited for the commit timeout would outlast the test's deadline.
     let verdict = scene.write(&mut app);
     assert!(verdict.starts_with("busy ") && verdict.contains("was removed"), "{verdict}");
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     app.quit();
 }
 
@@ -471,21 +472,20 @@ fn a_leader_that_is_stopped_hands_over() {
     if !have_app() {
         return;
     }
-    const TIMEOUT: Duration = Duration::from_secs(60);
-    let ms = TIMEOUT.as_millis().to_string();
+    let ms = (2 * MAX_PATIENCE).as_millis().to_string();
     let mut scene = Scene::start(&["--heartbeat-ms", "200", "--election-timeout-ms", &ms]);
     for _ in 0..2 {
         let leader = scene.leader();
         let term = node(&scene, leader).raft()["term"].as_u64().unwrap();
         write_some(&scene);
-        let began = Instant::now();
         scene.test.stop(leader);
+        // Without a wait: later, the others would notice the closed port and hold an election.
+        let mut terms = scene.test.cluster.nodes.iter().map(|node| node.raft()["term"].as_u64());
+        assert!(terms.any(|now| now > Some(term)), "no handover\n{}", scene.test.cluster.logs(15));
         let new = scene.leader();
         assert_ne!(new, leader);
         assert_eq!(node(&scene, new).raft()["term"], term + 1, "one transfer");
         write_some(&scene);
-        assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
-        println!("stopped, and written elsewhere after {:.2} s", began.elapsed().as_secs_f64());
         scene.restart(leader);
         scene.check();
     }
