@@ -438,14 +438,13 @@ fn runaways(scene: &Scene, leader: &str) {
     let node = scene.test.node(scene.leader());
     // More than the places.
     for _ in 0..6 {
-        let received = || node.log().matches("received what is to be loaded").count();
-        let before = received();
+        let is_written = || !node.database_status("form1")["writer"].is_null();
+        scene.test.wait("the previous writer to end", || !is_written());
         let mut stream = TcpStream::connect(leader).unwrap();
         let length = FOREVER.len();
         let head = format!("POST /db/load?db=form1 HTTP/1.1\r\nHost: q\r\nContent-Length: {length}\r\n\r\n");
         write!(stream, "{head}{FOREVER}").unwrap();
-        let taken = || received() > before;
-        scene.test.wait("a load to be taken", taken);
+        scene.test.wait("the script to run", is_written);
         drop(stream);
         let free = || post(leader, "/db/load?db=form1", "DELETE FROM t").status == 200;
         scene.test.wait("the database to be free", free);

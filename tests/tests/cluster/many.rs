@@ -173,8 +173,9 @@ fn a_member_with_few_descriptors_joins_many_databases() {
     let found = verify(&address(&test, 1), true, false, patience).unwrap();
     assert!(found.identical, "{:?}\n{}", found.faults, test.cluster.logs(20));
     assert!(found.databases.len() >= databases, "{}", found.databases.len());
+    assert!(test.node(id).raft()["last_snapshot_index"].as_u64() > created, "{}", test.node(id).raft());
     let log = test.node(id).log();
-    assert!(log.contains("receiving a snapshot") && !log.contains("Too many open files"), "{log}");
+    assert!(!log.contains("Too many open files"), "{log}");
     // And it is a member like any other.
     write(&test, id, databases / 2, 1);
 }

@@ -160,7 +160,7 @@ fn a_lone_node_moves_without_a_warning() {
     let address = test.node(1).raft.clone();
     test.wait("its address in the membership", || get(&test.node(1).http, "/nodes").body.contains(&address));
     let log = test.node(1).log();
-    assert!(!log.contains("can't update this node's membership"), "{log}");
+    assert!(!log.contains(" WARN "), "{log}");
 }
 
 fn bad_requests(scene: &Scene) {
@@ -509,8 +509,8 @@ fn three_nodes_start_a_cluster_together() {
         // The one that starts the cluster, at different moments of that; and one of the others.
         let victim = [1, 1, 3][round];
         let moment = || match round {
-            0 => test.node(1).log().contains("raft started"),
-            _ => test.node(1).log().contains("starting a cluster"),
+            0 => test.node(1).answers(),
+            _ => !test.node(1).raft()["last_log_index"].is_null(),
         };
         test.wait("the moment to kill", moment);
         test.kill(victim);

@@ -188,11 +188,9 @@ fn what_was_purged_comes_as_a_snapshot() {
         fill(&writer, 2);
     }
     test.node_mut(away).env.clear();
-    let starts = log(&test, away).matches(" started node=").count();
     test.start_node(away);
     // Not before: a stock reader that is alone with the files folds the WAL into the database.
-    let ready = || log(&test, away).matches(" started node=").count() > starts;
-    test.wait("the node to be up", ready);
+    test.wait("the node to be up", || test.node(away).answers());
     let reader = Reader::start(&test.node(away).database(NAME));
     fill(&writer, 3);
     test.assert_identical(NAME, QUERIES);

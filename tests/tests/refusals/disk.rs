@@ -86,8 +86,8 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     // Another node leads, and is written on; this one says why it takes nothing.
     let moved = || matches!(test.node(2).leader(), Some(2 | 3));
     test.wait("another node to lead", moved);
-    let said = || test.node(1).log().contains("handing the lead over");
-    test.wait("the leader to say why", said);
+    let has_stepped_down = || !test.node(1).leads() && test.node(1).store()["disk_full"].is_string();
+    test.wait("the old leader to report its full disk", has_stepped_down);
     let mut elsewhere = Host::open(Program::Cli, &test.node(2).database("app"));
     elsewhere.sql("PRAGMA busy_timeout = 20000").unwrap();
     for n in 1..=40 {

@@ -10,7 +10,7 @@ use quire_tests::{http, patience};
 use rusqlite::Connection;
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -285,6 +285,11 @@ fn whatever_is_done_to_files_is_found_and_mended() {
     }
 }
 
+/// Whether another file than `old` is at `path`. While `old` is open, its inode number is not reused.
+fn is_replaced(path: &Path, old: &File) -> bool {
+    path.metadata().is_ok_and(|new| new.ino() != old.metadata().unwrap().ino())
+}
+
 /// A replaced database file had a second connection of the node truncate the wal-index under the node's own mapping.
 #[test]
 fn a_replaced_database_file_does_not_end_the_node() {
@@ -293,22 +298,25 @@ fn a_replaced_database_file_does_not_end_the_node() {
     execute(&address, "main", "CREATE TABLE t(a, b)");
     execute(&address, "main", "INSERT INTO t VALUES (1, zeroblob(500000))");
     let path = test.node(1).database("main");
-    touch(&path, "", Copied, test.dir.path());
+    let copy = test.dir.path().join("copy");
+    std::fs::copy(&path, &copy).unwrap();
+    let old = File::open(&copy).unwrap();
+    std::fs::rename(&copy, &path).unwrap();
     // There is no other node, and nothing was lost.
     let read = || read(&test, 1, "main", ROWS);
     let has_new_files = || {
         let _ = read();
-        test.node(1).log().contains("has new files")
+        is_replaced(&path, &old)
     };
     test.wait("new files", has_new_files);
     wait_whole(&test, 1, "main", "[1,500000,1]");
     execute(&address, "main", "INSERT INTO t VALUES (2, zeroblob(5))");
     // Nor is it when it is removed, with all that belongs to it.
+    let old = File::open(&path).unwrap();
     for suffix in ["", "-wal", "-shm", "-quire", "-gate"] {
         std::fs::remove_file(beside(&path, suffix)).unwrap();
     }
-    let has_new_files = || test.node(1).log().matches("has new files").count() == 2;
-    test.wait("new files again", has_new_files);
+    test.wait("new files again", || is_replaced(&path, &old));
     wait_whole(&test, 1, "main", "[2,500005,1]");
     execute(&address, "main", "INSERT INTO t VALUES (3, zeroblob(5))");
     assert_eq!(stock(&path, "PRAGMA integrity_check").as_deref(), Ok("ok"));
@@ -322,13 +330,14 @@ fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
     create(&test, ["app".to_owned()].into_iter());
     let [leader, _] = roles(&test);
     for (n, (suffix, how)) in [("", Emptied), ("", Removed), ("-wal", Removed)].into_iter().enumerate() {
-        touch(&test.node(leader).database("app"), suffix, how, test.dir.path());
+        let path = test.node(leader).database("app");
+        let old = File::open(&path).unwrap();
+        touch(&path, suffix, how, test.dir.path());
         for node in 1..=3 {
             let address = test.node(node).http.clone();
             execute(&address, "app", &format!("INSERT INTO t VALUES ({n}, zeroblob(1))"));
         }
-        let times = || test.node(leader).log().matches("has new files").count() == n + 1;
-        test.wait("new files", times);
+        test.wait("new files", || is_replaced(&path, &old));
         wait_whole(&test, leader, "app", &format!("[{},{},0]", 5 + 3 * n, 200_003 + 3 * n));
     }
     if Program::Cli.is_here() {
