@@ -91,14 +91,55 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
+/// The HTTP addresses of the leader and a follower.
+fn addresses(scene: &Scene) -> (String, String) {
+    let (leader, followers) = scene.test.roles();
+    (scene.test.node(leader).http.clone(), scene.test.node(followers[0]).http.clone())
+}
+
+/// Makes a file with [`make`], and imports it as the database `name`.
+fn import_sample(address: &str, dir: &Path, name: &str, page_size: u32) -> PathBuf {
+    let path = dir.join(format!("{name}.src"));
+    drop(make(&path, page_size, "delete"));
+    quire_json(&["db", "import", text(&path), "--db", name, "--http-addr", address]);
+    path
+}
+
+/// Backs up all databases and restores them in another cluster.
+fn copy_to_another_cluster(leader: &str, follower: &str, dir: &Path) {
+    let all = dir.join("all");
+    quire_json(&["backup", "--all", text(&all), "--http-addr", follower]);
+    let other = TestCluster::start(1, &[]);
+    let there = other.cluster.nodes[0].http.clone();
+    quire_json(&["restore", "--all", text(&all), "--http-addr", &there]);
+    let again = dir.join("again");
+    quire_json(&["backup", "--all", text(&again), "--http-addr", &there]);
+    let list = |address: &str| {
+        let list = quire_json(&["db", "list", "--http-addr", address]);
+        let list = list["databases"].as_array().unwrap().clone();
+        list.iter().map(|db| db["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    assert_eq!(list(leader), list(&there));
+    for name in list(leader) {
+        let [before, after] = [&all, &again].map(|folder| folder.join(format!("{name}.db")));
+        if name == "large" {
+            assert_eq!(hash_of(&before), hash_of(&after));
+        } else {
+            assert!(of_file(&before) == of_file(&after), "{name}");
+        }
+    }
+    let why = quire_fails(&["restore", "--all", text(&all), "--http-addr", &there]);
+    assert!(why.contains("not empty") && why.contains("--force"), "{why}");
+    quire_json(&["restore", "--all", text(&all), "--force", "--http-addr", &there]);
+}
+
 #[test]
-fn databases_go_in_and_out() {
+fn every_page_size_and_format_is_imported_and_exported() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[]);
-    let address = |node: u64| scene.test.node(node).http.clone();
-    let (leader, follower) = (address(scene.leader()), address(scene.followers()[0]));
+    let scene = Scene::on(TestCluster::start(2, &[]));
+    let (leader, follower) = addresses(&scene);
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
 
@@ -151,79 +192,108 @@ fn databases_go_in_and_out() {
         assert!(some.contains("INTO \"t\"") && some.contains("words_data"), "{some}");
     });
 
-    step("what a database has is replaced only if that was said, and converted", || {
-        let source = file("pages-512.src");
-        let into = ["db", "import", text(&source), "--db", "pages-65536", "--http-addr", &leader];
-        let mut reader = scene.idle_app();
-        let path = scene.test.node(scene.followers()[1]).database("pages-65536");
-        scene.open_file(&mut reader, &path, 15);
-        assert_eq!(reader.number("SELECT count(*) FROM t"), 240);
-        let why = quire_fails(&into);
-        assert!(why.contains("not empty") && why.contains("--replace"), "{why}");
-        quire_json(&[into.as_slice(), &["--replace"]].concat());
-        scene.test.wait_applied("pages-65536");
-        // The schema is as large, and another: a statement that was prepared must notice.
-        assert_eq!(
-            reader.number("SELECT count(*) + (SELECT page_size FROM pragma_page_size) FROM t"),
-            240 + 65536
-        );
-        ok(&leader, "/db/load?db=pages-65536", "DELETE FROM t; CREATE TABLE u(a)");
-        scene.test.wait_applied("pages-65536");
-        assert_eq!(reader.number("SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM u)"), 0);
-        ok(&leader, "/db/load?db=pages-65536&replace", "CREATE TABLE only(a)");
-        scene.test.wait_applied("pages-65536");
-        assert_eq!(reader.number("SELECT count(*) FROM sqlite_schema"), 1);
-        let why = quire_fails(&["backup", text(&source), "--db", "pages-512", "--http-addr", &leader]);
-        assert!(why.contains("exists") && why.contains("--force"), "{why}");
-        reader.quit();
-    });
+    step("all of it goes to another cluster", || copy_to_another_cluster(&leader, &follower, dir.path()));
+}
 
-    step("backups under load are consistent, and contain what was acknowledged", || {
-        let mut app = scene.app(scene.leader());
-        app.rows("CREATE TABLE account(id INTEGER PRIMARY KEY, amount, filler)").unwrap();
-        app.rows("INSERT INTO account VALUES (1, 1000, ''), (2, 0, '')").unwrap();
-        let (ended, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
-        std::thread::scope(|scope| {
-            let (ended, acknowledged) = (&ended, &acknowledged);
-            let writer = scope.spawn(move || {
-                let mut n = 0;
-                while !ended.load(Ordering::Relaxed) {
-                    n += 1;
-                    app.rows(
-                        "UPDATE account SET amount = amount + CASE id WHEN 1 THEN -1 ELSE 1 END, \
-                         filler = randomblob(9000)",
-                    )
-                    .unwrap();
-                    acknowledged.store(n, Ordering::SeqCst);
-                }
-                app.quit();
-            });
-            for n in 0..6 {
-                let before = acknowledged.load(Ordering::SeqCst);
-                let out = file(&format!("load-{n}"));
-                let from = if n % 2 == 0 { &follower } else { &leader };
-                let form = if n < 4 { "delete" } else { "sql" };
-                quire_json(&["backup", text(&out), "--fmt", form, "--http-addr", from]);
-                let backup = match form {
-                    "sql" => {
-                        let backup = Connection::open_in_memory().unwrap();
-                        backup.execute_batch(&std::fs::read_to_string(&out).unwrap()).unwrap();
-                        backup
-                    }
-                    _ => Connection::open(&out).unwrap(),
-                };
-                let number =
-                    |sql: &str| backup.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap() as u64;
-                assert_eq!(number("SELECT sum(amount) FROM account"), 1000);
-                let moved = number("SELECT amount FROM account WHERE id = 2");
-                assert!(moved >= before, "backup {n} has {moved} of {before} acknowledged transactions");
-                let whole = backup.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
-                assert_eq!(whole.as_deref(), Ok("ok"));
+#[test]
+fn an_import_replaces_a_database_only_on_request() {
+    if !have_app() {
+        return;
+    }
+    let scene = Scene::on(TestCluster::start(2, &[]));
+    let (leader, _) = addresses(&scene);
+    let dir = tempfile::tempdir().unwrap();
+    let source = import_sample(&leader, dir.path(), "pages-512", 512);
+    import_sample(&leader, dir.path(), "pages-65536", 65536);
+    scene.test.wait_applied("pages-65536");
+    let into = ["db", "import", text(&source), "--db", "pages-65536", "--http-addr", &leader];
+    let mut reader = scene.idle_app();
+    let path = scene.test.node(scene.followers()[0]).database("pages-65536");
+    scene.open_file(&mut reader, &path, 15);
+    assert_eq!(reader.number("SELECT count(*) FROM t"), 240);
+    let why = quire_fails(&into);
+    assert!(why.contains("not empty") && why.contains("--replace"), "{why}");
+    quire_json(&[into.as_slice(), &["--replace"]].concat());
+    scene.test.wait_applied("pages-65536");
+    // The schema is as large, and another: a statement that was prepared must notice.
+    assert_eq!(
+        reader.number("SELECT count(*) + (SELECT page_size FROM pragma_page_size) FROM t"),
+        240 + 65536
+    );
+    ok(&leader, "/db/load?db=pages-65536", "DELETE FROM t; CREATE TABLE u(a)");
+    scene.test.wait_applied("pages-65536");
+    assert_eq!(reader.number("SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM u)"), 0);
+    ok(&leader, "/db/load?db=pages-65536&replace", "CREATE TABLE only(a)");
+    scene.test.wait_applied("pages-65536");
+    assert_eq!(reader.number("SELECT count(*) FROM sqlite_schema"), 1);
+    let why = quire_fails(&["backup", text(&source), "--db", "pages-512", "--http-addr", &leader]);
+    assert!(why.contains("exists") && why.contains("--force"), "{why}");
+    reader.quit();
+}
+
+#[test]
+fn backups_under_load_are_consistent_and_have_all_acknowledged_commits() {
+    if !have_app() {
+        return;
+    }
+    let scene = Scene::start(&[]);
+    let (leader, follower) = addresses(&scene);
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name);
+    let mut app = scene.app(scene.leader());
+    app.rows("CREATE TABLE account(id INTEGER PRIMARY KEY, amount, filler)").unwrap();
+    app.rows("INSERT INTO account VALUES (1, 1000, ''), (2, 0, '')").unwrap();
+    let (ended, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        let (ended, acknowledged) = (&ended, &acknowledged);
+        let writer = scope.spawn(move || {
+            let mut n = 0;
+            while !ended.load(Ordering::Relaxed) {
+                n += 1;
+                app.rows(
+                    "UPDATE account SET amount = amount + CASE id WHEN 1 THEN -1 ELSE 1 END, \
+                     filler = randomblob(9000)",
+                )
+                .unwrap();
+                acknowledged.store(n, Ordering::SeqCst);
             }
-            ended.store(true, Ordering::Relaxed);
-            writer.join().unwrap();
+            app.quit();
         });
+        for n in 0..6 {
+            let before = acknowledged.load(Ordering::SeqCst);
+            let out = file(&format!("load-{n}"));
+            let from = if n % 2 == 0 { &follower } else { &leader };
+            let form = if n < 4 { "delete" } else { "sql" };
+            quire_json(&["backup", text(&out), "--fmt", form, "--http-addr", from]);
+            let backup = match form {
+                "sql" => {
+                    let backup = Connection::open_in_memory().unwrap();
+                    backup.execute_batch(&std::fs::read_to_string(&out).unwrap()).unwrap();
+                    backup
+                }
+                _ => Connection::open(&out).unwrap(),
+            };
+            let number = |sql: &str| backup.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap() as u64;
+            assert_eq!(number("SELECT sum(amount) FROM account"), 1000);
+            let moved = number("SELECT amount FROM account WHERE id = 2");
+            assert!(moved >= before, "backup {n} has {moved} of {before} acknowledged transactions");
+            let whole = backup.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
+            assert_eq!(whole.as_deref(), Ok("ok"));
+        }
+        ended.store(true, Ordering::Relaxed);
+        writer.join().unwrap();
     });
+}
+
+#[test]
+fn a_large_file_is_imported_and_backed_up() {
+    if !have_app() {
+        return;
+    }
+    let scene = Scene::start(&[]);
+    let (leader, follower) = addresses(&scene);
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name);
 
     step("a large file takes no memory", || {
         let large = make_large(&file("large.db"));
@@ -257,8 +327,6 @@ fn databases_go_in_and_out() {
         scene.test.wait("a write that ends before the hashing does", is_beside);
     });
 
-    step("databases are dropped, and created anew", || drops(&scene, &follower));
-
     step("a client that doesn't read is left alone", || {
         let mut stalled = TcpStream::connect(&follower).unwrap();
         write!(stalled, "GET /db/backup?db=large&timeout=1s HTTP/1.1\r\nHost: q\r\n\r\n").unwrap();
@@ -272,40 +340,17 @@ fn databases_go_in_and_out() {
         drop(stalled);
     });
 
-    step("scripts that don't end are ended", || runaways(&scene, &leader));
-
-    step("what is no database is refused, and says why", || bad_inputs(&leader, dir.path()));
-
-    step("all of it goes to another cluster", || {
-        let all = file("all");
-        quire_json(&["backup", "--all", text(&all), "--http-addr", &follower]);
-        let other = TestCluster::start(1, &[]);
-        let there = other.cluster.nodes[0].http.clone();
-        quire_json(&["restore", "--all", text(&all), "--http-addr", &there]);
-        let again = file("again");
-        quire_json(&["backup", "--all", text(&again), "--http-addr", &there]);
-        let list = |address: &str| {
-            let list = quire_json(&["db", "list", "--http-addr", address]);
-            let list = list["databases"].as_array().unwrap().clone();
-            list.iter().map(|db| db["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
-        };
-        assert_eq!(list(&leader), list(&there));
-        for name in list(&leader) {
-            let [before, after] = [&all, &again].map(|folder| folder.join(format!("{name}.db")));
-            if name == "large" {
-                assert_eq!(hash_of(&before), hash_of(&after));
-            } else {
-                assert!(of_file(&before) == of_file(&after), "{name}");
-            }
-        }
-        let why = quire_fails(&["restore", "--all", text(&all), "--http-addr", &there]);
-        assert!(why.contains("not empty") && why.contains("--force"), "{why}");
-        quire_json(&["restore", "--all", text(&all), "--force", "--http-addr", &there]);
-    });
+    step("all of it goes to another cluster", || copy_to_another_cluster(&leader, &follower, dir.path()));
 }
 
 /// A database is dropped while an app and a reader have it open; one of the same name is another one.
-fn drops(scene: &Scene, follower: &str) {
+#[test]
+fn a_database_is_dropped_while_apps_have_it_open() {
+    if !have_app() {
+        return;
+    }
+    let scene = Scene::on(TestCluster::start(2, &[]));
+    let follower = &scene.test.node(scene.followers()[0]).http;
     let leader = scene.leader();
     let path = scene.test.node(leader).database("short-lived");
     let open = || {
@@ -426,33 +471,41 @@ fn a_dropped_database_stays_dropped() {
 }
 
 /// A script that takes longer than it may, or that nobody waits for, keeps neither the database nor a place.
-fn runaways(scene: &Scene, leader: &str) {
+#[test]
+fn endless_scripts_are_interrupted() {
     const FOREVER: &str = "INSERT INTO t(b) WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) \
                            SELECT max(n) FROM c;";
+    let test = TestCluster::start(1, &[]);
+    let node = test.node(1);
+    let leader = &node.http;
+    import_sample(leader, test.dir.path(), "app", 512);
     let alone = format!("CREATE TABLE t(b); {FOREVER}");
     for (flags, script) in [("", FOREVER), ("&replace", &alone)] {
-        let path = format!("/db/load?db=form1&timeout=300ms{flags}");
+        let path = format!("/db/load?db=app&timeout=300ms{flags}");
         let answer = post(leader, &path, script);
         assert!(answer.status == 408 && answer.body.contains("timeout"), "{answer:?}");
     }
-    let node = scene.test.node(scene.leader());
     // More than the places.
     for _ in 0..6 {
-        let is_written = || !node.database_status("form1")["writer"].is_null();
-        scene.test.wait("the previous writer to end", || !is_written());
+        let is_written = || !node.database_status("app")["writer"].is_null();
+        test.wait("the previous writer to end", || !is_written());
         let mut stream = TcpStream::connect(leader).unwrap();
         let length = FOREVER.len();
-        let head = format!("POST /db/load?db=form1 HTTP/1.1\r\nHost: q\r\nContent-Length: {length}\r\n\r\n");
+        let head = format!("POST /db/load?db=app HTTP/1.1\r\nHost: q\r\nContent-Length: {length}\r\n\r\n");
         write!(stream, "{head}{FOREVER}").unwrap();
-        scene.test.wait("the script to run", is_written);
+        test.wait("the script to run", is_written);
         drop(stream);
-        let free = || post(leader, "/db/load?db=form1", "DELETE FROM t").status == 200;
-        scene.test.wait("the database to be free", free);
+        let free = || post(leader, "/db/load?db=app", "DELETE FROM t").status == 200;
+        test.wait("the database to be free", free);
     }
 }
 
-fn bad_inputs(leader: &str, dir: &Path) {
-    let whole = std::fs::read(dir.join("pages-512.delete")).unwrap();
+#[test]
+fn invalid_input_is_refused_and_changes_nothing() {
+    let test = TestCluster::start(1, &[]);
+    let (leader, dir) = (test.node(1).http.as_str(), test.dir.path());
+    let source = import_sample(leader, dir, "app", 512);
+    let whole = std::fs::read(&source).unwrap();
     let mut corrupted = whole.clone();
     corrupted[512..700].fill(0x55);
     let file = |name: &str, bytes: &[u8]| {
@@ -474,7 +527,7 @@ fn bad_inputs(leader: &str, dir: &Path) {
     ] {
         let path = file("bad", bytes);
         let why =
-            quire_fails(&["db", "import", text(&path), "--db", "form0", "--replace", "--http-addr", leader]);
+            quire_fails(&["db", "import", text(&path), "--db", "app", "--replace", "--http-addr", leader]);
         assert!(why.contains(said), "{said}: {why}");
     }
     let missing = dir.join("none");
@@ -488,13 +541,13 @@ fn bad_inputs(leader: &str, dir: &Path) {
         assert!(why.contains("can't name a database"), "{why}");
     }
     for (method, path, code, said) in [
-        ("POST", "/db/load?db=form0", 400, "empty"),
+        ("POST", "/db/load?db=app", 400, "empty"),
         ("POST", "/db/load?db=..", 400, "can't name"),
         ("GET", "/db/backup?db=none", 404, "there is no database none"),
-        ("GET", "/db/backup?db=form0&fmt=xml", 400, "binary, delete or sql"),
-        ("GET", "/db/backup?db=form0&fmt=sql&tables=t,nix", 400, "no table nix"),
-        ("GET", "/db/backup?db=form0&tables=t", 400, "fmt=sql"),
-        ("POST", "/db/create?db=form0", 409, "already"),
+        ("GET", "/db/backup?db=app&fmt=xml", 400, "binary, delete or sql"),
+        ("GET", "/db/backup?db=app&fmt=sql&tables=t,nix", 400, "no table nix"),
+        ("GET", "/db/backup?db=app&tables=t", 400, "fmt=sql"),
+        ("POST", "/db/create?db=app", 409, "already"),
         ("POST", "/db/create", 400, "db=NAME"),
         ("POST", "/db/create?db=x&page_size=1000", 400, "power of two"),
         ("GET", "/db/load", 405, "method"),
@@ -517,7 +570,7 @@ fn bad_inputs(leader: &str, dir: &Path) {
         .map(|n| {
             let mut stream = TcpStream::connect(leader).unwrap();
             let path =
-                if n % 2 == 0 { "/db/load?db=form0&idle=300ms" } else { "/db/load?db=new-idle&idle=300ms" };
+                if n % 2 == 0 { "/db/load?db=app&idle=300ms" } else { "/db/load?db=new-idle&idle=300ms" };
             write!(
                 stream,
                 "POST {path} HTTP/1.1\r\nHost: q\r\nConnection: close\r\nContent-Length: 1000\r\n\r\nCREATE"
@@ -535,10 +588,10 @@ fn bad_inputs(leader: &str, dir: &Path) {
         given_up += u32::from(late);
     }
     assert!(given_up >= 4, "{given_up}");
-    assert_eq!(post(leader, "/db/load?db=form0", "SELECT 1").status, 200, "all places are free");
+    assert_eq!(post(leader, "/db/load?db=app", "SELECT 1").status, 200, "all places are free");
     // More than any disk has.
     let mut stream = TcpStream::connect(leader).unwrap();
-    let head = "POST /db/load?db=form0 HTTP/1.1\r\nHost: q\r\nConnection: close\r\nContent-Length: 1000000000000000\r\n";
+    let head = "POST /db/load?db=app HTTP/1.1\r\nHost: q\r\nConnection: close\r\nContent-Length: 1000000000000000\r\n";
     write!(stream, "{head}\r\n").unwrap();
     let mut answer = String::new();
     std::io::Read::read_to_string(&mut stream, &mut answer).unwrap();
@@ -547,9 +600,9 @@ fn bad_inputs(leader: &str, dir: &Path) {
     let created = quire_json(&["db", "create", "by-hand", "--page-size", "1024", "--http-addr", leader]);
     assert_eq!(created["page_size"], 1024);
     // Nothing of all that has changed anything.
-    let out = dir.join("form0.after");
-    quire_json(&["backup", text(&out), "--db", "form0", "--http-addr", leader]);
-    assert!(of_file(&out) == of_file(&dir.join("again-0")));
+    let out = dir.join("app.after");
+    quire_json(&["backup", text(&out), "--db", "app", "--http-addr", leader]);
+    assert!(of_file(&out) == of_file(&source));
     let output = quire(&["backup", text(&dir.join("x")), "--http-addr", "127.0.0.1:1"]);
     assert!(!output.status.success() && !dir.join("x").exists() && !dir.join("x.partial").exists());
 }

@@ -120,8 +120,6 @@ fn more_databases_than_are_kept_open() {
         test.wait("the node to be ready", || test.node(node).is_ready());
         test.wait("no more to be open than should be", || open_ones(&test, node).len() <= size.most);
     });
-    step("drop", || dropped(&test, &size));
-    step("strangers", || strangers(&test));
     report(&test, "end", &before, &size);
 }
 
@@ -225,10 +223,23 @@ fn apps(test: &TestCluster, size: &Size) {
     }
 }
 
-/// One that is closed is dropped, and another one takes its name.
-fn dropped(test: &TestCluster, size: &Size) {
-    let name = name(size.databases / 2);
-    let leader = address(test, test.leader());
+/// A cluster that keeps few databases open, with a row in each of the first `databases`.
+fn start_with_few_open(nodes: u64, databases: usize) -> TestCluster {
+    let test = TestCluster::start(nodes, &["--max-open-databases 8 --idle-timeout-ms 1000 --http-threads 2"]);
+    for n in 0..databases {
+        ok(&address(&test, 1), &format!("/db/create?db={}", name(n)), "");
+        write(&test, 1, n, 0);
+        test.wait_applied(&name(n));
+    }
+    test
+}
+
+#[test]
+fn a_closed_database_is_dropped_and_its_name_reused() {
+    let test = start_with_few_open(2, 1);
+    let name = name(0);
+    (1..=2).for_each(|node| wait_closed(&test, node, &name));
+    let leader = address(&test, test.leader());
     ok(&leader, &format!("/db/drop?db={name}"), "");
     ok(&leader, &format!("/db/create?db={name}"), "");
     let answer = ok(&leader, &format!("/db/execute?db={name}"), r#"["CREATE TABLE other(b)"]"#);
@@ -240,7 +251,7 @@ fn wait_closed(test: &TestCluster, node: u64, name: &str) {
     let mut others = 1..;
     // Those that were used last stay open: others have to be used.
     test.wait(&format!("{name} to be closed"), || {
-        let path = format!("/db/create?db={name}-other{}", others.next().unwrap());
+        let path = format!("/db/create?db={name}-other{node}-{}", others.next().unwrap());
         // 503: it was late, and may be there by now.
         let created = post(&address(test, node), &path, "");
         assert!([200, 503].contains(&created.status), "{created:?}");
@@ -254,7 +265,12 @@ fn wait_closed(test: &TestCluster, node: u64, name: &str) {
 
 /// Stock SQLite writes a database that a node has closed: into the file, which is taken over, or into a WAL that it still has
 /// open. Whoever opens it through the node then sees the cluster's state.
-fn strangers(test: &TestCluster) {
+#[test]
+fn external_writes_to_a_closed_database_are_adopted_or_undone() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let test = &start_with_few_open(3, 3);
     let leader = test.leader();
     let node = if leader == 1 { 2 } else { 1 };
     for (n, stays) in [(1, false), (2, true)] {

@@ -32,7 +32,7 @@ fn write_some(scene: &Scene) {
 fn add(scene: &mut Scene, flags: &[&str]) -> u64 {
     let cluster = &mut scene.test.cluster;
     let id = cluster.add().unwrap();
-    let flags = [&[QUICK_ELECTIONS, "--catch-up-ms", "1"], flags].concat();
+    let flags = [&["--catch-up-ms", "1"], flags].concat();
     cluster.node_mut(id).unwrap().set_flags(&flags);
     cluster.start_node(id).unwrap();
     id
@@ -56,20 +56,14 @@ fn nodes_in_no_cluster_are_no_hindrance_to_a_join() {
 }
 
 #[test]
-fn members_come_move_and_go() {
+fn a_follower_is_removed_and_replaced() {
     if !have_app() {
         return;
     }
     // Nobody has caught up when an attempt to join gives up waiting for it.
     let mut scene = Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
-    step("requests that make no sense", || bad_requests(&scene));
-    step("a follower is removed", || follower_removed(&mut scene));
-    step("a node joins", || joined(&mut scene));
-    step("a read replica", || read_replica(&mut scene));
-    step("a read replica is removed", || replica_removed(&mut scene));
-    step("the lead is handed over", || handed_over(&scene));
-    step("the leader is removed", || leader_removed(&mut scene));
-    println!("{} transactions", scene.check());
+    follower_removed(&mut scene);
+    joined(&mut scene);
 }
 
 /// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
@@ -132,12 +126,12 @@ fn addresses_change() {
     let mut scene = Scene::on(TestCluster::start(1, &[QUICK_ELECTIONS]));
     step("of a cluster of one", || moves(&mut scene, &[1]));
     // The only one that could commit the change doesn't know where the other is.
-    add(&mut scene, &[]);
+    add(&mut scene, &[QUICK_ELECTIONS]);
     scene.test.wait_voters(&[1, 2]);
     step("of one of two", || moves(&mut scene, &[2]));
     step("of the other one", || moves(&mut scene, &[1]));
     step("of both", || moves(&mut scene, &[1, 2]));
-    add(&mut scene, &[]);
+    add(&mut scene, &[QUICK_ELECTIONS]);
     scene.test.wait_voters(&[1, 2, 3]);
     let follower = scene.followers()[0];
     step("of a follower", || moves(&mut scene, &[follower]));
@@ -145,7 +139,6 @@ fn addresses_change() {
     step("of the leader", || moves(&mut scene, &[leader]));
     let followers = scene.followers();
     step("of two followers", || moves(&mut scene, &followers));
-    step("of nobody", || unchanged(&mut scene));
     println!("{} transactions", scene.check());
 }
 
@@ -163,7 +156,12 @@ fn a_lone_node_moves_without_a_warning() {
     assert!(!log.contains(" WARN "), "{log}");
 }
 
-fn bad_requests(scene: &Scene) {
+#[test]
+fn invalid_membership_requests_change_nothing() {
+    if !have_app() {
+        return;
+    }
+    let scene = &Scene::on(TestCluster::start(2, &[]));
     let address = &node(scene, scene.followers()[0]).http;
     let before = node(scene, scene.leader()).raft();
     for (method, path, body, reason) in [
@@ -285,7 +283,7 @@ fn come_back_empty(scene: &mut Scene, gone: u64) {
 }
 
 fn joined(scene: &mut Scene) {
-    let id = add(scene, &[]);
+    let id = add(scene, &[QUICK_ELECTIONS]);
     let mut voters: Vec<u64> = scene.test.cluster.nodes.iter().map(|node| node.id).collect();
     voters.sort();
     assert_eq!(voters.last(), Some(&id));
@@ -296,7 +294,12 @@ fn joined(scene: &mut Scene) {
     scene.check();
 }
 
-fn read_replica(scene: &mut Scene) {
+#[test]
+fn a_read_replica_joins_and_is_promoted() {
+    if !have_app() {
+        return;
+    }
+    let scene = &mut Scene::on(TestCluster::start(2, &["--catch-up-ms", "1"]));
     let before = node(scene, scene.leader()).voters().unwrap();
     let id = add(scene, &["--non-voter"]);
     let member = || {
@@ -334,9 +337,16 @@ fn read_replica(scene: &mut Scene) {
     scene.check();
 }
 
-fn replica_removed(scene: &mut Scene) {
+#[test]
+fn a_read_replica_is_removed() {
+    if !have_app() {
+        return;
+    }
+    let scene = &mut Scene::on(TestCluster::start(1, &["--catch-up-ms", "1"]));
+    write_some(scene);
     let voters = node(scene, scene.leader()).voters().unwrap();
-    let id = add(scene, &["--non-voter"]);
+    // It notices its removal once it misses the leader.
+    let id = add(scene, &[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--non-voter"]);
     let nodes = |node: &LocalNode| node.store()["nodes"].clone();
     let is_member = |node: &LocalNode| {
         nodes(node).as_array().is_some_and(|all| all.iter().any(|n| n["id"] == id.to_string().as_str()))
@@ -354,7 +364,12 @@ fn replica_removed(scene: &mut Scene) {
     scene.check();
 }
 
-fn handed_over(scene: &Scene) {
+#[test]
+fn leadership_is_transferred_under_load() {
+    if !have_app() {
+        return;
+    }
+    let scene = &Scene::start(&[]);
     for round in 0..3 {
         let leader = scene.leader();
         let term = node(scene, leader).raft()["term"].as_u64().unwrap();
@@ -385,7 +400,13 @@ fn handed_over(scene: &Scene) {
     scene.check();
 }
 
-fn leader_removed(scene: &mut Scene) {
+#[test]
+fn the_leader_and_all_voters_but_one_are_removed() {
+    if !have_app() {
+        return;
+    }
+    let scene = &mut Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT]);
+    write_some(scene);
     let leader = scene.leader();
     let mut left = node(scene, leader).voters().unwrap();
     left.retain(|id| *id != leader);
@@ -453,17 +474,18 @@ fn moves(scene: &mut Scene, ids: &[u64]) {
     scene.check();
 }
 
-/// Who is where he was says nothing.
-fn unchanged(scene: &mut Scene) {
+#[test]
+fn a_restart_at_the_same_address_appends_nothing() {
+    if !have_app() {
+        return;
+    }
+    let scene = &mut Scene::start(&[]);
     let before = node(scene, scene.leader()).raft();
     let same = scene.followers()[0];
     scene.test.kill(same);
     scene.restart(same);
     let after = node(scene, scene.leader()).raft();
-    // A machine that is so busy that the leader changed proves nothing here.
-    if before["term"] == after["term"] {
-        assert_eq!(before["last_log_index"], after["last_log_index"], "nothing changed, nothing said");
-    }
+    assert_eq!((&after["term"], &after["last_log_index"]), (&before["term"], &before["last_log_index"]));
 }
 
 /// With election timeouts that no test waits for, a new leader can only come from the old one's handing over.

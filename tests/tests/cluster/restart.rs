@@ -10,22 +10,50 @@ use serde_json::Value;
 use std::thread::sleep;
 use std::time::Duration;
 
+fn start() -> Scene {
+    Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"])
+}
+
 #[test]
-fn nodes_that_come_back() {
+fn restarted_nodes_rebuild_the_wal_if_no_app_is_attached() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"]);
-    step("nobody attached, no checkpoint", || nobody_attached(&mut scene, &[false, true]));
-    step("an app attached", || app_attached(&mut scene));
-    step("never older than before", || never_older(&mut scene));
-    step("checkpoints", || checkpoints(&scene));
-    step("nobody attached, after checkpoints", || nobody_attached(&mut scene, &[false]));
+    let mut scene = start();
+    step("no checkpoint", || nobody_attached(&mut scene, &[false, true]));
+    checkpoints(&scene);
+    step("after checkpoints", || nobody_attached(&mut scene, &[false]));
     step("WAL and shm gone", || files_gone(&mut scene));
+}
+
+#[test]
+fn restarted_nodes_resume_if_an_app_is_attached() {
+    if !have_app() {
+        return;
+    }
+    app_attached(&mut start());
+}
+
+#[test]
+fn restarted_nodes_serve_no_older_state() {
+    if !have_app() {
+        return;
+    }
+    let mut scene = start();
+    step("no checkpoint", || never_older(&mut scene));
+    checkpoints(&scene);
+    step("after checkpoints", || never_older(&mut scene));
+}
+
+#[test]
+fn restarted_nodes_lose_nothing_when_killed_under_load() {
+    if !have_app() {
+        return;
+    }
+    let mut scene = start();
+    checkpoints(&scene);
     step("all at once", || all_at_once(&mut scene));
-    step("never older than before, after checkpoints", || never_older(&mut scene));
-    step("killed in checkpoints", || killed_in_checkpoints(&mut scene));
-    println!("{} transactions", scene.check());
+    step("in checkpoints", || killed_in_checkpoints(&mut scene));
 }
 
 /// Each restart left warnings in the logs of all nodes, where nobody would have found a real one any more.

@@ -1,4 +1,4 @@
-//! `quire shell` as its users run it, in pipes and at a terminal, on three real nodes, the last time while the leader dies;
+//! `quire shell` as its users run it, in pipes and at a terminal, on real nodes, also while the leader dies;
 //! and on a server that is not Quire's.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -6,11 +6,10 @@ mod https;
 mod import;
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
-use quire_tests::{programs, step};
+use quire_tests::programs;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// What a shell came to.
@@ -47,24 +46,16 @@ fn prints(address: &str, args: &[&str], input: &str) -> String {
     ran.out
 }
 
-#[test]
-fn a_shell_on_three_nodes() {
-    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
-    let leader = test.leader();
-    let address = test.node(leader).http.clone();
-    let other = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap().http.clone();
-    step("statements", || statements(&address, &other));
-    step("errors", || errors(&address));
-    step("transactions", || transactions(&other));
-    step("dot commands", || dot_commands(&address, &other));
-    step("tables from text files", || import::imports(&other, test.dir.path()));
-    step("files", || files(&other, test.dir.path()));
-    step("a closed pipe", || closed_pipe(&address));
-    step("at a terminal", || terminal(&address, test.dir.path()));
-    step("the leader dies", || leader_dies(&mut test, leader, &address));
+/// The HTTP addresses of the leader and a follower.
+fn addresses(test: &TestCluster) -> (&str, &str) {
+    let (leader, followers) = test.roles();
+    (&test.node(leader).http, &test.node(followers[0]).http)
 }
 
-fn statements(address: &str, other: &str) {
+#[test]
+fn statements_print_their_rows() {
+    let test = TestCluster::start(2, &[]);
+    let (address, other) = addresses(&test);
     let script = "CREATE TABLE t(id INTEGER PRIMARY KEY, name TEXT, data BLOB);\n\
         INSERT INTO t(name, data) VALUES('it''s; \"é\"', x'00ff'),\n  (NULL, NULL);\n\
         CREATE TRIGGER g AFTER DELETE ON t BEGIN\n  INSERT INTO t(name) VALUES('gone');\nEND;\n\
@@ -89,7 +80,10 @@ fn statements(address: &str, other: &str) {
     assert_eq!(prints(address, &[many], "").lines().count(), 200_000);
 }
 
-fn errors(address: &str) {
+#[test]
+fn errors_name_their_line_and_set_the_exit_code() {
+    let test = TestCluster::start(1, &[]);
+    let address = &test.node(1).http;
     let script = "SELECT 1;\n\nSELECT nope;\n.nonsense\nSELECT 2;\n";
     let ran = shell(address, &[], script);
     assert_eq!((ran.status, &*ran.out), (1, "1\n2\n"), "{ran:?}");
@@ -119,7 +113,10 @@ fn errors(address: &str) {
     assert!(ran.status == 1 && ran.error.contains("does not answer"), "{ran:?}");
 }
 
-fn transactions(address: &str) {
+#[test]
+fn transactions_span_statements_on_a_follower() {
+    let test = TestCluster::start(2, &[]);
+    let (_, address) = addresses(&test);
     let script = "CREATE TABLE x(a); BEGIN; INSERT INTO x VALUES(1); SELECT count(*) FROM x; ROLLBACK;\n\
         SELECT count(*) FROM x; BEGIN IMMEDIATE; INSERT INTO x VALUES(2); END; SELECT a FROM x;";
     assert_eq!(prints(address, &[], script), "1\n0\n2\n");
@@ -138,7 +135,13 @@ fn transactions(address: &str) {
     assert!(ran.error.contains("line 4: not run") && ran.error.contains("line 5: nothing was"), "{ran:?}");
 }
 
-fn dot_commands(address: &str, other: &str) {
+#[test]
+fn dot_commands_describe_the_schema_and_the_cluster() {
+    let test = TestCluster::start(3, &[]);
+    let (address, other) = addresses(&test);
+    let tables = "CREATE TABLE t(a); CREATE TABLE u(a UNIQUE); CREATE TABLE x(a);\n\
+        INSERT INTO u VALUES(1); INSERT INTO x VALUES(2);";
+    prints(address, &[], tables);
     assert_eq!(prints(address, &[".tables"], ""), "t\nu\nx\n");
     assert_eq!(prints(address, &[".tables x%", ".indexes u"], ""), "x\nsqlite_autoindex_u_1\n");
     assert_eq!(prints(address, &[".schema u"], ""), "CREATE TABLE u(a UNIQUE);\n");
@@ -174,8 +177,12 @@ fn dot_commands(address: &str, other: &str) {
     assert_eq!(prints(address, &["--db", "shop", ".tables"], ""), "s\n");
 }
 
-fn files(address: &str, dir: &Path) {
-    let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
+#[test]
+fn dot_commands_read_and_write_files() {
+    let test = TestCluster::start(2, &[]);
+    let (_, address) = addresses(&test);
+    prints(address, &[], "CREATE TABLE other(a); CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);");
+    let path = |name: &str| test.dir.path().join(name).to_str().unwrap().to_owned();
     let (backup, dump, out, script) = (path("b.db"), path("d.sql"), path("o.txt"), path("s.sql"));
     let said = prints(address, &[&format!(".backup {backup}")], "");
     assert!(said.starts_with("main: ") && said.contains(&backup), "{said}");
@@ -205,7 +212,10 @@ fn files(address: &str, dir: &Path) {
     assert!(prints(address, &[], &script).ends_with("\n1\n"));
 }
 
-fn closed_pipe(address: &str) {
+#[test]
+fn a_closed_pipe_ends_the_shell_quietly() {
+    let test = TestCluster::start(1, &[]);
+    let address = &test.node(1).http;
     let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT n FROM c";
     let line = format!("'{}' shell {address} '{endless}' | head -n 2", programs().quire.display());
     let output = Command::new("sh").args(["-c", &line]).output().unwrap();
@@ -213,7 +223,10 @@ fn closed_pipe(address: &str) {
     assert_eq!(String::from_utf8(output.stderr).unwrap(), "");
 }
 
-fn terminal(address: &str, dir: &Path) {
+#[test]
+fn a_shell_at_a_terminal() {
+    let test = TestCluster::start(1, &[]);
+    let (address, dir) = (&test.node(1).http, test.dir.path());
     let mut command = Command::new("python3");
     command.args(["-c", include_str!("../../src/shell_pty.py")]).arg(&programs().quire).arg(address).arg(dir);
     let output = command.stdin(Stdio::null()).output().unwrap();
@@ -239,7 +252,12 @@ impl Talk {
     }
 }
 
-fn leader_dies(test: &mut TestCluster, leader: u64, address: &str) {
+#[test]
+fn a_shell_fails_over_when_the_leader_dies() {
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
+    let leader = test.leader();
+    let address = &test.node(leader).http;
+    prints(address, &["CREATE TABLE x(a)"], "");
     let talk = || {
         let mut child = command(address, &[]).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());

@@ -1,10 +1,13 @@
 //! `.import`: text files become rows, all or none.
 
-use super::{prints, shell};
-use std::path::Path;
+use super::{addresses, prints, shell};
+use quire_tests::cluster::TestCluster;
 
-pub(super) fn imports(address: &str, dir: &Path) {
-    let path = dir.join("rows.csv").to_str().unwrap().to_owned();
+#[test]
+fn text_files_become_rows() {
+    let test = TestCluster::start(2, &[]);
+    let (_, address) = addresses(&test);
+    let path = test.dir.path().join("rows.csv").to_str().unwrap().to_owned();
     let write = |text: &str| std::fs::write(&path, text).unwrap();
     let fails = |input: &str, why: &str| {
         let ran = shell(address, &[], input);
@@ -94,5 +97,5 @@ pub(super) fn imports(address: &str, dir: &Path) {
     let clean = "SELECT count(*), max(n) FROM many; INSERT INTO seen VALUES(0);\n\
         DROP TABLE people; DROP TABLE kinds; DROP TABLE again; DROP TABLE tabs; DROP TABLE two; DROP TABLE many; DROP TABLE seen;\n\
         DROP TABLE prices; DROP TABLE commas;\n.tables";
-    assert_eq!(prints(address, &[], clean), "1700|1700\nt\nu\nx\n");
+    assert_eq!(prints(address, &[], clean), "1700|1700\n");
 }
