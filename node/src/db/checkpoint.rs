@@ -68,6 +68,8 @@ struct Snapshot {
     salts: Salts,
     frame: FrameNo,
     filled: bool,
+    /// Whether it contains an installed state. A repair that comes later may have the same last entry.
+    has_installed: bool,
 }
 
 impl Database {
@@ -156,6 +158,7 @@ impl Database {
             salts,
             frame,
             filled: false,
+            has_installed: true,
         };
         // Dirty pages stay dirty, as the side file has their hashes of the installed state.
         let done = self.context.wait_flushed(index, PATIENCE) && self.copy_and_record(&snapshot, PATIENCE)?;
@@ -252,6 +255,7 @@ impl Database {
             salts: header.salts,
             frame: header.max_frame,
             filled: wal_index::backfilled(region0) >= header.max_frame,
+            has_installed: applied.installed.is_some(),
         }))
     }
 
@@ -268,10 +272,10 @@ impl Database {
         let index = position.index;
         let before = self.state().applied.durable;
         // A repair clears the file's mark, even if it had no page to write.
-        let clears_mark = before.stamp.mark.is_some() && self.state().applied.installed.is_some();
+        let clears_mark = before.stamp.mark.is_some() && snapshot.has_installed;
+        let finish = || if snapshot.has_installed { self.installed_is_durable(index) } else { Ok(()) };
         if before.position == position && snapshot.filled && !clears_mark {
-            self.installed_is_durable(index)?;
-            return Ok(true);
+            return finish().map(|()| true);
         }
         // An installed state has a file of its own, and may be ahead of the log.
         let installed =
@@ -308,8 +312,7 @@ impl Database {
         }
         self.files().side.write_hashes(&snapshot.hashes)?;
         self.record(Durable { target: ahead.max(newest), stamp: self.stamp()?, ..snapshot.durable })?;
-        self.installed_is_durable(index)?;
-        Ok(true)
+        finish().map(|()| true)
     }
 
     /// Waits until the change feed, if there is one, has read everything that a checkpoint up to this entry
@@ -421,8 +424,37 @@ pub(super) fn stamp(holder: &Holder, page_size: PageSize) -> Result<Stamp, DbErr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::db::incoming::incoming_path;
+    use crate::db::regressions::{created, install_with, pages, take_at};
     use quire_vfs::format::wal_index::{IndexHeader, REGION_SIZE};
     use std::sync::atomic::{AtomicU32, Ordering};
+
+    /// SQLite skips the pages that the repair has written again, so the file has neither image of them.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_checkpoint_does_not_count_for_a_repair_that_came_after_its_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let state = pages(database.path(), 10);
+        take_at(&database, 10, 1, &state);
+        database.settled().await;
+        let (ours, runtime, repaired) = (database.clone(), tokio::runtime::Handle::current(), state.clone());
+        let checkpoints = move || {
+            let Rest { reader, checkpointing, go_on } = ours.rest(true).unwrap().unwrap();
+            let snapshot = ours.snapshot(&mut ours.state()).unwrap().unwrap();
+            drop(go_on);
+            ours.fence(&mut ours.state(), "for a test");
+            runtime.block_on(install_with(&ours, &repaired, 10, true));
+            assert!(ours.make_durable(snapshot, BRIEF).unwrap());
+            drop((reader, checkpointing));
+            assert!(incoming_path(ours.path()).exists());
+            ours.settle_installed().unwrap();
+        };
+        tokio::task::spawn_blocking(checkpoints).await.unwrap();
+        let mut image = vec![0; database.page_size.bytes()];
+        for (page, expected) in &state {
+            assert!(database.read_stored(*page, &mut image).unwrap() && image == *expected);
+        }
+    }
 
     /// A header whose copies differ counted as "all was copied", so that pages counted as durable which were in the WAL
     /// alone.

@@ -11,9 +11,9 @@ use super::applier::Wal;
 use super::checkpoint::{PATIENCE, stamp};
 use super::database::{Database, Files, State};
 use super::incoming::{Incoming, Target};
-use super::lag;
-use super::side_file::{Durable, Record, SideFile};
+use super::side_file::{Durable, Record, SideFile, Stamp};
 use super::view::patiently;
+use super::{lag, scrub};
 use crate::core::recovery::Publication;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -60,7 +60,9 @@ impl Database {
         let mut state = self.state();
         let Target { position, as_of, .. } = incoming.target;
         let index = position.index;
-        if state.applied.position == position && state.fenced.is_none() {
+        // An offline change blocks checkpoints, so a state that needs one has to overwrite the change.
+        let is_blocked = state.applied.found.is_some() && !state.applied.is_durable();
+        if state.applied.position == position && state.fenced.is_none() && !is_blocked {
             // The same entry means the same state, but it may be only in the WAL.
             self.dealt_with_up_to(as_of);
             if state.applied.is_durable() {
@@ -170,7 +172,7 @@ impl Database {
 }
 
 /// At the start: writes an incoming state to the database file, which no process has open. Returns the
-/// durable state then.
+/// durable state then. A corruption mark stays, as the state's pages were chosen before the file was inspected.
 pub(super) fn install_into_file(
     holder: &Holder,
     side: &mut SideFile,
@@ -184,7 +186,8 @@ pub(super) fn install_into_file(
     let (hashes, size) = (&incoming.hashes, incoming.hashes.page_size());
     // From now on the file may hold pages of either state.
     let target = before.target.max(position.index);
-    side.set_durable(&Durable { target, ..*before })?;
+    let mark = before.stamp.mark;
+    side.set_durable(&Durable { target, stamp: Stamp { mark, ..Stamp::default() }, ..*before })?;
     for (page, image) in incoming.pages() {
         holder.write_page(page, size, image)?;
     }
@@ -192,7 +195,12 @@ pub(super) fn install_into_file(
     wal.reset(holder, hashes.len())?;
     let all: Vec<_> = (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect();
     side.write_hashes(&all)?;
-    let durable = Durable { stamp: stamp(holder, size)?, ..Durable::of(position, target, hashes) };
+    // A blank stamp doesn't show whether another program has written the file, but the new hashes do.
+    let is_unproven = before.stamp.is_blank() && target == position.index;
+    let is_corrupt = mark.is_some() || is_unproven && scrub::first_difference(holder, hashes)?.is_some();
+    let stamp = stamp(holder, size)?;
+    let stamp = if is_corrupt { stamp.corrupt() } else { stamp };
+    let durable = Durable { stamp, ..Durable::of(position, target, hashes) };
     side.set_durable(&durable)?;
     incoming.remove()?;
     Ok(durable)

@@ -117,6 +117,9 @@ impl Database {
                 if let Some(incoming) = incoming.take() {
                     durable = install_into_file(&holder, &mut side, &mut wal, &durable, &incoming)?;
                     hashes = incoming.hashes;
+                    if durable.stamp.is_corrupt() {
+                        fenced = fenced.or(Some("its file was changed while the node was down".into()));
+                    }
                     if durable.target == durable.position.index {
                         holder.admit_readers();
                     }

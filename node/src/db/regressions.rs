@@ -12,7 +12,7 @@ use crate::db::install::{InstallError, Received};
 use crate::db::lag::behind_path;
 use crate::db::registry::{Keep, Registry};
 use crate::db::scrub;
-use crate::db::side_file::{Durable, SideFile};
+use crate::db::side_file::{Durable, SideFile, Stamp};
 use crate::node::machine::Machine;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::PageHashes;
@@ -97,11 +97,20 @@ fn sealed(path: &Path, pages: &[(PageNo, Vec<u8>)]) -> Incoming {
 
 /// Installs that state. The database file doesn't have it yet.
 async fn install(database: &Arc<Database>, pages: &[(PageNo, Vec<u8>)]) {
+    install_with(database, pages, 1, false).await;
+}
+
+/// The same, with the fields of [`Received`].
+pub(super) async fn install_with(
+    database: &Arc<Database>,
+    pages: &[(PageNo, Vec<u8>)],
+    since: u64,
+    read: bool,
+) {
     let incoming = sealed(database.path(), pages);
     let (done, installed) = oneshot::channel();
     let turn = database.transfers.clone().lock_owned().await;
-    database
-        .enqueue(Work::Install { received: Received { incoming, since: 1, read: false, _turn: turn }, done });
+    database.enqueue(Work::Install { received: Received { incoming, since, read, _turn: turn }, done });
     installed.await.unwrap().unwrap();
 }
 
@@ -488,4 +497,58 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     flushed.send_replace(20);
     assert!(checkpoint.await.unwrap().unwrap());
     assert_eq!((database.stored().position, database.stored().target), (at(10), 20));
+}
+
+/// Changes a byte of a database file in place, a minute after the node's last write.
+fn edit_offline(path: &Path) {
+    let file = File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[9], 63).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() + Duration::from_secs(60)).unwrap();
+}
+
+/// A received state has only the pages that differed when it was requested, so it doesn't undo a later change.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() {
+    for (target, is_blank) in [(1, false), (10, false), (10, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, database) = created(dir.path()).await;
+        let path = database.path().to_owned();
+        let first = std::fs::read(&path).unwrap()[..SIZE.bytes()].to_vec();
+        let state = [(PageNo(1), first), (PageNo(2), vec![7; SIZE.bytes()])];
+        let mut staging = Staging::open(&path, DbId(1), SIZE).unwrap();
+        staging.stage(PageNo(2), &state[1].1).unwrap();
+        let checksum = hashes(&state).checksum();
+        let base = hashes(&state[..1]).as_slice().to_vec();
+        staging.seal(Target { position: at(10), as_of: 10, base: 1, checksum }, 2, base).unwrap();
+        let durable = database.stored();
+        let stamp = if is_blank { Stamp::default() } else { durable.stamp };
+        database.record(Durable { target, stamp, ..durable }).unwrap();
+        drop((database, registry));
+        edit_offline(&path);
+        for start in 0..2 {
+            let database = open(&path).unwrap();
+            assert_eq!(database.stored().position, at(10));
+            assert!(database.fenced().is_some(), "target {target}, blank: {is_blank}, start {start}");
+        }
+    }
+}
+
+/// The state waited for a checkpoint, the checkpoint for the change's decision, and the repair for the state.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_checkpoints() {
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, database) = created(dir.path()).await;
+    let path = database.path().to_owned();
+    let state = pages(&path, 10);
+    drop((database, registry));
+    edit_offline(&path);
+    let database = Arc::new(open(&path).unwrap());
+    take_at(&database, 10, 1, &state);
+    database.settled().await;
+    assert!(database.is_changed());
+    install_with(&database, &state, 10, true).await;
+    assert_eq!(database.unreadable(), None);
+    let ours = database.clone();
+    tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
+    assert!(database.stored().is_exact());
 }

@@ -136,14 +136,20 @@ impl Inspection<'_> {
     /// Returns why they need a repair.
     pub(in crate::db) fn verify(mut self) -> Result<Option<String>, DbError> {
         let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
+        if stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)? {
+            return Ok(None);
+        }
         let is_settled = target <= position.index;
-        if stamp.mark.is_none() && (!is_settled || scrub::bears(self.holder, size, &stamp)?) {
+        // After an interrupted checkpoint the hashes can't verify the file, so any foreign write counts.
+        let is_written = !stamp.is_blank() && self.history()? != FileHistory::Unwritten;
+        if stamp.mark.is_none() && !is_settled && !is_written {
             return Ok(None);
         }
         warn!(database = %self.holder.path().display(), "its file was changed while the node was down; reading all of it");
-        let mut why = match is_settled {
-            true => scrub::first_difference(self.holder, self.hashes)?,
-            false => Some(STILL_MARKED.to_owned()),
+        let mut why = match (is_settled, stamp.mark) {
+            (true, _) => scrub::first_difference(self.holder, self.hashes)?,
+            (false, Some(_)) => Some(STILL_MARKED.to_owned()),
+            (false, None) => Some("its file was changed while the node was down".to_owned()),
         };
         if let Some(why) = &mut why
             && self.history()? != FileHistory::Unwritten
