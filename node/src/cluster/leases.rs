@@ -179,7 +179,13 @@ async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, com
     let proposal = database.proposal(id);
     // The leader's clock dates it for all nodes, and for the archive.
     match node.consensus().propose(date(command, node.machine().calendar().now())).await {
-        Ok(_) => ProposalFate::Decided,
+        Ok(_) => {
+            // The entry has ended the proposal, unless it waits for the database's new files.
+            if let Some(proposal) = proposal.filter(|_| database.retired().is_some()) {
+                database.proposal_ended(proposal);
+            }
+            ProposalFate::Decided
+        }
         Err(ProposeError::Unknown { reason, .. }) => {
             if let Some(proposal) = proposal {
                 database.proposal_sent(proposal);

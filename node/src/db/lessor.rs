@@ -90,6 +90,11 @@ impl Lessor {
             && self.lease.waiting() == 0
     }
 
+    /// Whether an accepted proposal may still be on its way to Raft.
+    pub(super) fn has_unsent_proposal(&self) -> bool {
+        self.proposal.as_ref().is_some_and(|proposal| !proposal.sent)
+    }
+
     /// Notes the first entry of a term: older proposals that aren't in the log never will be.
     pub(super) fn end_proposals_before(&mut self, term: u64) {
         self.proposal.take_if(|proposal| proposal.term < term);
@@ -436,5 +441,25 @@ impl Database {
             Some((who, _)) if who.node == self.context.node_id => RunWriter::Active,
             Some((who, lease)) => RunWriter::Remote(who, lease.token),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::regressions::created;
+
+    /// The next lessor said that the transaction would never commit, and then Raft got it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let (id, watchers) = (TxnId([1; 16]), Vec::new());
+        database.state().lessor.proposal =
+            Some(Proposal { number: 1, id, term: 1, token: 1, sent: false, watchers });
+        let error = database.renew_by(1, clock::now()).unwrap_err();
+        assert!(error.to_string().contains("has not reached Raft"), "{error}");
+        database.proposal_sent(1);
+        assert_eq!(database.renew_by(1, clock::now()).unwrap(), None);
     }
 }

@@ -30,11 +30,11 @@ use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::Outcome;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 /// Limit for applying the entries that were handed to the old files, as an app may keep the gate lock.
@@ -52,9 +52,23 @@ impl Database {
     /// Writes new files with all entries up to `last`, and replaces the old ones. Returns the page that they lack, if
     /// any; entries that they lack show when they are compared with the head. Blocks; only the caller may have the database opened meanwhile.
     pub(super) fn renew(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
-        let deadline = clock::now() + PATIENCE;
-        while (!self.is_idle() || self.dealt_with() < last) && clock::now() < deadline {
+        self.renew_by(last, clock::now() + PATIENCE)
+    }
+
+    pub(super) fn renew_by(
+        self: &Arc<Self>,
+        last: u64,
+        deadline: Instant,
+    ) -> Result<Option<String>, DbError> {
+        let is_drained =
+            || self.is_idle() && self.dealt_with() >= last && !self.state().lessor.has_unsent_proposal();
+        while !is_drained() && clock::now() < deadline {
             blocking::sleep(POLL);
+        }
+        // The next lessor would not know that proposal, and its barriers could overtake it.
+        if self.state().lessor.has_unsent_proposal() {
+            let busy = io::Error::new(io::ErrorKind::ResourceBusy, "a proposal has not reached Raft yet");
+            return Err(DbError::io(self.path(), "writing new files")(busy));
         }
         let _no_checkpoint = blocking::lock(&self.checkpointing);
         let (position, hashes, durable, dirty, unpublished) = {
