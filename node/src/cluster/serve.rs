@@ -72,7 +72,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::StepDown { to } => {
-            node.raft().hand_over(to).await?;
+            node.consensus().hand_over(to).await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::HasRoom => {

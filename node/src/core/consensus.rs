@@ -55,6 +55,8 @@ pub trait Consensus: Debug + Send + Sync + 'static {
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
     fn hurry(&self, member: NodeId);
     fn disk_full(&self) -> Option<String>;
+    fn answers(&self, member: NodeId) -> bool;
+    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>>;
 }
 
 impl Consensus for Raft {
@@ -96,5 +98,13 @@ impl Consensus for Raft {
 
     fn disk_full(&self) -> Option<String> {
         Raft::disk_full(self)
+    }
+
+    fn answers(&self, member: NodeId) -> bool {
+        Raft::answers(self, member)
+    }
+
+    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>> {
+        Box::pin(Raft::hand_over(self, to))
     }
 }

@@ -217,10 +217,11 @@ impl Heads {
     /// Verifies a head by the state that the members' replicas had from the entry `since` on. False: an entry
     /// after that may have changed the database, or the log hasn't come to that state yet.
     pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
+        let is_written = self.is_written_after(id, since);
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
             return false;
         };
-        if head.is_verified() || recent.written > since || self.taken < last.max(self.restored) {
+        if head.is_verified() || is_written || self.taken < last.max(self.restored) {
             return false;
         }
         if head.last != last {

@@ -14,7 +14,7 @@ use crate::db::registry::Scrubbable;
 use crate::db::scrub::{self, PIECE_BYTES};
 use crate::db::side_file::ScrubMark;
 use crate::node::Node;
-use crate::transfer::{self, TransferError};
+use crate::transfer::{self, Purpose, TransferError};
 use quire_raft::ServerState;
 use quire_vfs::format::PageNo;
 use std::collections::{BTreeMap, BTreeSet};
@@ -200,11 +200,9 @@ impl Lead {
         if let Ok(done) = timeout(LEAD_PATIENCE, &mut work).await {
             return done;
         }
-        if node.is_simulated() {
-            return work.await;
-        }
         let status = node.raft_status();
-        let is_voter = |id: &u64| *id != node.id() && status.voters.contains(id) && node.raft().answers(*id);
+        let is_voter =
+            |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().answers(*id);
         let to = match to {
             Some(to) => Some(to).filter(is_voter),
             None => status.voters.iter().copied().find(is_voter),
@@ -213,7 +211,7 @@ impl Lead {
             && let Some(to) = to.filter(|_| self.may_give())
         {
             warn!(to, "handing the lead over: a database of this node can't be used");
-            if let Err(error) = node.raft().hand_over(Some(to)).await {
+            if let Err(error) = node.consensus().hand_over(Some(to)).await {
                 warn!(to, "not handed over: {error}");
             }
         }
@@ -228,7 +226,7 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>, lead: &Lead) -> Res
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
-        let got = transfer::get(node.consensus(), database, peer, node.taken());
+        let got = transfer::get(node.consensus(), database, peer, node.taken(), Purpose::Repair);
         match lead.unless_soon(node, Some(peer), got).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {

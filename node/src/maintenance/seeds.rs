@@ -27,6 +27,8 @@ use tracing::{error, info, warn};
 /// How often the node checks for unverified heads. Without an upgrade there are none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// Databases that are verified before the list of all is read again.
+const BATCH: usize = 64;
 /// For a replica to catch up, and for a member to answer.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Members that refuse to vote for this long have no usable replica, so the others decide without a majority.
@@ -50,17 +52,21 @@ pub(crate) async fn verify(node: Arc<Node>) {
         // Open databases come first, as somebody may wait for them.
         let (now, open) = (clock::now(), node.registry().in_use());
         let retry_at = |id: &DbId| attempts.get(id).map(|(_, at)| *at);
-        let due = unverified.into_iter().filter(|id| retry_at(id).is_none_or(|at| at <= now));
-        let Some(id) = due.min_by_key(|id| (retry_at(id), open.binary_search(id).is_err())) else {
+        let mut due = unverified;
+        due.retain(|id| retry_at(id).is_none_or(|at| at <= now));
+        due.sort_by_cached_key(|id| (retry_at(id), open.binary_search(id).is_err()));
+        if due.is_empty() {
             sleep(RETRY_BACKOFF).await;
-            continue;
-        };
-        let first = attempts.get(&id).map_or(now, |(first, _)| *first);
-        match poll(&node, id, clock::since(first) >= ABSTENTION_TIMEOUT).await {
-            Some(()) => _ = attempts.remove(&id),
-            None => {
+        }
+        for id in due.into_iter().take(BATCH) {
+            let first = attempts.get(&id).map_or_else(clock::now, |(first, _)| *first);
+            if poll(&node, id, clock::since(first) >= ABSTENTION_TIMEOUT).await.is_some() {
+                attempts.remove(&id);
+            } else {
                 let backoff = (clock::since(first) / 4).clamp(RETRY_BACKOFF, POLL_INTERVAL);
                 attempts.insert(id, (first, clock::now() + backoff));
+                // It may have taken long, and an app may have opened another database meanwhile.
+                break;
             }
         }
     }

@@ -198,11 +198,6 @@ impl Node {
         self.parts.raft.as_ref().expect("this node is no simulated one")
     }
 
-    /// Whether it has only a model of Raft, which can't hand the lead over.
-    pub(crate) fn is_simulated(&self) -> bool {
-        self.parts.raft.is_none()
-    }
-
     /// The part of Raft that leases and commits use.
     pub(crate) fn consensus(&self) -> &dyn Consensus {
         &*self.parts.consensus

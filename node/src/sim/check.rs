@@ -127,8 +127,14 @@ pub(super) fn pages(
         return Ok(version.pages == found);
     }
     let older = history.since(0).iter().rfind(|version| matches(&version.pages));
-    let has =
-        older.map_or("pages that the log never had".into(), |version| format!("entry {}", version.index));
+    let expected = &history.since(least)[0].pages;
+    let origin = |n: usize| history.since(0).iter().rfind(|version| version.pages.get(n) == found.get(n));
+    let wrong = (0..found.len().max(expected.len())).filter(|n| found.get(*n) != expected.get(*n));
+    let wrong: Vec<_> = wrong.map(|n| (n + 1, origin(n).map(|version| version.index))).collect();
+    let has = older.map_or_else(
+        || format!("pages that the log never had together (page, entry): {wrong:?}"),
+        |version| format!("entry {}", version.index),
+    );
     Err(format!("{} on node {node} has {has}, and must have entry {least}", history.name))
 }
 

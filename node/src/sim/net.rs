@@ -327,6 +327,17 @@ impl Consensus for Seat {
         self.watch.clone()
     }
 
+    fn answers(&self, member: NodeId) -> bool {
+        self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
+    }
+
+    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, quire_raft::RaftError>> {
+        let to = to.or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.answers(*id)));
+        let to = to.filter(|to| self.world.leader() == Some(self.id) && self.answers(*to));
+        to.into_iter().for_each(|to| self.world.rush(to));
+        Box::pin(std::future::ready(to.ok_or(quire_raft::RaftError::Refused("no voter can lead".into()))))
+    }
+
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let (world, id, life) = (self.world.clone(), self.id, self.life);
         Box::pin(async move {

@@ -12,7 +12,7 @@ pub(crate) mod frames;
 mod receive;
 mod serve;
 
-pub(crate) use receive::probe;
+pub(crate) use receive::{Purpose, probe};
 pub use serve::serve;
 
 use crate::core::consensus::Consensus;
@@ -21,7 +21,7 @@ use crate::db::database::Database;
 use crate::db::head::UNVERIFIED;
 use crate::db::install::InstallError;
 use quire_raft::{NodeId, RequestError};
-use receive::{Purpose, receive};
+use receive::receive;
 use std::sync::Arc;
 
 /// Hashes in one frame.
@@ -50,25 +50,15 @@ pub enum TransferError {
     Stopping,
 }
 
-/// Repairs a database: gets its state from `peer`, one that contains the entry `at_least`, and installs it. Returns the entry up to
-/// which the database has all then.
-pub async fn get(
+/// Gets a database's state from `peer`, one that contains the entry `at_least`, and installs it. Returns the entry up to
+/// which the database is complete then.
+pub(crate) async fn get(
     consensus: &dyn Consensus,
     database: &Arc<Database>,
     peer: NodeId,
     at_least: u64,
+    purpose: Purpose,
 ) -> Result<u64, TransferError> {
-    let received = receive(consensus, database, peer, at_least, Purpose::Repair).await?;
-    Ok(database.install_incoming(received).await?)
-}
-
-/// The same for a Raft snapshot, whose state this node's log hasn't come to. It is checked when the log has.
-pub async fn get_for_snapshot(
-    consensus: &dyn Consensus,
-    database: &Arc<Database>,
-    peer: NodeId,
-    at_least: u64,
-) -> Result<u64, TransferError> {
-    let received = receive(consensus, database, peer, at_least, Purpose::Snapshot).await?;
+    let received = receive(consensus, database, peer, at_least, purpose).await?;
     Ok(database.install_incoming(received).await?)
 }

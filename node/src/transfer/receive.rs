@@ -25,8 +25,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     Repair,
+    /// This node's log hasn't reached the state yet, so it is checked against the head later.
     Snapshot,
 }
 

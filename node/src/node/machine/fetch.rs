@@ -209,7 +209,7 @@ impl Machine {
         const ATTEMPTS: usize = 20;
         for _ in 0..ATTEMPTS {
             let at_least = at_least.max(database.dealt_with());
-            match transfer::get_for_snapshot(consensus, database, from, at_least).await {
+            match transfer::get(consensus, database, from, at_least, transfer::Purpose::Snapshot).await {
                 Ok(as_of) => {
                     // So that the database can be closed, and needs no second installation.
                     let ours = database.clone();
