@@ -12,6 +12,7 @@ pub(crate) mod demo;
 pub(crate) mod extension;
 pub mod host;
 mod import;
+pub mod in_process;
 pub(crate) mod inspect;
 mod into;
 pub(crate) mod invite;
