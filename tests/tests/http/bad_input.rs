@@ -1,15 +1,18 @@
 //! What clients get wrong, on purpose or not, and too much of everything.
 
-use super::{ENDLESS, Scene};
-use quire_tests::cluster::TestCluster;
+use super::{ENDLESS, Scene, Server, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::thread;
+use std::thread::{self, ScopedJoinHandle};
+
+single_node_tests!(refusals, bad_bodies, slow_clients, large_requests);
 
 /// What a browser sends for a page: refused if that is another site's and something could change.
-pub(super) fn other_sites(scene: &Scene) {
+#[test]
+fn other_sites() {
+    let scene = &Scene::single();
     let address = &scene.leader;
     let said = |method: &str, path: &str, headers: &[&str], body: &str| {
         let mut lines = vec!["Content-Type: text/plain"];
@@ -41,9 +44,10 @@ pub(super) fn other_sites(scene: &Scene) {
 }
 
 /// Apps in a browser could not use a node: it allowed no page but the console.
-pub(super) fn allowed_sites() {
-    let test = TestCluster::start(1, &["--http-allow-origin", "https://app.example,http://localhost:5173"]);
-    let at = &test.cluster.nodes[0].http;
+#[test]
+fn allowed_sites() {
+    let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);
+    let at = &server.address;
     let said = |method: &str, site: &str| {
         let mut stream = TcpStream::connect(at).unwrap();
         let lines = format!("Host: db.example:4001\r\nOrigin: {site}\r\nSec-Fetch-Site: cross-site\r\n");
@@ -66,7 +70,9 @@ pub(super) fn allowed_sites() {
 }
 
 /// A page whose own name leads here is for the browser a page of this node, and this node has no users.
-pub(super) fn rebound_names(scene: &Scene) {
+#[test]
+fn rebound_names() {
+    let scene = &Scene::single();
     let said = |method: &str, path: &str, lines: &[&str]| {
         let mut stream = TcpStream::connect(&scene.leader).unwrap();
         let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
@@ -110,7 +116,8 @@ pub(super) fn rebound_names(scene: &Scene) {
 }
 
 pub(super) fn refusals(scene: &Scene) {
-    let escaped = scene.test.dir.path().join("escaped.db");
+    scene.execute(&["CREATE TABLE after_refusals(x)"]);
+    let escaped = scene.dir().join("escaped.db");
     for address in scene.all() {
         for (sql, why) in [
             ("BEGIN", "transactions can't be begun or ended"),
@@ -138,14 +145,11 @@ pub(super) fn refusals(scene: &Scene) {
         }
     }
     assert!(!escaped.exists());
-    assert_eq!(
-        ok(&scene.leader, "/db/execute", r#"["INSERT INTO e VALUES(10)"]"#).matches("error").count(),
-        0
-    );
+    scene.execute(&["INSERT INTO after_refusals VALUES(10)"]);
 }
 
 pub(super) fn bad_bodies(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     let post_bytes = |path: &str, body: &[u8]| request(at, "POST", path, &[], body).unwrap();
     for path in ["/db/execute", "/db/query", "/db/request", "/db/execute?queue"] {
         for body in [
@@ -186,6 +190,7 @@ pub(super) fn bad_bodies(scene: &Scene) {
 }
 
 pub(super) fn slow_clients(scene: &Scene) {
+    scene.execute(&["CREATE TABLE beside_slow(x)"]);
     // Half a request each, or nothing at all, which nobody waits for.
     let held: Vec<TcpStream> = (0..2000)
         .map(|n| {
@@ -206,21 +211,21 @@ pub(super) fn slow_clients(scene: &Scene) {
         .unwrap();
     // Endless reads of clients that have gone.
     for _ in 0..20 {
-        let mut gone = TcpStream::connect(&scene.followers[0]).unwrap();
+        let mut gone = TcpStream::connect(scene.entry()).unwrap();
         let body = json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string();
         write!(gone, "POST /db/query HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
             .unwrap();
     }
     for address in scene.all() {
-        let done = ok(address, "/db/execute", r#"["INSERT INTO e(id) SELECT max(id)+1 FROM e"]"#);
+        let done = ok(address, "/db/execute", r#"["INSERT INTO beside_slow VALUES(1)"]"#);
         assert!(done.contains(r#""rows_affected":1"#), "{done}");
         ok(address, "/db/query", r#"["SELECT 1"]"#);
     }
     drop((held, greedy));
 }
 
-pub(super) fn much(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn large_requests(scene: &Scene) {
+    let at = scene.entry();
     let values = vec!["(?)"; 10_000].join(",");
     let params: Vec<Value> = (1..=10_000).map(Value::from).collect();
     let mut statement = vec![json!(format!("INSERT INTO m VALUES{values}"))];
@@ -236,7 +241,12 @@ pub(super) fn much(scene: &Scene) {
     let value: Value =
         serde_json::from_str(&ok(at, "/db/execute?transaction", &json!(many).to_string())).unwrap();
     assert_eq!(value["results"].as_array().unwrap().len(), 2000);
-    // A result that goes out in pieces.
+}
+
+#[test]
+fn large_results_are_streamed() {
+    let server = Server::start(&[]);
+    let at = &server.address;
     let body = json!([format!("{ENDLESS} SELECT n, hex(zeroblob(50)) AS z FROM c LIMIT 100000")]).to_string();
     let value: Value = serde_json::from_str(&ok(at, "/db/query?level=none", &body)).unwrap();
     assert_eq!(value["results"][0]["values"].as_array().unwrap().len(), 100_000);
@@ -245,30 +255,31 @@ pub(super) fn much(scene: &Scene) {
 
 /// While somebody else has the database, what waits for it is bounded; what is refused, or not done in time, has changed
 /// nothing.
-pub(super) fn overload(scene: &Scene) {
+#[test]
+fn overload() {
+    let scene = &Scene::single();
     let at = &scene.leader;
     ok(at, "/db/execute", r#"["CREATE TABLE overload(x)"]"#);
-    let id = post(at, "/tx?timeout=60s&idle=60s", "").json()["id"].as_str().unwrap().to_owned();
     // 160 MiB, of which 128 may wait.
-    let body = json!([["INSERT INTO overload VALUES(?)", "x".repeat(4 << 20)]]).to_string();
+    let body = json!([["INSERT INTO overload VALUES(length(?))", "x".repeat(4 << 20)]]).to_string();
     let answers: Vec<_> = thread::scope(|scope| {
-        let send = || post(at, "/db/execute?timeout=5s", &body);
+        let lock = WriteLock::take(at);
+        let send = || post(at, "/db/execute?timeout=1h", &body);
         let threads: Vec<_> = (0..40).map(|_| scope.spawn(send)).collect();
+        // Until the lock is released, only a refused request has an answer.
+        scene.wait("a request to be refused", || threads.iter().any(ScopedJoinHandle::is_finished));
+        // A small request still fits into the queue.
+        let late = post(at, "/db/execute?timeout=300ms", r#"["INSERT INTO overload VALUES(0)"]"#);
+        assert!(late.status == 408 && late.body.ends_with("nothing was changed\n"), "{late:?}");
+        drop(lock);
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let refused: Vec<_> = answers.iter().filter(|answer| answer.status == 503).collect();
+    let (done, refused): (Vec<_>, Vec<_>) = answers.iter().partition(|answer| answer.is_done());
     assert!(!refused.is_empty(), "all of it was queued");
-    for answer in &answers {
-        match answer.status {
-            503 => {
-                assert_eq!(answer.header("retry-after"), Some("1"));
-                assert_eq!(answer.body, "too many requests wait for this database\n");
-            }
-            408 => assert!(answer.body.ends_with("nothing was changed\n"), "{answer:?}"),
-            other => panic!("{other}: {answer:?}"),
-        }
+    for answer in refused {
+        assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{answer:?}");
+        assert_eq!(answer.body, "too many requests wait for this database\n");
     }
-    ok(at, &format!("/tx/{id}/rollback"), "");
-    assert_eq!(scene.count("SELECT count(*) FROM overload"), 0);
-    ok(at, "/db/execute", r#"["INSERT INTO overload VALUES(1)"]"#);
+    assert_eq!(scene.count("SELECT count(*) FROM overload"), done.len() as u64);
+    scene.execute(&["INSERT INTO overload VALUES(1)"]);
 }

@@ -1,36 +1,29 @@
 //! What rqlite's clients and tools expect, row by row and parameter by parameter: each request, and the answer to it.
 
-use super::{ENDLESS, Scene};
-use quire_tests::cluster::TestCluster;
+use super::{ENDLESS, Scene, Server, WriteLock};
 use quire_tests::hosts::stock;
 use quire_tests::http::{Answer, get, ok, post, request, snapshot};
 use serde_json::{Value, json};
 
-pub(super) fn document(scene: &Scene) {
-    bodies(scene);
-    output(scene);
-    times(scene);
-    levels(scene);
-    queues(scene);
-    about_nodes(scene);
-    readiness(scene);
-    backups(scene);
-    snapshots(scene);
-    pages(scene);
-    statements_end_where_sqlite_ends_them(scene);
-    codes(scene);
-    texts(scene);
-    databases(scene);
-    leads(scene);
-}
+single_node_tests!(
+    bodies,
+    output,
+    timeouts,
+    queues,
+    pages,
+    statements_end_where_sqlite_ends_them,
+    codes,
+    texts,
+    databases
+);
 
 fn value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|why| panic!("{why}: {text}"))
 }
 
 /// The eight examples of requests and their results.
-fn bodies(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn bodies(scene: &Scene) {
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE doc(id INTEGER PRIMARY KEY, name TEXT, age INTEGER)"]"#);
     let execute = "/db/execute";
     for (path, body, expected) in [
@@ -116,15 +109,17 @@ fn bodies(scene: &Scene) {
 }
 
 /// `pretty`, `timings`, `associative`, `blob_array`, `raft_index`, and values as they come out.
-fn output(scene: &Scene) {
-    let at = &scene.followers[1];
+pub(super) fn output(scene: &Scene) {
+    scene.execute(&["CREATE TABLE doc_output(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = scene.entry();
     let pretty = get(at, "/db/query?pretty&q=SELECT%201%20AS%20one").body;
     assert!(pretty.lines().count() > 5 && pretty.contains("    \"results\": ["), "{pretty}");
-    let timed = value(&ok(at, "/db/request?timings", r#"["SELECT 1","INSERT INTO doc(id) VALUES(50)"]"#));
+    let timed =
+        value(&ok(at, "/db/request?timings", r#"["SELECT 1","INSERT INTO doc_output(id) VALUES(50)"]"#));
     for time in [&timed["time"], &timed["results"][0]["time"], &timed["results"][1]["time"]] {
         assert!(time.as_f64().unwrap() > 0.0, "{timed}");
     }
-    let index = value(&ok(at, "/db/execute?raft_index", r#"["DELETE FROM doc WHERE id = 50"]"#));
+    let index = value(&ok(at, "/db/execute?raft_index", r#"["DELETE FROM doc_output WHERE id = 50"]"#));
     assert!(index["raft_index"].as_u64().unwrap() > 0, "{index}");
     ok(
         at,
@@ -142,22 +137,31 @@ fn output(scene: &Scene) {
     assert_eq!(rows("blob_array")["results"][0]["values"][0], expected);
     assert_eq!(rows("associative&blob_array")["results"][0]["rows"][0]["b"], json!([0, 255]));
     // What rqlite needs because it sends statements, and pages don't.
-    let same = ok(at, "/db/execute?noparse&norwrandom&norwtime", r#"["UPDATE doc SET age = 1 WHERE 0"]"#);
+    let same =
+        ok(at, "/db/execute?noparse&norwrandom&norwtime", r#"["UPDATE doc_output SET age = 1 WHERE 0"]"#);
     assert!(!same.contains("error"), "{same}");
 }
 
-/// `timeout`, `db_timeout`, `retries`, `redirect`.
-fn times(scene: &Scene) {
-    let at = &scene.followers[0];
-    let endless = json!([format!("INSERT INTO doc(age) {ENDLESS} SELECT max(n) FROM c")]).to_string();
+/// `timeout`, `db_timeout`, `retries`.
+pub(super) fn timeouts(scene: &Scene) {
+    scene.execute(&["CREATE TABLE doc_timeouts(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = scene.entry();
+    let endless =
+        json!([format!("INSERT INTO doc_timeouts(age) {ENDLESS} SELECT max(n) FROM c")]).to_string();
     let limited = ok(at, "/db/execute?db_timeout=50ms", &endless);
     assert_eq!(limited, r#"{"results":[{"error":"execute timeout"}]}"#);
     // Another writer has the database for longer than the request has time.
-    let id = post(&scene.leader, "/tx", "").json()["id"].as_str().unwrap().to_owned();
-    let late = post(at, "/db/execute?timeout=300ms&retries=3", r#"["INSERT INTO doc(id) VALUES(60)"]"#);
+    let lock = WriteLock::take(&scene.leader);
+    let late =
+        post(at, "/db/execute?timeout=300ms&retries=3", r#"["INSERT INTO doc_timeouts(id) VALUES(60)"]"#);
     assert_eq!((late.status, late.body.contains("nothing was changed")), (408, true), "{late:?}");
-    ok(&scene.leader, &format!("/tx/{id}/rollback"), "");
-    assert_eq!(scene.count("SELECT count(*) FROM doc WHERE id = 60"), 0);
+    drop(lock);
+    assert_eq!(scene.count("SELECT count(*) FROM doc_timeouts WHERE id = 60"), 0);
+}
+
+/// `redirect`.
+pub(super) fn redirects(scene: &Scene) {
+    let at = &scene.followers[0];
     for path in ["/db/execute?redirect", "/db/query?redirect", "/db/request?redirect&transaction"] {
         let answer = post(at, path, r#"["SELECT 1"]"#);
         let location = format!("http://{}{path}", scene.leader);
@@ -167,7 +171,7 @@ fn times(scene: &Scene) {
 }
 
 /// `level`, `freshness`, `freshness_strict`, `linearizable_timeout`.
-fn levels(scene: &Scene) {
+pub(super) fn levels(scene: &Scene) {
     let one = r#"{"results":[{"columns":["1"],"types":["integer"],"values":[[1]]}]}"#;
     for address in scene.all() {
         for query in [
@@ -194,23 +198,24 @@ fn levels(scene: &Scene) {
 }
 
 /// `queue`, `wait`.
-fn queues(scene: &Scene) {
-    let at = &scene.followers[1];
+pub(super) fn queues(scene: &Scene) {
+    scene.execute(&["CREATE TABLE doc_queued(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = scene.entry();
     let number = |answer: &str| {
         let answer = value(answer);
         assert_eq!(answer["results"], json!([]), "{answer}");
         answer["sequence_number"].as_u64().unwrap()
     };
-    let first = number(&ok(at, "/db/execute?queue", r#"["INSERT INTO doc(id) VALUES(70)"]"#));
+    let first = number(&ok(at, "/db/execute?queue", r#"["INSERT INTO doc_queued(id) VALUES(70)"]"#));
     let second =
-        number(&ok(at, "/db/execute?queue&wait&timeout=60s", r#"["INSERT INTO doc(id) VALUES(71)"]"#));
+        number(&ok(at, "/db/execute?queue&wait&timeout=60s", r#"["INSERT INTO doc_queued(id) VALUES(71)"]"#));
     assert!(second > first);
-    assert_eq!(scene.count("SELECT count(*) FROM doc WHERE id IN (70, 71)"), 2);
+    assert_eq!(scene.count("SELECT count(*) FROM doc_queued WHERE id IN (70, 71)"), 2);
     assert_eq!(post(at, "/db/execute?queue", "[").status, 400);
 }
 
 /// `/nodes`, `/leader`, `/status`, `/debug/vars`, `/metrics`, OPTIONS, the version.
-fn about_nodes(scene: &Scene) {
+pub(super) fn about_nodes(scene: &Scene) {
     let at = &scene.followers[0];
     let by_id = get(at, "/nodes?timeout=5s").json();
     let nodes = by_id.as_object().unwrap();
@@ -282,7 +287,7 @@ fn about_nodes(scene: &Scene) {
 }
 
 /// `/readyz`: `noleader`, `sync`, `timeout`.
-fn readiness(scene: &Scene) {
+pub(super) fn readiness(scene: &Scene) {
     for address in scene.all() {
         let lines = |query: &str| {
             let answer = get(address, &format!("/readyz?{query}"));
@@ -297,7 +302,8 @@ fn readiness(scene: &Scene) {
 }
 
 /// `/db/backup`: `fmt`, `tables`, `compress`, `vacuum`, `noleader`, `redirect`; `/db/load` takes what it gives.
-fn backups(scene: &Scene) {
+pub(super) fn backups(scene: &Scene) {
+    scene.execute(&["CREATE TABLE saved(x)", "INSERT INTO saved VALUES(1), (2)", "CREATE TABLE omitted(x)"]);
     let at = &scene.followers[0];
     let backup = |query: &str| {
         let answer = get(at, &format!("/db/backup?{query}"));
@@ -311,8 +317,8 @@ fn backups(scene: &Scene) {
         assert_eq!(kind(&answer), "application/vnd.sqlite3");
     }
     assert_eq!(kind(&backup("compress")), "application/gzip");
-    let script = backup("fmt=sql&tables=doc");
-    assert!(script.body.contains("CREATE TABLE doc(") && !script.body.contains("doc_types"), "{script:?}");
+    let script = backup("fmt=sql&tables=saved");
+    assert!(script.body.contains("CREATE TABLE saved(") && !script.body.contains("omitted"), "{script:?}");
     let moved = get(at, "/db/backup?fmt=sql&redirect");
     let location = format!("http://{}/db/backup?fmt=sql&redirect", scene.leader);
     assert_eq!((moved.status, moved.header("location")), (301, Some(location.as_str())));
@@ -320,19 +326,20 @@ fn backups(scene: &Scene) {
     assert_eq!(get(at, "/db/backup?fmt=other").status, 400);
     let loaded = value(&ok(at, "/db/load?db=doc_copy", &script.body));
     assert_eq!((&loaded["database"], &loaded["kind"]), (&json!("doc_copy"), &json!("script")));
-    let copied = ok(at, "/db/query?db=doc_copy", r#"["SELECT count(*) FROM doc"]"#);
-    assert_eq!(copied, ok(at, "/db/query", r#"["SELECT count(*) FROM doc"]"#));
+    let copied = ok(at, "/db/query?db=doc_copy", r#"["SELECT count(*) FROM saved"]"#);
+    assert_eq!(copied, ok(at, "/db/query", r#"["SELECT count(*) FROM saved"]"#));
     ok(at, "/db/drop?db=doc_copy", "");
     assert_eq!(post(at, "/boot", "SQLite format 3\0").status, 400, "more than one node");
 }
 
 /// `/snapshot`: `trailing_logs`; 204 where there is nothing new.
-fn snapshots(scene: &Scene) {
+pub(super) fn snapshots(scene: &Scene) {
+    scene.execute(&["CREATE TABLE doc_snapshot(id INTEGER PRIMARY KEY, age INTEGER)"]);
     let at = &scene.followers[1];
-    ok(at, "/db/execute", r#"["INSERT INTO doc(id) VALUES(80)"]"#);
-    scene.test.wait_applied("main");
+    ok(at, "/db/execute", r#"["INSERT INTO doc_snapshot(id) VALUES(80)"]"#);
+    scene.cluster().wait_applied("main");
     let take = |query: &str| snapshot(at, query);
-    scene.test.wait("a snapshot, and nothing new after it", || {
+    scene.wait("a snapshot, and nothing new after it", || {
         let answer = take("");
         assert!(matches!(answer.status, 200 | 204) && answer.body.is_empty(), "{answer:?}");
         answer.status == 204
@@ -343,11 +350,11 @@ fn snapshots(scene: &Scene) {
     assert_eq!(take("?trailing_logs=x").status, 400);
     assert_eq!(get(at, "/snapshot").status, 405);
     // It is as before.
-    assert_eq!(scene.count("SELECT count(*) FROM doc WHERE id = 80"), 1);
+    assert_eq!(scene.count("SELECT count(*) FROM doc_snapshot WHERE id = 80"), 1);
 }
 
 /// `/` and `/console/`.
-fn pages(scene: &Scene) {
+pub(super) fn pages(scene: &Scene) {
     let root = get(&scene.leader, "/");
     assert_eq!((root.status, root.header("location")), (303, Some("/console/")));
     let page = get(&scene.leader, "/console/");
@@ -364,7 +371,7 @@ fn pages(scene: &Scene) {
 
 /// The console cut statements at line ends: `DELETE FROM orders` emptied the table before its `WHERE` was seen, and the lines
 /// of a text value ran as SQL.
-fn statements_end_where_sqlite_ends_them(scene: &Scene) {
+pub(super) fn statements_end_where_sqlite_ends_them(scene: &Scene) {
     let sql = "CREATE TABLE console(id INTEGER PRIMARY KEY, note TEXT);
         INSERT INTO console VALUES (9007199254740993, 'to do:
 buy milk;
@@ -388,7 +395,7 @@ sleep'), (2, 'x');
 }
 
 /// What is wrong with a request decides on its status.
-fn codes(scene: &Scene) {
+pub(super) fn codes(scene: &Scene) {
     let at = &scene.leader;
     for (method, path, body, status) in [
         ("POST", "/db/execute", "{", 400),
@@ -411,13 +418,13 @@ fn codes(scene: &Scene) {
 }
 
 /// `text/plain`, the order of keys, who served, and a queue that waits in vain.
-fn texts(scene: &Scene) {
+pub(super) fn texts(scene: &Scene) {
     let plain = |at: &str, path: &str, sql: &str| {
         let answer = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
         assert_eq!(answer.status, 200, "{path} {sql}: {answer:?}");
         answer
     };
-    let at = &scene.followers[0];
+    let at = scene.entry();
     for (path, sql, expected) in [
         ("/db/execute", "CREATE TABLE doc_text(id INTEGER PRIMARY KEY, x)", r#"{"results":[{}]}"#),
         (
@@ -439,7 +446,7 @@ fn texts(scene: &Scene) {
         assert_eq!(plain(at, path, sql).body, expected, "{path} {sql}");
     }
     let write = plain(at, "/db/execute", "UPDATE doc_text SET x = 3");
-    assert_eq!(write.header("x-rqlite-served-by"), Some(scene.leader.as_str()));
+    assert_eq!(write.header("x-rqlite-served-by"), (*at != scene.leader).then_some(scene.leader.as_str()));
     assert!(write.header("x-rqlite-version").is_some_and(|version| version.starts_with("v10.")), "{write:?}");
     let there = plain(&scene.leader, "/db/execute", "UPDATE doc_text SET x = 4");
     assert_eq!(there.header("x-rqlite-served-by"), None);
@@ -454,15 +461,16 @@ fn texts(scene: &Scene) {
         rest = after;
     }
     // Another writer has the database for longer than that.
-    let id = post(&scene.leader, "/tx", "").json()["id"].as_str().unwrap().to_owned();
+    let lock = WriteLock::take(&scene.leader);
     let late = post(at, "/db/execute?queue&wait&timeout=300ms", r#"["UPDATE doc_text SET x = 7"]"#);
     assert_eq!((late.status, late.body.as_str()), (408, "timeout\n"));
-    ok(&scene.leader, &format!("/tx/{id}/rollback"), "");
+    drop(lock);
+    ok(at, "/db/execute?queue&wait", "[]");
 }
 
 /// `/db/list`, `/db/create`, `/db/drop`.
-fn databases(scene: &Scene) {
-    let at = &scene.followers[1];
+pub(super) fn databases(scene: &Scene) {
+    let at = scene.entry();
     let created = value(&ok(at, "/db/create?db=doc_more&page_size=8192", ""));
     assert_eq!(created, json!({ "name": "doc_more", "id": created["id"], "page_size": 8192 }));
     for (path, status) in [
@@ -483,12 +491,12 @@ fn databases(scene: &Scene) {
     let dropped = value(&ok(at, &format!("/db/drop?db=doc_more&id={}", created["id"]), ""));
     assert_eq!(dropped, json!({ "name": "doc_more", "id": created["id"] }));
     let is_gone = || !listed().to_string().contains("doc_more");
-    scene.test.wait("it to be gone", is_gone);
+    scene.wait("it to be gone", is_gone);
     assert_eq!(post(at, "/db/query?db=doc_more", r#"["SELECT 1"]"#).status, 404);
 }
 
 /// `/leader`: POST with `id` and `wait`.
-fn leads(scene: &Scene) {
+pub(super) fn leads(scene: &Scene) {
     let leader = || get(&scene.leader, "/leader").json()["id"].clone();
     let first = leader();
     let nodes = get(&scene.leader, "/nodes").json();
@@ -500,8 +508,8 @@ fn leads(scene: &Scene) {
             let answer = post(&scene.leader, "/leader?wait&timeout=20s", &body);
             answer.status == 200 || leader() == id
         };
-        scene.test.wait("the lead to be handed over", hand_over);
-        scene.test.leader();
+        scene.wait("the lead to be handed over", hand_over);
+        scene.cluster().leader();
         assert_eq!(leader(), id);
     }
 }
@@ -509,9 +517,9 @@ fn leads(scene: &Scene) {
 /// `/boot`: a file for a cluster of one.
 #[test]
 fn a_single_node_boots_from_a_file() {
-    let test = TestCluster::start(1, &[]);
-    let at = &test.cluster.nodes[0].http;
-    let file = test.dir.path().join("app.db");
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let file = server.dir().join("app.db");
     stock(&file, "CREATE TABLE t(x INTEGER); INSERT INTO t VALUES(7);").unwrap();
     let booted = request(at, "POST", "/boot", &[], &std::fs::read(&file).unwrap()).unwrap();
     assert_eq!((booted.status, &booted.json()["kind"]), (200, &json!("file")), "{booted:?}");

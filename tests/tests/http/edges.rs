@@ -1,8 +1,7 @@
 //! What lies between the rows of the document: what is in every answer, bad input in each place where there can be some, and
-//! a read replica.
+//! clients that are slow or leave.
 
-use super::{ENDLESS, Scene};
-use quire_tests::cluster::TestCluster;
+use super::{ENDLESS, Scene, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
 use quire_tests::{http, patience};
 use serde_json::{Value, json};
@@ -11,26 +10,13 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+single_node_tests!(headers, urls, within_batches, whole_transactions, outside, times_out_behind_others, gone);
+
 const TEXT: &[&str] = &["Content-Type: text/plain"];
 
-pub(super) fn edges(scene: &Scene) {
-    headers(scene);
-    urls(scene);
-    unending(scene);
-    within_batches(scene);
-    whole_transactions(scene);
-    schemas(scene);
-    outside(scene);
-    answers_that_are_too_large(scene);
-    slow_readers(scene);
-    times_out_behind_others(scene);
-    gone(scene);
-    gone_from_transactions(scene);
-}
-
 /// The version is in every answer, results are JSON, errors text or JSON.
-fn headers(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn headers(scene: &Scene) {
+    let at = scene.entry();
     let json = "application/json; charset=utf-8";
     let text = "text/plain; charset=utf-8";
     for (method, path, headers, body, status, kind) in [
@@ -63,8 +49,9 @@ fn headers(scene: &Scene) {
 }
 
 /// SQL in a URL.
-fn urls(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn urls(scene: &Scene) {
+    scene.execute(&["CREATE TABLE urls(x)"]);
+    let at = scene.entry();
     for (sql, why) in [
         ("SELECT%20'%FF'", "the SQL is not UTF-8"),
         ("SELECT%201%00", "a NUL character"),
@@ -78,12 +65,14 @@ fn urls(scene: &Scene) {
         let answer = get(at, &format!("/db/query?q=SELECT%20{sql}")).json();
         assert_eq!(answer["results"][0]["values"][0][0], value, "{sql}: {answer}");
     }
-    let write = get(at, "/db/query?q=DELETE%20FROM%20doc").json();
+    let write = get(at, "/db/query?q=DELETE%20FROM%20urls").json();
     assert_eq!(write["results"][0]["error"], "attempt to change database via query operation");
 }
 
 /// A body of more than 64 MiB whose length nobody has said.
-fn unending(scene: &Scene) {
+#[test]
+fn unending() {
+    let scene = &Scene::single();
     let mut stream = TcpStream::connect(&scene.leader).unwrap();
     write!(stream, "POST /db/execute HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n").unwrap();
     write!(stream, "Connection: close\r\n\r\n").unwrap();
@@ -100,8 +89,8 @@ fn unending(scene: &Scene) {
 }
 
 /// A request that has one end of a transaction alone doesn't run. An end too many that undoes nothing is an error in its place.
-fn within_batches(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn within_batches(scene: &Scene) {
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]"#);
     let refused = "transactions can't be begun or ended by a statement unless its request has both ends: use the \
                    parameter transaction, or POST /tx";
@@ -130,8 +119,8 @@ fn within_batches(scene: &Scene) {
 }
 
 /// BEGIN was refused in its place, and what came before the ROLLBACK was committed.
-fn whole_transactions(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn whole_transactions(scene: &Scene) {
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE acct(id INTEGER PRIMARY KEY, v INT CHECK (v >= 0))"]"#);
     ok(at, "/db/execute", r#"["INSERT INTO acct VALUES(1, 100), (2, 200)"]"#);
     let both = ["UPDATE acct SET v=v+150 WHERE id=2", "UPDATE acct SET v=v-150 WHERE id=1"];
@@ -177,7 +166,10 @@ fn whole_transactions(scene: &Scene) {
 }
 
 /// The schema is changed by nothing but statements that are there for it.
-fn schemas(scene: &Scene) {
+#[test]
+fn schemas() {
+    let scene = &Scene::single();
+    scene.execute(&["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]);
     let at = &scene.leader;
     let before = scene.rows("SELECT group_concat(sql) FROM sqlite_schema");
     let text = "UPDATE sqlite_schema SET sql = 'x' WHERE name = 'edge'";
@@ -212,9 +204,12 @@ fn schemas(scene: &Scene) {
 }
 
 /// No file but the database's is read or written, and no code is loaded.
-fn outside(scene: &Scene) {
-    let escaped = scene.test.dir.path().join("outside.db");
+pub(super) fn outside(scene: &Scene) {
+    let escaped = scene.dir().join("outside.db");
     let path = escaped.display();
+    let existing = scene.dir().join("existing.csv");
+    std::fs::write(&existing, "a,b\n").unwrap();
+    let existing = existing.display();
     for sql in [
         format!("ATTACH '{path}' AS x"),
         format!("ATTACH 'file:{path}?mode=rwc' AS x"),
@@ -222,18 +217,18 @@ fn outside(scene: &Scene) {
         format!("ATTACH '{path}' || '' AS x"),
         "ATTACH '' AS x".to_owned(),
         "ATTACH ':memory:' AS x".to_owned(),
-        "ATTACH '../main.db' AS x".to_owned(),
+        format!("ATTACH '{}/node1/../main.db' AS x", scene.dir().display()),
         format!("VACUUM INTO '{path}'"),
         format!("VACUUM main INTO '{path}'"),
-        format!("PRAGMA temp_store_directory='{}'", scene.test.dir.path().display()),
-        format!("PRAGMA data_store_directory='{}'", scene.test.dir.path().display()),
-        "SELECT load_extension('libm.so.6')".to_owned(),
-        "SELECT load_extension('libm.so.6', 'main')".to_owned(),
+        format!("PRAGMA temp_store_directory='{}'", scene.dir().display()),
+        format!("PRAGMA data_store_directory='{}'", scene.dir().display()),
+        format!("SELECT load_extension('{existing}')"),
+        format!("SELECT load_extension('{existing}', 'main')"),
         "CREATE VIEW v AS SELECT load_extension('x')".to_owned(),
-        "SELECT readfile('/etc/hostname')".to_owned(),
+        format!("SELECT readfile('{existing}')"),
         format!("SELECT writefile('{path}', 'x')"),
         "SELECT fts3_tokenizer('simple')".to_owned(),
-        "CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')".to_owned(),
+        format!("CREATE VIRTUAL TABLE csv_file USING csv(filename='{existing}')"),
     ] {
         for address in scene.all() {
             for kind in ["/db/execute", "/db/query", "/db/request"] {
@@ -263,7 +258,7 @@ fn outside(scene: &Scene) {
 }
 
 /// A write whose rows exceeded the limit was answered by an error, and committed: a client that tried again had them twice.
-fn answers_that_are_too_large(scene: &Scene) {
+pub(super) fn answers_that_are_too_large(scene: &Scene) {
     ok(&scene.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
     let insert = "INSERT INTO large VALUES(1),(2) RETURNING hex(zeroblob(10000000))";
     let text = format!("INSERT INTO large VALUES(3); {insert}");
@@ -286,8 +281,10 @@ fn answers_that_are_too_large(scene: &Scene) {
 }
 
 /// Clients that read slowly get all of their results, though their time is over by then, and keep nobody else from reading.
-fn slow_readers(scene: &Scene) {
-    let at = &scene.followers[0];
+#[test]
+fn slow_readers() {
+    let scene = &Scene::single();
+    let at = &scene.leader;
     let body = json!([format!("{ENDLESS} SELECT hex(zeroblob(4000)) FROM c LIMIT 1000")]).to_string();
     // Long enough for a busy machine to make all 128 MB of them.
     let ask = |_| {
@@ -318,24 +315,22 @@ fn slow_readers(scene: &Scene) {
 }
 
 /// A write waited for a long one, before it or in the same transaction, however short its time was.
-fn times_out_behind_others(scene: &Scene) {
+pub(super) fn times_out_behind_others(scene: &Scene) {
     ok(&scene.leader, "/db/execute", r#"["CREATE TABLE queue(x)"]"#);
-    let endless = json!([format!("INSERT INTO queue {ENDLESS} SELECT max(n) FROM c")]).to_string();
-    thread::scope(|scope| {
-        let long = scope.spawn(|| post(&scene.leader, "/db/execute?db_timeout=10s", &endless));
-        for at in scene.all() {
-            let write = || post(at, "/db/execute?timeout=1s", r#"["INSERT INTO queue VALUES(1)"]"#);
-            // Until the long one runs, it may be written.
-            let late = std::iter::repeat_with(write).find(|answer| answer.status != 200).unwrap();
-            assert_eq!(late.status, 408, "{late:?}");
-            assert!(late.body.contains("nothing was changed"), "{late:?}");
-            assert!(!long.is_finished(), "it has waited for the long one");
-        }
-        assert!(long.join().unwrap().body.contains("execute timeout"));
-    });
-    let before = scene.count("SELECT count(*) FROM queue");
-    ok(&scene.leader, "/db/execute", r#"["INSERT INTO queue VALUES(2)"]"#);
-    assert_eq!(scene.count("SELECT count(*) FROM queue"), before + 1, "one of those that were late has run");
+    let endless = json!([format!("INSERT INTO queue {ENDLESS} SELECT max(n) FROM c")]);
+    // The endless write is first in line, and runs until its client leaves.
+    let lock = WriteLock::take(&scene.leader);
+    let long = send(&scene.leader, "/db/execute?timeout=1h", &endless);
+    scene.wait_for_blocked_writer();
+    drop(lock);
+    for at in scene.all() {
+        let late = post(at, "/db/execute?timeout=1s", r#"["INSERT INTO queue VALUES(1)"]"#);
+        assert_eq!(late.status, 408, "{late:?}");
+        assert!(late.body.contains("nothing was changed"), "{late:?}");
+    }
+    drop(long);
+    scene.execute(&["INSERT INTO queue VALUES(2)"]);
+    assert_eq!(scene.rows("SELECT x FROM queue"), json!([[2]]), "one of those that were late has run");
 }
 
 /// Sends a request, whose answer is for nobody.
@@ -349,31 +344,31 @@ fn send(address: &str, path: &str, body: &Value) -> TcpStream {
 }
 
 /// A write that nobody waits for any more ends, and those behind it go on; wherever it came in.
-fn gone(scene: &Scene) {
+pub(super) fn gone(scene: &Scene) {
     let at = &scene.leader;
-    let test = &scene.test;
+    scene.execute(&["CREATE TABLE abandoned(id INTEGER PRIMARY KEY)", "INSERT INTO abandoned VALUES(1)"]);
     let numbers = |line: &str| get(at, "/metrics").body.contains(&format!("{line}\n"));
     let holds_up = |n: u8| numbers(&format!("quire_db_waiting_writers{{db=\"main\"}} {n}"));
-    let count = || scene.count("SELECT count(*) FROM edge");
-    let endless = format!("INSERT INTO edge {ENDLESS} SELECT max(n) FROM c");
+    let count = || scene.count("SELECT count(*) FROM abandoned");
+    let endless = format!("INSERT INTO abandoned {ENDLESS} SELECT max(n) FROM c");
     for (n, address) in scene.all().enumerate() {
         for (m, sql) in [endless.clone(), format!("PRAGMA foreign_keys=ON; {endless}")].iter().enumerate() {
             let before = count();
             assert!(before > 0);
             // It begins when another writer, and then one behind it, can be seen to wait.
-            let id = post(at, "/tx?timeout=80s&idle=80s", "").json()["id"].as_str().unwrap().to_owned();
-            let left = send(address, "/db/execute?timeout=1h", &json!(["DELETE FROM edge", sql]));
-            test.wait("it to wait", || holds_up(1));
+            let lock = WriteLock::take(at);
+            let left = send(address, "/db/execute?timeout=1h", &json!(["DELETE FROM abandoned", sql]));
+            scene.wait("it to wait", || holds_up(1));
             let row = 1000 + 10 * n + m;
-            let insert = json!([format!("INSERT INTO edge VALUES({row})")]).to_string();
+            let insert = json!([format!("INSERT INTO abandoned VALUES({row})")]).to_string();
             thread::scope(|scope| {
                 let behind = scope.spawn(|| ok(at, "/db/execute?timeout=80s", &insert));
                 let waits = || numbers("quire_http_waiting_requests{db=\"main\"} 1");
-                test.wait("a write to wait for it", waits);
-                ok(at, &format!("/tx/{id}/rollback"), "");
+                scene.wait("a write to wait for it", waits);
+                drop(lock);
                 // Alone on its connection, what came before is committed by itself.
                 let runs = || if m == 0 { holds_up(0) } else { count() == 0 };
-                test.wait("it to run", runs);
+                scene.wait("it to run", runs);
                 drop(left);
                 let done = json!({ "results": [{ "last_insert_id": row, "rows_affected": 1 }] });
                 assert_eq!(behind.join().unwrap(), done.to_string(), "{address} {sql}");
@@ -384,11 +379,11 @@ fn gone(scene: &Scene) {
 }
 
 /// The same within a transaction: a read ends alone, a write takes it along.
-fn gone_from_transactions(scene: &Scene) {
+pub(super) fn gone_from_transactions(scene: &Scene) {
     let at = &scene.followers[0];
-    let test = &scene.test;
+    scene.execute(&["CREATE TABLE abandoned_tx(id INTEGER PRIMARY KEY)"]);
     let read = json!([format!("{ENDLESS} SELECT max(n) FROM c")]);
-    let write = json!([format!("INSERT INTO edge {ENDLESS} SELECT max(n) FROM c")]);
+    let write = json!([format!("INSERT INTO abandoned_tx {ENDLESS} SELECT max(n) FROM c")]);
     for (body, status) in [(read, 200), (write, 404)] {
         let id = post(at, "/tx?timeout=1h&idle=1h", "").json()["id"].as_str().unwrap().to_owned();
         let path = format!("/tx/{id}/query");
@@ -403,63 +398,15 @@ fn gone_from_transactions(scene: &Scene) {
             left.set_nonblocking(true).unwrap();
             // If it came just while the other one was looked at.
             let is_refused = || left.peek(&mut [0]).is_ok();
-            test.wait("it to be at work", || is_refused() || is_at_work());
+            scene.wait("it to be at work", || is_refused() || is_at_work());
             if !is_refused() {
                 break left;
             }
         };
         drop(left);
         let is_over = || post(at, &path, r#"["SELECT 1"]"#).status == status;
-        test.wait("it to end", is_over);
+        scene.wait("it to end", is_over);
         assert_eq!(post(at, &format!("/tx/{id}/rollback"), "").status, status, "{body}");
     }
-    ok(&scene.leader, "/db/execute", r#"["DELETE FROM edge"]"#);
-}
-
-/// A read replica: who lists it, and what it answers when nobody leads any more.
-#[test]
-fn a_read_replica() {
-    let mut test = TestCluster::start(1, &[]);
-    let id = test.cluster.add().unwrap();
-    test.node_mut(id).flags.push("--non-voter".into());
-    test.start_node(id);
-    let voter = test.cluster.nodes[0].http.clone();
-    let replica = test.node(id).http.clone();
-    let members = |at: &str, query: &str| -> Vec<(String, bool)> {
-        let nodes = get(at, &format!("/nodes?{query}")).json();
-        let nodes = nodes.as_object().cloned().unwrap_or_default();
-        let voter = |node: &Value| node["voter"] == true;
-        nodes
-            .iter()
-            .filter(|(_, node)| node["reachable"] == true)
-            .map(|(id, n)| (id.clone(), voter(n)))
-            .collect()
-    };
-    let (one, two) = (("1".to_owned(), true), (id.to_string(), false));
-    let both = || members(&voter, "nonvoters") == [one.clone(), two.clone()];
-    test.wait("the replica to be a member", both);
-    assert_eq!(members(&voter, ""), std::slice::from_ref(&one));
-    let ready = || get(&replica, "/readyz?sync").status == 200;
-    test.wait("the replica to be ready", ready);
-    assert_eq!(members(&replica, "nonvoters"), [one, two]);
-    let written = post(&replica, "/db/execute", r#"["CREATE TABLE t(x)","INSERT INTO t VALUES(7)"]"#);
-    assert_eq!(written.header("x-rqlite-served-by"), Some(voter.as_str()), "{written:?}");
-    let select = |query: &str| get(&replica, &format!("/db/query?q=SELECT%20x%20FROM%20t&{query}"));
-    assert!(select("").body.contains("[[7]]"));
-
-    test.kill(1);
-    for query in ["level=auto", "level=none"] {
-        assert!(select(query).body.contains("[[7]]"), "{query}: {:?}", select(query));
-    }
-    for query in ["level=weak", "level=linearizable&linearizable_timeout=300ms", "level=strong"] {
-        let answer = select(&format!("{query}&timeout=1s"));
-        assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{query}: {answer:?}");
-    }
-    // Nobody is there to try again at: with that said, at once.
-    let insert = r#"["INSERT INTO t VALUES(8)"]"#;
-    let none = post(&replica, "/db/execute?retries=0&timeout=60s", insert);
-    assert_eq!((none.status, none.header("retry-after")), (503, Some("1")), "{none:?}");
-    let ready = get(&replica, "/readyz?timeout=300ms");
-    assert!(ready.status == 503 && ready.body.contains("[-]leader "), "{ready:?}");
-    assert_eq!(get(&replica, "/readyz?noleader").status, 200);
+    ok(&scene.leader, "/db/execute", r#"["DELETE FROM abandoned_tx"]"#);
 }

@@ -1,6 +1,6 @@
 //! `PRAGMA foreign_keys` in each kind of request: it works, or is refused with the reason.
 
-use quire_tests::cluster::TestCluster;
+use super::Server;
 use quire_tests::http::{ok, request};
 use serde_json::{Value, json};
 
@@ -9,64 +9,68 @@ fn json_of(text: &str) -> Value {
 }
 
 #[test]
-fn foreign_keys_are_set_or_refused() {
-    for enforced in [false, true] {
-        let flags: &[&str] = if enforced { &["--foreign-keys"] } else { &[] };
-        let test = TestCluster::start(1, flags);
-        let at = test.cluster.nodes[0].http.clone();
-        let make = ["CREATE TABLE p(x PRIMARY KEY)", "CREATE TABLE c(x REFERENCES p ON DELETE CASCADE)"];
-        ok(&at, "/db/execute", &json!(make).to_string());
-        let errors = |path: &str, statements: &[&str]| -> Vec<String> {
-            let said = json_of(&ok(&at, path, &json!(statements).to_string()));
-            let results = said["results"].as_array().unwrap().iter();
-            results.map(|result| result["error"].as_str().unwrap_or_default().to_owned()).collect()
-        };
-        let count = |table: &str| {
-            let body = json!([format!("SELECT count(*) FROM {table}")]).to_string();
-            json_of(&ok(&at, "/db/query", &body))["results"][0]["values"][0][0].clone()
-        };
-        let (turn, same) = if enforced { ("OFF", "ON") } else { ("ON", "OFF") };
-        let (turn, same) = (format!("PRAGMA foreign_keys={turn}"), format!("PRAGMA foreign_keys={same}"));
+fn off_by_default() {
+    foreign_keys_are_set_or_refused(false);
+}
 
-        // By itself it would be over before it is of use.
-        for path in ["/db/execute", "/db/request"] {
-            let said = errors(path, &[&turn]);
-            assert!(said[0].starts_with("PRAGMA foreign_keys ends with its request"), "{said:?}");
-            assert_eq!(errors(path, &[&same]), [""], "nothing changes");
-        }
-        assert!(errors("/db/query", &[&turn])[0].contains("can't be set here"));
-        // Apps send it when they connect.
-        assert_eq!(errors("/db/query", &[&same]), [""]);
-        // In a transaction SQLite would leave it as it is, and say nothing.
-        let orphan = "INSERT INTO c VALUES(9)";
-        let returning = format!("{turn}; {orphan} RETURNING x");
-        let in_transactions =
-            [("/db/execute?transaction", vec![&*turn, orphan]), ("/db/request", vec![&*returning])];
-        for (path, statements) in in_transactions {
-            let said = errors(path, &statements).concat();
-            let is_refused = said.starts_with("FOREIGN KEY constraint failed");
-            assert_eq!((is_refused, said.is_empty()), (!enforced, enforced), "{path}: {said}");
-            errors("/db/execute", &["DELETE FROM c"]);
-        }
-        let within = ["BEGIN", &*turn, "COMMIT"];
-        assert!(errors("/db/execute", &within)[1].contains("no effect within a transaction"));
-        let id = json_of(&ok(&at, "/tx", ""))["id"].as_str().unwrap().to_owned();
-        let said = errors(&format!("/tx/{id}/execute"), &[&turn, orphan]).concat();
-        assert_eq!(said.is_empty(), enforced, "{said}");
-        assert_eq!(request(&at, "POST", &format!("/tx/{id}/rollback"), &[], b"").unwrap().status, 200);
+#[test]
+fn on_by_flag() {
+    foreign_keys_are_set_or_refused(true);
+}
+
+fn foreign_keys_are_set_or_refused(enforced: bool) {
+    let flags: &[&str] = if enforced { &["--foreign-keys"] } else { &[] };
+    let server = Server::start(flags);
+    let at = server.address.clone();
+    let make = ["CREATE TABLE p(x PRIMARY KEY)", "CREATE TABLE c(x REFERENCES p ON DELETE CASCADE)"];
+    ok(&at, "/db/execute", &json!(make).to_string());
+    let errors = |path: &str, statements: &[&str]| -> Vec<String> {
+        let said = json_of(&ok(&at, path, &json!(statements).to_string()));
+        let results = said["results"].as_array().unwrap().iter();
+        results.map(|result| result["error"].as_str().unwrap_or_default().to_owned()).collect()
+    };
+    let count = |table: &str| {
+        let body = json!([format!("SELECT count(*) FROM {table}")]).to_string();
+        json_of(&ok(&at, "/db/query", &body))["results"][0]["values"][0][0].clone()
+    };
+    let (turn, same) = if enforced { ("OFF", "ON") } else { ("ON", "OFF") };
+    let (turn, same) = (format!("PRAGMA foreign_keys={turn}"), format!("PRAGMA foreign_keys={same}"));
+
+    // By itself it would be over before it is of use.
+    for path in ["/db/execute", "/db/request"] {
+        let said = errors(path, &[&turn]);
+        assert!(said[0].starts_with("PRAGMA foreign_keys ends with its request"), "{said:?}");
+        assert_eq!(errors(path, &[&same]), [""], "nothing changes");
+    }
+    assert!(errors("/db/query", &[&turn])[0].contains("can't be set here"));
+    // Apps send it when they connect.
+    assert_eq!(errors("/db/query", &[&same]), [""]);
+    // In a transaction SQLite would leave it as it is, and say nothing.
+    let orphan = "INSERT INTO c VALUES(9)";
+    let returning = format!("{turn}; {orphan} RETURNING x");
+    let in_transactions =
+        [("/db/execute?transaction", vec![&*turn, orphan]), ("/db/request", vec![&*returning])];
+    for (path, statements) in in_transactions {
+        let said = errors(path, &statements).concat();
+        let is_refused = said.starts_with("FOREIGN KEY constraint failed");
+        assert_eq!((is_refused, said.is_empty()), (!enforced, enforced), "{path}: {said}");
+        errors("/db/execute", &["DELETE FROM c"]);
+    }
+    let within = ["BEGIN", &*turn, "COMMIT"];
+    assert!(errors("/db/execute", &within)[1].contains("no effect within a transaction"));
+    let id = json_of(&ok(&at, "/tx", ""))["id"].as_str().unwrap().to_owned();
+    let said = errors(&format!("/tx/{id}/execute"), &[&turn, orphan]).concat();
+    assert_eq!(said.is_empty(), enforced, "{said}");
+    assert_eq!(request(&at, "POST", &format!("/tx/{id}/rollback"), &[], b"").unwrap().status, 200);
+    assert_eq!(count("c"), 0);
+
+    // Where it holds, it does what it says.
+    if enforced {
+        assert_eq!(errors("/db/execute", &["INSERT INTO p VALUES(1)", "INSERT INTO c VALUES(1)"]), ["", ""]);
+        assert_eq!(errors("/db/execute", &[&turn, "DROP TABLE p"]), ["", ""]);
+        assert_eq!(count("c"), 1, "children stay");
+    } else {
+        assert_eq!(errors("/db/execute", &[&turn, orphan]), ["", "FOREIGN KEY constraint failed"]);
         assert_eq!(count("c"), 0);
-
-        // Where it holds, it does what it says.
-        if enforced {
-            assert_eq!(
-                errors("/db/execute", &["INSERT INTO p VALUES(1)", "INSERT INTO c VALUES(1)"]),
-                ["", ""]
-            );
-            assert_eq!(errors("/db/execute", &[&turn, "DROP TABLE p"]), ["", ""]);
-            assert_eq!(count("c"), 1, "children stay");
-        } else {
-            assert_eq!(errors("/db/execute", &[&turn, orphan]), ["", "FOREIGN KEY constraint failed"]);
-            assert_eq!(count("c"), 0);
-        }
     }
 }

@@ -4,6 +4,8 @@ use super::Scene;
 use quire_tests::http::{get, ok, post};
 use serde_json::{Value, json};
 
+single_node_tests!(blobs_as_literals, columns_with_their_tables, flushed_queues);
+
 fn json_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|why| panic!("{why}: {text}"))
 }
@@ -17,9 +19,10 @@ pub(super) fn blobs_as_literals(scene: &Scene) {
             ok(address, path, body);
         }
     }
-    assert_eq!(scene.rows("SELECT count(*), x = x'6869' FROM literals GROUP BY 2"), json!([[18, 1]]));
+    let rows = 6 * scene.all().count();
+    assert_eq!(scene.rows("SELECT count(*), x = x'6869' FROM literals GROUP BY 2"), json!([[rows, 1]]));
     for path in ["/db/execute?exact", "/db/execute?exact&queue&wait"] {
-        ok(&scene.followers[0], path, r#"[["INSERT INTO literals(x) VALUES(?)","x'6869'"]]"#);
+        ok(scene.entry(), path, r#"[["INSERT INTO literals(x) VALUES(?)","x'6869'"]]"#);
     }
     let texts = "SELECT count(*) FROM literals WHERE x = 'x''6869'''";
     assert_eq!(scene.rows(texts), json!([[2]]), "exact keeps texts");
@@ -36,7 +39,7 @@ pub(super) fn columns_with_their_tables(scene: &Scene) {
     let join =
         r#"["SELECT makers.*, p.id, count(*) AS n FROM makers JOIN parts AS p ON p.maker = makers.id"]"#;
     for path in ["/db/query?qualify_columns", "/db/request?qualify_columns"] {
-        let found = json_of(&ok(&scene.followers[0], path, join));
+        let found = json_of(&ok(scene.entry(), path, join));
         assert_eq!(found["results"][0]["columns"], json!(["makers.id", "makers.name", "parts.id", "n"]));
         let found = json_of(&ok(&scene.leader, &format!("{path}&associative"), join));
         let row = json!({ "makers.id": 1, "makers.name": "a", "parts.id": 7, "n": 1 });
@@ -46,7 +49,7 @@ pub(super) fn columns_with_their_tables(scene: &Scene) {
 
 /// A write that waits, with nothing to write, waits for what is queued. Its number says so, too.
 pub(super) fn flushed_queues(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE flushed(x)"]"#);
     for (nothing, rows) in [("[]", 20), ("null", 40), ("", 60)] {
         for _ in 0..20 {

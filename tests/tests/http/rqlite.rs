@@ -4,8 +4,10 @@ use super::Scene;
 use quire_tests::http::{get, ok, post, request};
 use serde_json::json;
 
+single_node_tests!(small_things, answers, numbers, loads);
+
 pub(super) fn small_things(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE small(x)"]"#);
     let plan = ok(at, "/db/query", r#"["EXPLAIN QUERY PLAN INSERT INTO small SELECT * FROM small"]"#);
     assert!(plan.contains("SCAN small"), "{plan}");
@@ -20,15 +22,23 @@ pub(super) fn small_things(scene: &Scene) {
     assert_eq!(text(" ").body, r#"{"results":[]}"#);
     assert!(text("PRAGMA journal_mode").body.contains(r#"[["wal"]]"#));
     assert!(text("PRAGMA journal_mode=DELETE").body.contains("can't be set"));
-    let vars = get(at, "/debug/vars").json();
-    assert!(vars["http"]["executions"].as_u64() > Some(0) && vars["cmdline"][1] == "node", "{vars}");
     let reaped = json!({ "snapshots_reaped": 0, "wals_checkpointed": 0 });
     assert_eq!(post(at, "/reap", "").json(), reaped);
 }
 
+/// Needs a process, whose command line is a node's.
+pub(super) fn debug_vars(scene: &Scene) {
+    let at = &scene.followers[0];
+    let executions = || get(at, "/debug/vars").json()["http"]["executions"].as_u64().unwrap();
+    let before = executions();
+    ok(at, "/db/execute", r#"["CREATE TABLE counted(x)"]"#);
+    assert_eq!(executions(), before + 1);
+    assert_eq!(get(at, "/debug/vars").json()["cmdline"][1], "node");
+}
+
 /// What rqlite's own tests ask a node, and the answers that they take, byte for byte.
 pub(super) fn answers(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     let (execute, query, unified) = ("/db/execute", "/db/query", "/db/request");
     for (path, body, expected) in [
         (execute, r#"["CREATE TABLE tool(id INTEGER NOT NULL PRIMARY KEY, desc TEXT, made BLOB)"]"#, "[{}]"),
@@ -106,7 +116,7 @@ pub(super) fn answers(scene: &Scene) {
 
 /// Numbers that JSON has and SQLite hasn't, and the other way round.
 pub(super) fn numbers(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE number(sent TEXT, stored)"]"#);
     for (sent, kind, stored) in [
         ("9e999", "real", r#""9e999""#),
@@ -132,7 +142,7 @@ pub(super) fn numbers(scene: &Scene) {
 
 /// rqlite's shell takes a load for a failure whose answer has no results.
 pub(super) fn loads(scene: &Scene) {
-    let at = &scene.followers[0];
+    let at = scene.entry();
     let script = "CREATE TABLE a(x);\nINSERT INTO a VALUES(1),(2);\n";
     for (path, ids) in [("/db/load?db=loaded", 2), ("/db/load?db=loaded", 4)] {
         let script = if ids == 2 { script.to_owned() } else { script.replace("CREATE TABLE a(x);", "") };

@@ -4,7 +4,13 @@ use super::{ENDLESS, Scene};
 use quire_tests::http::{get, ok, post, request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::thread;
+
+single_node_tests!(
+    reads_and_writes_in_one_request,
+    batched_requests_keep_their_results,
+    queued_requests_share_log_entries,
+    settings_end_with_their_request
+);
 
 pub(super) fn writes_anywhere(scene: &Scene) {
     let create = r#"["CREATE TABLE foo (id INTEGER NOT NULL PRIMARY KEY, name TEXT, age INTEGER)"]"#;
@@ -30,18 +36,24 @@ pub(super) fn writes_anywhere(scene: &Scene) {
 }
 
 pub(super) fn reads(scene: &Scene) {
+    scene.execute(&[
+        "CREATE TABLE levels(id INTEGER PRIMARY KEY, name TEXT)",
+        "INSERT INTO levels(name) VALUES('fiona'),('b'),('c'),('d'),('e')",
+    ]);
     for address in scene.all() {
         for level in ["weak", "linearizable", "strong", "auto", "nonsense"] {
-            let answer =
-                get(address, &format!("/db/query?level={level}&q=SELECT%20count(*)%20AS%20n%20FROM%20foo"));
+            let answer = get(
+                address,
+                &format!("/db/query?level={level}&q=SELECT%20count(*)%20AS%20n%20FROM%20levels"),
+            );
             let expected = r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[5]]}]}"#;
             assert_eq!(answer.body, expected, "{level} at {address}");
         }
     }
-    scene.test.wait_applied("main");
+    scene.cluster().wait_applied("main");
     for address in scene.all() {
         let body =
-            ok(address, "/db/query?level=none&associative", r#"["SELECT id, name FROM foo WHERE id=1"]"#);
+            ok(address, "/db/query?level=none&associative", r#"["SELECT id, name FROM levels WHERE id=1"]"#);
         assert_eq!(
             body,
             r#"{"results":[{"types":{"id":"integer","name":"text"},"rows":[{"id":1,"name":"fiona"}]}]}"#
@@ -54,24 +66,28 @@ pub(super) fn reads(scene: &Scene) {
     assert_eq!(fresh.body, r#"{"results":[{"columns":["1"],"types":["integer"],"values":[[1]]}]}"#);
     assert_eq!(get(follower, "/db/query?level=none&freshness_strict&q=SELECT%201").status, 400);
     assert_eq!(get(follower, "/db/query?redirect&q=SELECT%201").status, 301);
-    let write = ok(follower, "/db/query", r#"["DELETE FROM foo"]"#);
+}
+
+pub(super) fn reads_and_writes_in_one_request(scene: &Scene) {
+    let at = scene.entry();
+    scene.execute(&[
+        "CREATE TABLE mixed(id INTEGER PRIMARY KEY, name TEXT)",
+        "INSERT INTO mixed(id) VALUES(5)",
+    ]);
+    let write = ok(at, "/db/query", r#"["DELETE FROM mixed"]"#);
     assert_eq!(write, r#"{"results":[{"error":"attempt to change database via query operation"}]}"#);
-    let body =
-        r#"["INSERT INTO foo(name) VALUES('both')","SELECT name FROM foo WHERE id=6","SELECT * FROM bar"]"#;
+    let body = r#"["INSERT INTO mixed(name) VALUES('both')","SELECT name FROM mixed WHERE id=6","SELECT * FROM bar"]"#;
     let both = r#"{"results":[{"last_insert_id":6,"rows_affected":1},{"columns":["name"],"types":["text"],"values":[["both"]]},{"error":"no such table: bar"}]}"#;
-    assert_eq!(ok(follower, "/db/request", body), both);
+    assert_eq!(ok(at, "/db/request", body), both);
     let reads = r#"{"results":[{"columns":["1"],"types":["integer"],"values":[[1]]}]}"#;
-    assert_eq!(ok(follower, "/db/request", r#"["SELECT 1"]"#), reads);
-    let late = ok(
-        follower,
-        "/db/query?db_timeout=50ms",
-        &json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string(),
-    );
+    assert_eq!(ok(at, "/db/request", r#"["SELECT 1"]"#), reads);
+    let late =
+        ok(at, "/db/query?db_timeout=50ms", &json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string());
     assert_eq!(late, r#"{"results":[{"error":"query timeout"}]}"#);
 }
 
 /// Many at the same time, each of which must have what it would have alone.
-pub(super) fn company(scene: &Scene) {
+pub(super) fn batched_requests_keep_their_results(scene: &Scene) {
     ok(
         &scene.leader,
         "/db/execute",
@@ -106,36 +122,45 @@ pub(super) fn company(scene: &Scene) {
                 json!([done(id), { "error": "execute timeout" }]),
             ),
         };
-        let answer = post(
-            address,
-            &format!("{path}{}raft_index", if path.contains('?') { '&' } else { '?' }),
-            &body.to_string(),
-        );
-        let value = answer.json();
-        assert_eq!(value["results"], expected, "{path} {body}");
-        value["raft_index"].as_u64()
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let answer = post(address, &format!("{path}{separator}timeout=10m"), &body.to_string());
+        assert_eq!(answer.json()["results"], expected, "{path} {body}");
     };
-    let (clients, rounds) = (15, 5);
-    let addresses: Vec<_> = scene.all().cloned().collect();
-    let indexes: Vec<Option<u64>> = thread::scope(|scope| {
-        let one = &one;
-        let threads: Vec<_> = (0..clients)
-            .map(|client| {
-                let address = &addresses[client as usize % 3];
-                scope.spawn(move || (0..rounds).map(|round| one(address, client, round)).collect::<Vec<_>>())
-            })
-            .collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    // The first round is one batch with all five kinds. The others mix as they come.
+    scene.batched(15, |client| {
+        let address = scene.all().cycle().nth(client as usize).unwrap();
+        (0..5).for_each(|round| one(address, client, round));
     });
-    let entries: BTreeSet<u64> = indexes.iter().flatten().copied().collect();
-    assert!(entries.len() < indexes.len() / 2, "{} entries for {} requests", entries.len(), indexes.len());
     // Kinds 0, 1, 3 and 4 leave 1, 2, 2 and 1 rows; each comes 15 times.
     assert_eq!(scene.count("SELECT count(*) FROM c"), 1 + 15 * 6);
     assert_eq!(scene.rows("PRAGMA integrity_check"), json!([["ok"]]));
 }
 
+/// Group commit. Which requests form a batch has unit tests in `sql/line.rs`.
+pub(super) fn queued_requests_share_log_entries(scene: &Scene) {
+    const CLIENTS: u64 = 40;
+    scene.execute(&["CREATE TABLE grouped(x)"]);
+    let counters =
+        || ["sum", "count"].map(|kind| scene.metric(&format!("quire_http_batch_requests_{kind}")).unwrap());
+    let [requests, batches] = counters();
+    let indexes = scene.batched(CLIENTS, |client| {
+        let address = scene.all().cycle().nth(client as usize).unwrap();
+        let answer =
+            post(address, "/db/execute?raft_index&timeout=10m", r#"["INSERT INTO grouped VALUES(1)"]"#);
+        answer.json()["raft_index"].as_u64().unwrap_or_else(|| panic!("{answer:?}"))
+    });
+    assert_eq!(scene.count("SELECT count(*) FROM grouped"), CLIENTS);
+    // Normally one entry; the writer splits a batch each time that it has run for 100 ms.
+    let entries = BTreeSet::from_iter(indexes).len() as u64;
+    assert!(entries < CLIENTS / 2, "{entries} entries for {CLIENTS} requests");
+    let [requests_after, batches_after] = counters();
+    assert_eq!((requests_after - requests) - (batches_after - batches), (CLIENTS - entries) as f64);
+}
+
 /// What could end a transaction that others share, one at a time.
-pub(super) fn endings(scene: &Scene) {
+#[test]
+fn endings() {
+    let scene = &Scene::single();
     let at = &scene.leader;
     ok(
         at,
@@ -164,16 +189,20 @@ pub(super) fn endings(scene: &Scene) {
     assert_eq!(value["results"][5], json!({ "last_insert_id": 1, "rows_affected": 1 }));
 }
 
-pub(super) fn alone(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn settings_end_with_their_request(scene: &Scene) {
+    let at = scene.entry();
+    scene.execute(&["CREATE TABLE settings(x)"]);
     // A setting lasts as long as its request.
     let value: Value =
         serde_json::from_str(&ok(at, "/db/request", r#"["PRAGMA foreign_keys=ON","PRAGMA foreign_keys"]"#))
             .unwrap();
     assert_eq!(value["results"][1]["values"], json!([[1]]));
-    let value: Value =
-        serde_json::from_str(&ok(at, "/db/request", r#"["PRAGMA foreign_keys","INSERT INTO e VALUES(11)"]"#))
-            .unwrap();
+    let value: Value = serde_json::from_str(&ok(
+        at,
+        "/db/request",
+        r#"["PRAGMA foreign_keys","INSERT INTO settings VALUES(11)"]"#,
+    ))
+    .unwrap();
     assert_eq!(value["results"][0]["values"], json!([[0]]));
     assert_eq!(ok(at, "/db/execute", r#"["PRAGMA user_version=7","VACUUM"]"#), r#"{"results":[{},{}]}"#);
     assert_eq!(scene.rows("PRAGMA user_version"), json!([[7]]));
@@ -196,15 +225,17 @@ pub(super) fn alone(scene: &Scene) {
     assert_eq!(scene.rows("PRAGMA user_version"), json!([[7]]));
 }
 
-pub(super) fn numbers(scene: &Scene) {
+pub(super) fn metrics(scene: &Scene) {
+    scene.execute(&["CREATE TABLE measured(x)"]);
+    let commits = scene.metric("quire_http_commit_seconds_count").unwrap();
+    (0..3).for_each(|_| scene.execute(&["INSERT INTO measured VALUES(1)"]));
     let text = get(&scene.leader, "/metrics").body;
     let value = |name: &str| -> f64 {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("{name} is missing: {text}")).parse().unwrap()
     };
     assert_eq!((value("quire_raft_leader"), value("quire_raft_voters")), (1.0, 3.0));
-    assert!(value("quire_http_commit_seconds_count") > 10.0);
-    assert!(value("quire_http_batch_requests_sum") > value("quire_http_batch_requests_count"));
+    assert_eq!(value("quire_http_commit_seconds_count"), commits + 3.0);
     assert!(value("quire_raft_log_bytes") > 0.0 && value("quire_db_fenced{db=\"main\"}") == 0.0);
     assert!(text.contains("quire_raft_replication_lag_entries{follower="), "{text}");
     let vars = get(&scene.followers[0], "/debug/vars?pretty").json();

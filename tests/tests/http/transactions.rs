@@ -1,12 +1,14 @@
 //! Queued writes, and transactions over several requests.
 
-use super::{ENDLESS, Scene};
+use super::{ENDLESS, Scene, WriteLock};
 use quire_tests::http::{ok, post};
 use serde_json::{Value, json};
 use std::thread;
 
-pub(super) fn queued(scene: &Scene) {
-    let at = &scene.followers[1];
+single_node_tests!(queued_writes_keep_their_order, queued_writes_fail_independently, interactive);
+
+pub(super) fn queued_writes_keep_their_order(scene: &Scene) {
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE w(x)"]"#);
     let mut last = 0;
     for n in 0..20 {
@@ -24,9 +26,18 @@ pub(super) fn queued(scene: &Scene) {
     ok(at, "/db/execute?queue&wait", r#"["INSERT INTO w VALUES(20)"]"#);
     let rows: Vec<Value> = (0..=20).map(|n| json!([n])).collect();
     assert_eq!(scene.rows("SELECT x FROM w ORDER BY rowid"), Value::from(rows));
-    // While another writer has the database, these come together, and stay apart nevertheless.
+    let lock = WriteLock::take(&scene.leader);
+    let late = post(at, "/db/execute?queue&wait&timeout=0ms", r#"["INSERT INTO w VALUES(21)"]"#);
+    assert!(late.status == 408 || late.status == 503, "{late:?}");
+    drop(lock);
+    ok(at, "/db/execute?queue&wait", "[]");
+}
+
+/// While another writer has the database, these come together, and stay apart nevertheless.
+pub(super) fn queued_writes_fail_independently(scene: &Scene) {
+    let at = scene.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE apart(x INTEGER PRIMARY KEY)"]"#);
-    let id = post(at, "/tx", "").json()["id"].as_str().unwrap().to_owned();
+    let lock = WriteLock::take(at);
     let queue = |query: &str, body: &str| ok(at, &format!("/db/execute?queue{query}"), body);
     for n in 0..10 {
         queue("", &json!([["INSERT INTO apart VALUES(?)", n]]).to_string());
@@ -39,13 +50,11 @@ pub(super) fn queued(scene: &Scene) {
         json!([format!("INSERT INTO apart {ENDLESS} SELECT max(n) FROM c"), "INSERT INTO apart VALUES(60)"]);
     queue("&db_timeout=100ms", &endless.to_string());
     queue("", r#"["INSERT INTO apart VALUES(70)"]"#);
-    ok(at, &format!("/tx/{id}/rollback"), "");
+    drop(lock);
     queue("&wait", r#"["INSERT INTO apart VALUES(80)"]"#);
     let rows: Vec<Value> = (0..10).chain([20, 40, 50, 70, 80]).map(|n| json!([n])).collect();
     let found = scene.rows("SELECT x FROM apart WHERE x<>60 ORDER BY x");
     assert_eq!(found, Value::from(rows));
-    let late = post(at, "/db/execute?queue&wait&timeout=0ms", r#"["INSERT INTO w VALUES(21)"]"#);
-    assert!(late.status == 408 || late.status == 503, "{late:?}");
 }
 
 pub(super) fn interactive(scene: &Scene) {
@@ -55,7 +64,7 @@ pub(super) fn interactive(scene: &Scene) {
         let answer = post(at, &format!("/tx{query}"), "");
         answer.json()["id"].as_str().unwrap_or_else(|| panic!("{answer:?}")).to_owned()
     };
-    let id = begin("");
+    let id = begin("?timeout=1h&idle=1h");
     let done =
         ok(at, &format!("/tx/{id}/execute"), r#"["INSERT INTO i VALUES(1)","INSERT INTO i VALUES(1)"]"#);
     let expected =
@@ -65,7 +74,8 @@ pub(super) fn interactive(scene: &Scene) {
     assert_eq!(scene.count("SELECT count(*) FROM i"), 0, "nobody else sees it");
     // Whoever writes meanwhile waits.
     thread::scope(|scope| {
-        let waits = scope.spawn(|| ok(&scene.followers[0], "/db/execute", r#"["INSERT INTO i VALUES(2)"]"#));
+        let waits = scope.spawn(|| ok(scene.entry(), "/db/execute", r#"["INSERT INTO i VALUES(2)"]"#));
+        scene.wait_for_blocked_writer();
         let committed = post(at, &format!("/tx/{id}/commit"), "").json();
         assert!(committed["raft_index"].as_u64().unwrap() > 0);
         assert!(waits.join().unwrap().contains(r#""rows_affected":1"#));
@@ -77,7 +87,7 @@ pub(super) fn interactive(scene: &Scene) {
     let id = begin("?idle=1ms");
     let query = format!("/tx/{id}/query");
     let ended = || post(at, &query, r#"["SELECT 1"]"#).status == 404;
-    scene.test.wait("an idle one to end", ended);
+    scene.wait("an idle one to end", ended);
     let id = begin("");
     let body = r#"["INSERT INTO i VALUES(4)","INSERT OR ROLLBACK INTO i VALUES(1)"]"#;
     let lost = post(at, &format!("/tx/{id}/execute"), body);
@@ -94,21 +104,21 @@ pub(super) fn interactive(scene: &Scene) {
 /// Transactions on a node that doesn't lead; what they have committed is there for the next read, at any node.
 pub(super) fn interactive_anywhere(scene: &Scene) {
     let at = &scene.followers[0];
-    ok(at, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
+    scene.execute(&["CREATE TABLE anywhere(x INTEGER PRIMARY KEY)", "CREATE TABLE blobs(x)"]);
     for n in 1..=15 {
         let id = post(at, "/tx?db=main", "").json()["id"].as_str().unwrap().to_owned();
-        let insert = json!([["INSERT INTO i VALUES(?)", 100 + n]]).to_string();
+        let insert = json!([["INSERT INTO anywhere VALUES(?)", n]]).to_string();
         assert!(ok(at, &format!("/tx/{id}/execute"), &insert).contains(r#""rows_affected":1"#));
         if n % 3 == 0 {
             // Here it only has to be shown; the leader has to write it.
-            let insert = r#"["INSERT INTO large VALUES(randomblob(3000000))"]"#;
+            let insert = r#"["INSERT INTO blobs VALUES(randomblob(3000000))"]"#;
             ok(at, &format!("/tx/{id}/execute"), insert);
         }
         assert_eq!(post(&scene.leader, &format!("/tx/{id}/commit"), "").status, 404, "it lives elsewhere");
         let committed = post(at, &format!("/tx/{id}/commit"), "");
         assert!(committed.json()["raft_index"].as_u64().unwrap() > 0, "{committed:?}");
         let reader = scene.all().nth(n % 3).unwrap();
-        let count = ok(reader, "/db/query", r#"["SELECT count(*) FROM i WHERE x>100"]"#);
+        let count = ok(reader, "/db/query", r#"["SELECT count(*) FROM anywhere"]"#);
         assert!(count.contains(&format!("[[{n}]]")), "{count} instead of {n} at {reader}");
     }
 }

@@ -176,7 +176,9 @@ fn said(call: &Call, answer: Option<&Answer>) -> Vec<Said> {
     (0..call.statements.len()).map(|i| of(results.get(i))).collect()
 }
 
-pub(super) fn truth(scene: &Scene) {
+#[test]
+fn answers_match_what_was_committed() {
+    let scene = &Scene::three_nodes();
     let create = "CREATE TABLE truth(statement, part, UNIQUE(statement, part))";
     ok(&scene.leader, "/db/execute", &json!([create]).to_string());
     let seed = seed();

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 #[test]
 fn a_request_that_fails_says_so_wherever_clients_look() {
-    let flags = "--commit-timeout-ms 1000 --max-transaction-mib 1 --foreign-keys";
-    let test = TestCluster::start(3, &[QUICK_ELECTIONS, flags]);
+    let flags = "--max-transaction-mib 1 --foreign-keys";
+    let test = TestCluster::start(3, &[flags]);
     let id = test.leader();
     let leader = test.node(id).http.clone();
     let others: Vec<_> = test.cluster.nodes.iter().filter(|node| node.id != id).collect();
@@ -26,7 +26,17 @@ fn a_request_that_fails_says_so_wherever_clients_look() {
     failures(&others[0].http, false);
     let count = ok(&leader, "/db/query", r#"["SELECT count(*) FROM t"]"#);
     assert!(count.contains("[[2]]"), "{count}");
+}
 
+#[test]
+fn requests_without_a_quorum_say_so() {
+    let test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms 1000"]);
+    let create = r#"["CREATE TABLE IF NOT EXISTS t(x)"]"#;
+    // On a busy machine, a commit may exceed that timeout.
+    test.wait("the table", || post(&test.node(1).http, "/db/execute", create).is_done());
+    let id = test.leader();
+    let leader = test.node(id).http.clone();
+    let others: Vec<_> = test.cluster.nodes.iter().filter(|node| node.id != id).collect();
     others.iter().for_each(|node| node.signal(SIGSTOP).unwrap());
     let open = post(&leader, "/db/execute?timeout=3s", r#"["INSERT INTO t VALUES('open')"]"#);
     let why = says_so(&open, 1);

@@ -4,7 +4,7 @@ use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Scene, have_app};
 use quire_tests::http::{Answer, ok, post, request};
-use quire_tests::{patience, step, was_killed};
+use quire_tests::{Ends, patience, step, was_killed};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -16,17 +16,22 @@ const WRITERS: u64 = 16;
 /// Requests of each writer after the leader's end.
 const AFTER: u32 = 20;
 
+/// Three nodes that replace a lost leader quickly, if this machine has the app.
+fn failover_cluster() -> Option<Scene> {
+    have_app().then(|| Scene::on(TestCluster::start(3, &[QUICK_ELECTIONS])))
+}
+
 #[test]
-fn leaders_end_with_requests_in_flight() {
-    if !have_app() {
-        return;
-    }
-    let mut scene = Scene::on(TestCluster::start(3, &[QUICK_ELECTIONS]));
-    step("it is killed", || {
-        let leader = scene.leader();
-        write_through(&mut scene, "killed", |cluster| cluster.kill(leader).unwrap());
-        scene.restart(leader);
-    });
+fn the_leader_is_killed() {
+    let Some(mut scene) = failover_cluster() else { return };
+    let leader = scene.leader();
+    write_through(&mut scene, "killed", |cluster| cluster.kill(leader).unwrap());
+    scene.restart(leader);
+}
+
+#[test]
+fn the_leader_dies_at_each_step_of_a_commit() {
+    let Some(mut scene) = failover_cluster() else { return };
     // Before the question is put; before the proposal, consent given; when it is committed and nobody knows it.
     for (table, fault) in
         [("began", "commit.begin:40"), ("sent", "commit.sent:40"), ("decided", "commit.decided:40")]
@@ -41,19 +46,28 @@ fn leaders_end_with_requests_in_flight() {
             scene.restart(leader);
         });
     }
-    step("it stands still, and comes back", || {
-        let leader = scene.leader();
-        write_through(&mut scene, "stopped", |cluster| {
-            cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
-            cluster.wait("another leader", patience(), |cluster| leads_another(cluster, leader)).unwrap();
-            cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
-        });
-        scene.wait_ready(leader);
+}
+
+#[test]
+fn the_leader_is_paused_and_resumed() {
+    let Some(mut scene) = failover_cluster() else { return };
+    let leader = scene.leader();
+    write_through(&mut scene, "stopped", |cluster| {
+        cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
+        cluster.wait("another leader", patience(), |cluster| leads_another(cluster, leader)).unwrap();
+        cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
     });
-    step("it hands over", || {
-        let address = scene.test.node(scene.leader()).http.clone();
-        write_through(&mut scene, "handed", |_| drop(ok(&address, "/leader?wait", "")));
-    });
+    scene.wait_ready(leader);
+}
+
+#[test]
+fn the_leader_hands_over() {
+    if !have_app() {
+        return;
+    }
+    let mut scene = Scene::on(TestCluster::start(3, &[]));
+    let address = scene.test.node(scene.leader()).http.clone();
+    write_through(&mut scene, "handed", |_| drop(ok(&address, "/leader?wait", "")));
 }
 
 /// Queued writes that shared a transaction ran again, one by one, if their results were lost with the leader.
@@ -119,9 +133,10 @@ fn write_through(scene: &mut Scene, table: &str, end: impl FnOnce(&mut LocalClus
             let value = post(&addresses[0], "/db/query?level=none", &body).json();
             value["results"][0]["values"][0][0].as_u64().unwrap_or(0)
         };
-        while written() < 100 {}
+        let ends = Ends(stop);
+        cluster.wait("100 rows", patience(), |_| written() >= 100).unwrap();
         end(cluster);
-        stop.store(true, SeqCst);
+        drop(ends);
         for (id, fate) in writers.into_iter().flat_map(|writer| writer.join().unwrap()) {
             match fate {
                 Fate::Done(n) => assert_eq!(yes.insert(id, n), None),

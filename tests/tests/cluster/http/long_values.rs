@@ -1,6 +1,5 @@
 //! Values of many megabytes: they come out whole, and take turns in the node's memory.
 
-use super::ENDLESS;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
 use quire_tests::memory::Peak;
@@ -76,6 +75,5 @@ fn readers_of_long_values_share_the_memory() {
     let columns = ["x || ''"; 8].join(", ");
     let greedy = ok(&at, "/db/query", &json!([format!("SELECT {columns} FROM t")]).to_string());
     assert!(greedy.contains("out of memory: the long values of one statement"), "{greedy}");
-    let short = json!([format!("{ENDLESS} SELECT n FROM c LIMIT 2")]).to_string();
-    assert!(ok(&at, "/db/query", &short).contains("[[1],[2]]"));
+    assert!(ok(&at, "/db/query", r#"["VALUES(1), (2)"]"#).contains("[[1],[2]]"));
 }

@@ -2,11 +2,11 @@
 //! and nobody is called reachable who doesn't answer.
 
 use anyhow::ensure;
-use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
+use nix::sys::signal::Signal::{self, SIGCONT, SIGKILL, SIGSTOP};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::http::{Answer, get, ok, post};
-use quire_tests::{retry, step};
+use quire_tests::retry;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -48,97 +48,103 @@ fn lacks_leader(answer: &Answer) -> bool {
     answer.status == 503 && faults.len() == 1 && faults[0].starts_with("[-]leader ")
 }
 
-#[test]
-fn paused_nodes() {
-    let test = &TestCluster::start(3, &[QUICK_ELECTIONS]);
-    let leader = test.leader();
-    let others: Vec<u64> = test.cluster.nodes.iter().map(|node| node.id).filter(|id| *id != leader).collect();
-    let signal = |test: &TestCluster, ids: &[u64], signal| {
-        ids.iter().for_each(|id| test.node(*id).signal(signal).unwrap());
-    };
+fn signal(test: &TestCluster, ids: &[u64], signal: Signal) {
+    ids.iter().for_each(|id| test.node(*id).signal(signal).unwrap());
+}
+
+/// Three nodes that are ready and reach each other.
+fn ready_cluster() -> TestCluster {
+    let test = TestCluster::start(3, &[QUICK_ELECTIONS]);
     for id in 1..=3 {
-        wait(test, id, "/readyz", is_ready);
-        assert_eq!(reached(test, id), [1, 2, 3]);
+        wait(&test, id, "/readyz", is_ready);
+        test.wait("all to answer", || reached(&test, id) == [1, 2, 3]);
     }
-    step("the leader stands alone", || {
-        signal(test, &others, SIGSTOP);
-        wait(test, leader, "/readyz", lacks_leader);
-        // Raft has it lead nevertheless; after a while the reason is known without asking anybody.
-        let why = "[-]leader the leader does not hear from a quorum\n";
-        wait(test, leader, "/readyz", |answer| lacks_leader(answer) && answer.body.contains(why));
-        assert_eq!(ask(test, leader, "/status?key=store.raft.state").json(), json!("Leader"));
-        let without = ask(test, leader, "/readyz?noleader");
-        assert_eq!((without.status, &*without.body), (200, "[+]node ok\n[+]member ok\n[+]store ok\n"));
-        for query in ["sync&timeout=300ms", "sync&noleader&timeout=300ms"] {
-            let answer = ask(test, leader, &format!("/readyz?{query}"));
-            assert!(
-                answer.status == 503 && answer.body.contains("[-]sync no leader has confirmed"),
-                "{answer:?}"
-            );
-        }
-        let answer = ask(test, leader, "/leader");
-        assert_eq!((answer.status, answer.json()), (503, json!({ "error": "leader not found" })));
-        assert_eq!(reached(test, leader), [leader]);
-    });
-    step("all are there again", || {
-        signal(test, &others, SIGCONT);
-        for id in 1..=3 {
-            wait(test, id, "/readyz", is_ready);
-            wait(test, id, "/readyz?sync", is_ready);
-            test.wait("all to answer", || reached(test, id) == [1, 2, 3]);
-        }
-    });
-    let leader = test.leader();
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    step("a follower stands alone", || {
-        signal(test, &[leader, others[0]], SIGSTOP);
-        wait(test, others[1], "/readyz?timeout=300ms", lacks_leader);
-        wait(test, others[1], "/readyz", lacks_leader);
-        assert_eq!(reached(test, others[1]), [others[1]]);
-    });
-    step("the leader stands still", || {
-        signal(test, &[others[0]], SIGCONT);
-        for id in &others {
-            wait(test, *id, "/readyz", is_ready);
-        }
-        test.wait("two to answer", || reached(test, others[1]) == others);
-        signal(test, &[leader], SIGCONT);
-        wait(test, leader, "/readyz?sync", is_ready);
-    });
+    test
 }
 
 #[test]
-fn nodes_that_are_cut_off() {
-    if !have_app() {
-        return;
+fn a_leader_whose_followers_are_paused() {
+    let test = &ready_cluster();
+    let (leader, others) = test.roles();
+    signal(test, &others, SIGSTOP);
+    wait(test, leader, "/readyz", lacks_leader);
+    // Raft has it lead nevertheless; after a while the reason is known without asking anybody.
+    let why = "[-]leader the leader does not hear from a quorum\n";
+    wait(test, leader, "/readyz", |answer| lacks_leader(answer) && answer.body.contains(why));
+    assert_eq!(ask(test, leader, "/status?key=store.raft.state").json(), json!("Leader"));
+    let without = ask(test, leader, "/readyz?noleader");
+    assert_eq!((without.status, &*without.body), (200, "[+]node ok\n[+]member ok\n[+]store ok\n"));
+    for query in ["sync&timeout=300ms", "sync&noleader&timeout=300ms"] {
+        let answer = ask(test, leader, &format!("/readyz?{query}"));
+        assert!(
+            answer.status == 503 && answer.body.contains("[-]sync no leader has confirmed"),
+            "{answer:?}"
+        );
     }
-    let scene = Scene::start_apart(&[QUICK_ELECTIONS]);
-    if !scene.can_cut() {
-        return;
+    let answer = ask(test, leader, "/leader");
+    assert_eq!((answer.status, answer.json()), (503, json!({ "error": "leader not found" })));
+    assert_eq!(reached(test, leader), [leader]);
+
+    signal(test, &others, SIGCONT);
+    for id in 1..=3 {
+        wait(test, id, "/readyz", is_ready);
+        wait(test, id, "/readyz?sync", is_ready);
+        test.wait("all to answer", || reached(test, id) == [1, 2, 3]);
     }
+}
+
+#[test]
+fn a_follower_whose_peers_are_paused() {
+    let test = &ready_cluster();
+    let (leader, others) = test.roles();
+    signal(test, &[leader, others[0]], SIGSTOP);
+    wait(test, others[1], "/readyz?timeout=300ms", lacks_leader);
+    wait(test, others[1], "/readyz", lacks_leader);
+    assert_eq!(reached(test, others[1]), [others[1]]);
+
+    // Only the old leader stays paused.
+    signal(test, &[others[0]], SIGCONT);
+    for id in &others {
+        wait(test, *id, "/readyz", is_ready);
+    }
+    test.wait("two to answer", || reached(test, others[1]) == others);
+    signal(test, &[leader], SIGCONT);
+    wait(test, leader, "/readyz?sync", is_ready);
+}
+
+/// Three nodes whose links can be cut, if this machine can do that.
+fn partitionable_cluster() -> Option<Scene> {
+    have_app().then(|| Scene::start_apart(&[QUICK_ELECTIONS])).filter(Scene::can_cut)
+}
+
+#[test]
+fn a_leader_that_is_cut_off() {
+    let Some(scene) = partitionable_cluster() else { return };
     let test = &scene.test;
     let leader = scene.leader();
     let others = scene.followers();
-    step("the leader is cut off", || {
-        scene.cut(leader);
-        wait(test, leader, "/readyz", lacks_leader);
-        for id in &others {
-            wait(test, *id, "/readyz", is_ready);
-            assert_eq!(reached(test, *id), others);
-        }
-        assert_eq!(reached(test, leader), [leader]);
-    });
-    step("it comes back", || {
-        scene.heal();
-        wait(test, leader, "/readyz?sync", is_ready);
-    });
-    step("a follower is cut off", || {
-        let follower = scene.followers()[0];
-        scene.cut(follower);
-        wait(test, follower, "/readyz", lacks_leader);
-        scene.heal();
-        wait(test, follower, "/readyz?sync", is_ready);
-    });
+    scene.cut(leader);
+    wait(test, leader, "/readyz", lacks_leader);
+    for id in &others {
+        wait(test, *id, "/readyz", is_ready);
+        test.wait("the other two to answer", || reached(test, *id) == others);
+    }
+    assert_eq!(reached(test, leader), [leader]);
+
+    scene.heal();
+    wait(test, leader, "/readyz?sync", is_ready);
+}
+
+#[test]
+fn a_follower_that_is_cut_off() {
+    let Some(scene) = partitionable_cluster() else { return };
+    let test = &scene.test;
+    let follower = scene.followers()[0];
+    wait(test, follower, "/readyz", is_ready);
+    scene.cut(follower);
+    wait(test, follower, "/readyz", lacks_leader);
+    scene.heal();
+    wait(test, follower, "/readyz?sync", is_ready);
 }
 
 /// When the majority is gone, the last that led isn't called the leader, and nobody waits for it.

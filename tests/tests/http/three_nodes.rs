@@ -1,0 +1,103 @@
+//! Cases on three node processes. A cluster takes seconds to start, so the cases of a test share one. They share no
+//! tables, and all of them run even if one fails. `CASES=a,b` runs only the cases of these names.
+
+use super::{Scene, bad_input, document, edges, parameters, rqlite, statements, transactions};
+use std::cell::LazyCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// A case's path, and its function.
+type Case = (&'static str, fn(&Scene));
+
+macro_rules! cases {
+    ($($case:path),+ $(,)?) => { &[$((stringify!($case), $case)),+] };
+}
+
+fn run(cases: &[Case]) {
+    let selection = std::env::var("CASES").ok();
+    let is_selected = |path: &str| {
+        let name = path.rsplit("::").next();
+        selection.as_ref().is_none_or(|names| names.split(',').any(|selected| Some(selected) == name))
+    };
+    let scene = LazyCell::new(Scene::three_nodes);
+    let mut failed = Vec::new();
+    for &(path, case) in cases.iter().filter(|(path, _)| is_selected(path)) {
+        let scene = &*scene;
+        if catch_unwind(AssertUnwindSafe(|| quire_tests::step(path, || case(scene)))).is_err() {
+            failed.push(path);
+        }
+    }
+    assert!(failed.is_empty(), "failed cases: {failed:?}\n{}", scene.cluster().cluster.logs(15));
+}
+
+#[test]
+fn followers_answer_like_a_single_node() {
+    run(cases![
+        statements::reads_and_writes_in_one_request,
+        statements::settings_end_with_their_request,
+        transactions::queued_writes_keep_their_order,
+        transactions::queued_writes_fail_independently,
+        transactions::interactive,
+        parameters::blobs_as_literals,
+        parameters::columns_with_their_tables,
+        parameters::flushed_queues,
+        rqlite::small_things,
+        rqlite::answers,
+        rqlite::numbers,
+        rqlite::loads,
+        document::bodies,
+        document::output,
+        document::timeouts,
+        document::queues,
+        document::pages,
+        document::statements_end_where_sqlite_ends_them,
+        document::texts,
+        document::databases,
+        edges::headers,
+        edges::urls,
+        edges::within_batches,
+        edges::whole_transactions,
+        edges::outside,
+        bad_input::refusals,
+        bad_input::bad_bodies,
+    ]);
+}
+
+#[test]
+fn requests_are_routed_and_batched() {
+    run(cases![
+        statements::writes_anywhere,
+        statements::reads,
+        statements::batched_requests_keep_their_results,
+        statements::queued_requests_share_log_entries,
+        transactions::interactive_anywhere,
+        document::redirects,
+        document::levels,
+    ]);
+}
+
+#[test]
+fn cluster_endpoints() {
+    run(cases![
+        statements::metrics,
+        rqlite::debug_vars,
+        document::about_nodes,
+        document::readiness,
+        document::codes,
+        document::backups,
+        document::snapshots,
+        // Last: if it fails, another node may lead.
+        document::leads,
+    ]);
+}
+
+#[test]
+fn large_requests_and_slow_clients() {
+    run(cases![
+        bad_input::large_requests,
+        edges::answers_that_are_too_large,
+        edges::times_out_behind_others,
+        edges::gone,
+        edges::gone_from_transactions,
+        bad_input::slow_clients,
+    ]);
+}
