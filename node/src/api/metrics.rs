@@ -206,6 +206,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
         },
     ];
+    let repairs = |name, help, of| counter(name, help, node.context().repair_stats.total(of) as f64);
+    all.extend([
+        repairs("quire_fences_total", "Times that a replica on this node was fenced.", |db| db.fences),
+        repairs("quire_installs_total", "States installed from other nodes.", |db| db.installs),
+    ]);
     let databases = node.registry().statuses();
     let mut each = |name, help, of: &dyn Fn(&DatabaseStatus) -> Option<f64>| {
         let values = databases.iter().filter_map(|db| Some((&db.name, of(db)?)));

@@ -3,6 +3,7 @@
 use super::backlog::Backlog;
 use super::database::Database;
 use super::fed::Fed;
+use super::repairs::Repairs;
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
@@ -50,6 +51,7 @@ pub struct Context {
     /// Databases whose file was changed while the node was down.
     pub changed: mpsc::UnboundedSender<DbId>,
     pub settings: Settings,
+    pub repair_stats: Repairs,
     /// Entries that wait for workers.
     pub backlog: Backlog,
     /// Reads the parts of large transactions back from the log, once that is open.
@@ -107,6 +109,7 @@ impl Context {
             node_id,
             leadership: Leadership::default(),
             heads: Mutex::default(),
+            repair_stats: Repairs::default(),
             runtime: tokio::runtime::Handle::current(),
             checkpoints,
             repairs,

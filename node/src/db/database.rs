@@ -30,6 +30,7 @@ use super::pending::Pending;
 use super::publish::{Commit, Unpublished};
 use super::queue::Queue;
 use super::recovering::Remembered;
+use super::repairs::RepairStats;
 use super::side_file::{Record, ScrubMark, SideFile};
 use super::touched::Placement;
 use crate::core::command::DbId;
@@ -300,6 +301,8 @@ pub struct DatabaseStatus {
     pub scrubbed_at: u64,
     /// Copies that were set aside for the owner. Only the registry's list has them.
     pub kept: Vec<KeptFile>,
+    /// Only the registry's list has them.
+    pub repairs: RepairStats,
 }
 
 impl Database {
@@ -453,7 +456,7 @@ impl Database {
             transfer: state.transfer,
             scrub_page: state.scrub.next.map_or(0, |page| page.0),
             scrubbed_at: state.scrub.ended,
-            kept: Vec::new(),
+            ..DatabaseStatus::default()
         }
     }
 

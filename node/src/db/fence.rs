@@ -40,6 +40,9 @@ impl Database {
     pub(super) fn fence(&self, state: &mut State, why: impl Into<Fence>) {
         let fence = why.into();
         error!(database = self.name, "fenced: {fence}");
+        if state.fenced.is_none() {
+            self.context.repair_stats.record_fence(self.id, &fence.why);
+        }
         state.fenced = Some(fence);
         self.report_unpublishable(state);
         self.ask_repair();

@@ -88,6 +88,7 @@ impl Database {
         result?;
         let pages = (incoming.pages().len(), incoming.hashes.len());
         info!(database = self.name, index, pages = pages.0, of = pages.1, "state of another node installed");
+        self.context.repair_stats.record_install(self.id, pages.0 as u64);
         self.adopt(&mut self.state(), incoming);
         Ok(())
     }

@@ -38,6 +38,7 @@
 //! | [`scrub`] | reads pages and compares them with their hashes |
 //! | [`head`] | compares the replica with the database's head in the log |
 //! | `fence` | keeps everybody from a database that isn't what the log says |
+//! | [`repairs`] | counts fences and repairs |
 //! | [`incoming`], [`install`] | `NAME.db-incoming`, a state on its way from another node; makes it this node's own |
 //! | [`view`], [`export`], [`replace`] | the whole database at one entry; as an ordinary SQLite file; in the place of another one |
 //! | [`memory`] | bounds the memory that long values take |
@@ -82,6 +83,7 @@ pub mod registry;
 #[cfg(test)]
 mod regressions;
 mod renewal;
+pub mod repairs;
 pub mod replace;
 pub mod schema;
 pub mod scrub;

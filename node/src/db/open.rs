@@ -204,6 +204,9 @@ impl Database {
                 state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
             }
         }
+        if let Some(fence) = &state.fenced {
+            context.repair_stats.record_fence(id, &fence.why);
+        }
         let index = state.applied.last();
         Ok(Database {
             id,

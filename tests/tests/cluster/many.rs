@@ -323,5 +323,6 @@ fn heals(test: &TestCluster, node: u64, name: &str, path: &Path, truth: &str) {
         last.is_some()
     });
     assert_eq!(stock(path, "SELECT * FROM t").unwrap(), truth);
-    assert!(test.node(node).log().contains("state of another node installed"));
+    let status = test.node(node).database_status(name);
+    assert!(status["repairs"]["installs"].as_u64() > Some(0), "{status}");
 }

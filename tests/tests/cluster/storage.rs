@@ -42,6 +42,11 @@ fn fill(writer: &Connection, hundreds: usize) {
     }
 }
 
+/// The replica's counters since its node's start.
+fn repairs(test: &TestCluster, node: u64) -> serde_json::Value {
+    test.node(node).database_status(NAME)["repairs"].take()
+}
+
 fn log(test: &TestCluster, node: u64) -> String {
     test.node(node).log()
 }
@@ -215,22 +220,21 @@ fn what_was_purged_comes_as_a_snapshot() {
     let last = test.node(new).raft()["last_log_index"].as_u64();
     test.kill(new);
     outrun(&test, &writer, last);
-    let installed = |test: &TestCluster| log(test, new).matches("state of another node installed").count();
-    let before = installed(&test);
     test.start_node(new);
     for _ in 0..40 {
         writer.execute("INSERT INTO t(b) VALUES (randomblob(10))", []).unwrap();
     }
     test.wait_applied(NAME);
-    assert!(installed(&test) > before, "{}", log(&test, new));
+    assert!(repairs(&test, new)["installs"].as_u64() > Some(0), "{}", log(&test, new));
     for _ in 0..40 {
         writer.execute("INSERT INTO t(b) VALUES (randomblob(10))", []).unwrap();
     }
     test.wait_applied(NAME);
+    assert_eq!(repairs(&test, new)["fences"], 0, "{}", log(&test, new));
     test.kill(new);
     test.start_node(new);
     test.wait_applied(NAME);
-    assert!(!log(&test, new).contains("fenced:"), "{}", log(&test, new));
+    assert_eq!(repairs(&test, new)["fences"], 0, "{}", log(&test, new));
     app.execute_batch("COMMIT").unwrap();
     drop(app);
     test.assert_identical(NAME, QUERIES);
@@ -264,10 +268,11 @@ fn rot(path: &Path, page: u64) {
     file.set_modified(before).unwrap();
 }
 
-fn wait_repaired(test: &TestCluster, node: u64, repairs: usize) {
+/// Waits for this many repairs since the node's start.
+fn wait_repaired(test: &TestCluster, node: u64, count: u64) {
     let repaired = || {
-        log(test, node).matches("repaired database=").count() >= repairs
-            && test.node(node).database_status(NAME)["fenced"].is_null()
+        let status = test.node(node).database_status(NAME);
+        status["repairs"]["installs"].as_u64() >= Some(count) && status["fenced"].is_null()
     };
     test.wait("the repair", repaired);
 }
@@ -284,16 +289,17 @@ fn damaged_pages_are_found_and_fetched() {
     assert!(sound.identical, "{sound:#?}");
 
     // Behind the backs of running nodes: a page of rows, one of an index's root, the header, on the leader too.
-    let mut repairs = [0; 4];
+    let installs = |test: &TestCluster, node| repairs(test, node)["installs"].as_u64().unwrap();
+    let last_fence = |test: &TestCluster, node| repairs(test, node)["last_fence"].to_string();
     for (node, page) in [(others[0], 50), (others[1], 1), (leader, 77), (others[0], 2)] {
+        let before = installs(&test, node);
         rot(&test.node(node).database(NAME), page);
         let report = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
         // A running node looks at its files every two seconds: it may have mended it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
-        let was_found = || log(&test, node).contains(&format!("fenced: page {page} is not what it was"));
+        let was_found = || last_fence(&test, node).contains(&format!("page {page} is not what it was"));
         assert!(is_named || was_found(), "{report:#?}");
-        repairs[node as usize - 1] += 1;
-        wait_repaired(&test, node, repairs[node as usize - 1]);
+        wait_repaired(&test, node, before + 1);
         fill(&writer, 1);
         test.assert_identical(NAME, QUERIES);
         let sound = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
@@ -301,10 +307,10 @@ fn damaged_pages_are_found_and_fetched() {
     }
 
     // A repair at the entry that the file already had: nothing is written after it, and the node is killed.
+    let before = installs(&test, others[1]);
     rot(&test.node(others[1]).database(NAME), 33);
     verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
-    repairs[others[1] as usize - 1] += 1;
-    wait_repaired(&test, others[1], repairs[others[1] as usize - 1]);
+    wait_repaired(&test, others[1], before + 1);
     test.kill(others[1]);
     test.start_node(others[1]);
     // If the repaired page was not in the file yet, the start takes the file for changed, and has it repaired again.
@@ -330,8 +336,7 @@ fn damaged_pages_are_found_and_fetched() {
         }
         fill(&writer, 1);
         test.start_node(node);
-        repairs[node as usize - 1] += 1;
-        wait_repaired(&test, node, repairs[node as usize - 1]);
+        wait_repaired(&test, node, 1);
         assert!(log(&test, node).contains("its file was changed while the node was down"));
         test.assert_identical(NAME, QUERIES);
     }
@@ -348,7 +353,7 @@ fn damaged_pages_are_found_and_fetched() {
     test.kill(node);
     damage(&test.node(node).database(NAME), 60);
     test.start_node(node);
-    wait_repaired(&test, node, repairs[node as usize - 1] + 1);
+    wait_repaired(&test, node, 1);
     test.assert_identical(NAME, QUERIES);
     test.kill(node);
     test.start_node(node);

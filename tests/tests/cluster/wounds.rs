@@ -5,6 +5,7 @@
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::http::get;
 use quire_tests::{is_long, patience, step, was_killed};
 use rusqlite::Connection;
 use serde_json::Value;
@@ -46,10 +47,6 @@ fn others(test: &TestCluster) -> (u64, [u64; 2]) {
     (leader, [others[0], others[1]])
 }
 
-fn log(test: &TestCluster, node: u64) -> String {
-    test.node(node).log()
-}
-
 /// Changes some bytes of a page as a disk that rots does: nothing but the page tells.
 fn wound(path: &Path, page: u64) {
     let file = File::options().write(true).open(path).unwrap();
@@ -58,28 +55,26 @@ fn wound(path: &Path, page: u64) {
     file.set_modified(before).unwrap();
 }
 
-/// The lines of a node's log about a database that contain this.
-fn lines(test: &TestCluster, node: u64, name: &str, text: &str) -> Vec<String> {
-    let named = format!("database=\"{name}\"");
-    let all = log(test, node);
-    all.lines().filter(|line| line.contains(text) && line.contains(&named)).map(str::to_owned).collect()
+/// A replica's counters since its node's start.
+fn repairs(test: &TestCluster, node: u64, name: &str) -> Value {
+    test.node(node).database_status(name)["repairs"].take()
 }
 
-/// Pages that were sent to a node, and how many of earlier attempts it had: of each transfer of a database.
-fn transfers(test: &TestCluster, node: u64, name: &str) -> Vec<(u64, u64)> {
-    let value = |line: &str, key: &str| {
-        let (_, rest) = line.split_once(&format!(" {key}=")).unwrap();
-        rest.split_whitespace().next().unwrap().parse::<u64>().unwrap()
-    };
-    let begun =
-        lines(test, node, name, "receiving state").into_iter().filter(|line| line.contains(" pages="));
-    begun.map(|line| (value(&line, "pages"), value(&line, "resumed"))).collect()
+/// Checks that a replica was fenced once, for this page.
+fn assert_fenced_for(test: &TestCluster, node: u64, name: &str, page: u64) {
+    let repairs = repairs(test, node, name);
+    let names_page =
+        repairs["last_fence"].as_str().is_some_and(|why| why.starts_with(&format!("page {page} ")));
+    assert!(repairs["fences"] == 1 && names_page, "{repairs}");
 }
 
 fn wait_repaired(test: &TestCluster, node: u64, name: &str) {
     let healed = || {
-        !lines(test, node, name, " repaired ").is_empty()
-            && test.node(node).database_status(name)["fenced"].is_null()
+        let status = test.node(node).database_status(name);
+        let repairs = &status["repairs"];
+        repairs["fences"].as_u64() > Some(0)
+            && repairs["installs"].as_u64() > Some(0)
+            && status["fenced"].is_null()
     };
     test.wait(&format!("the repair of {name} on node {node}"), healed);
 }
@@ -122,15 +117,16 @@ fn one_of_many(test: &TestCluster) {
         ended.store(true, Ordering::Relaxed);
         writer.join().unwrap();
     });
-    let logs: Vec<_> = (1..=3).map(|id| log(test, id)).collect();
-    let all = logs.iter().flat_map(|log| log.lines());
-    let fenced: Vec<_> = all.filter(|line| line.contains(" fenced: ")).collect();
-    assert!(
-        !fenced.is_empty() && fenced.iter().all(|line| line.contains("database=\"wounded\"")),
-        "{fenced:#?}"
-    );
-    assert_eq!(lines(test, node, "wounded", " fenced: page 150 ").len(), fenced.len(), "{fenced:#?}");
-    let sent: u64 = transfers(test, node, "wounded").iter().map(|(pages, _)| pages).sum();
+    for id in 1..=3 {
+        let store = test.node(id).store();
+        for database in store["databases"].as_array().unwrap() {
+            let is_corrupt = id == node && database["name"] == "wounded";
+            assert_eq!(database["repairs"]["fences"], u64::from(is_corrupt), "node {id}: {database}");
+        }
+    }
+    assert_fenced_for(test, node, "wounded", 150);
+    assert!(get(&test.node(node).http, "/metrics").body.contains("\nquire_fences_total 1\n"));
+    let sent = repairs(test, node, "wounded")["installed_pages"].as_u64().unwrap();
     println!("{} bytes of {} were sent", sent * 4096, pages * 4096);
     assert!((1..=8).contains(&sent), "{sent} pages were sent for one that differs");
     for n in 1..count {
@@ -198,7 +194,7 @@ fn scrub_goes_on(test: &mut TestCluster) {
     assert!(goes_on, "{found}");
     wound(&test.node(node).database("cold"), pages - 1);
     wait_repaired(test, node, "cold");
-    assert_eq!(lines(test, node, "cold", &format!(" fenced: page {} ", pages - 1)).len(), 1);
+    assert_fenced_for(test, node, "cold", pages - 1);
     test.assert_identical("cold", QUERIES);
 }
 
@@ -233,16 +229,14 @@ fn away(test: &mut TestCluster) {
     let status = test.wait_exit(1);
     assert!(was_killed(status), "{status}");
     // It comes from the other one, which leads now.
-    let arrived = || !lines(test, away, "history", "state of another node installed").is_empty();
+    let arrived = || repairs(test, away, "history")["installs"].as_u64() > Some(0);
     test.wait("the state from the other node", arrived);
+    let sent = repairs(test, away, "history")["installed_pages"].as_u64().unwrap();
     test.start_with(1, None);
     let new = test.open(test.leader(), "history");
     new.execute("UPDATE t SET b = randomblob(900) WHERE id = 1", []).unwrap();
     test.assert_identical("history", QUERIES);
-    let found = transfers(test, away, "history");
-    println!("pages to be sent, and there from before: {found:?}");
     let pages = new.query_row("PRAGMA page_count", [], |row| row.get::<_, u32>(0)).unwrap();
     let pages = u64::from(pages);
-    let last = found.last().unwrap();
-    assert!(last.0 + last.1 < pages * 3 / 4, "{last:?} of {pages} pages, of which half differ");
+    assert!(sent < pages * 3 / 4, "{sent} of {pages} pages, of which half differ");
 }

@@ -95,7 +95,12 @@ fn a_stock_select_after_a_crash_changes_nothing() {
         let node = write_and_end(&mut test, End::Killed);
         assert_eq!(stock(&test.node(node).database("app"), COUNT).as_deref(), Ok("50"));
         goes_on(&mut test, node, (COUNT, "50"));
-        assert!(!test.node(node).log().contains("fenced"), "{}", test.cluster.logs(30));
+        assert_eq!(
+            test.node(node).database_status("app")["repairs"]["fences"],
+            0,
+            "{}",
+            test.cluster.logs(30)
+        );
     }
 }
 

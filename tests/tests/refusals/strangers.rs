@@ -35,13 +35,14 @@ fn forge(database: &Path, word: usize, change: impl Fn(u32) -> u32) {
     index.write_all_at(&header, 0).unwrap();
 }
 
-/// Waits until the node has said so, and is well again.
+/// Waits until the replica was fenced so many times, last for this reason, and is repaired.
 fn heals(test: &TestCluster, node: u64, name: &str, why: &str, times: usize) {
     test.wait(&format!("{why:?}, and the repair"), || {
-        let node = test.node(node);
-        let status = node.database_status(name);
-        let is_well = status["name"] == name && status["fenced"].is_null();
-        is_well && node.log().matches(why).count() >= times
+        let status = test.node(node).database_status(name);
+        let repairs = &status["repairs"];
+        repairs["fences"].as_u64() >= Some(times as u64)
+            && repairs["last_fence"].as_str().is_some_and(|last| last.contains(why))
+            && status["fenced"].is_null()
     });
 }
 
@@ -99,17 +100,17 @@ fn whoever_writes_past_the_gate_is_found_out() {
     wal.write_all_at(&page, last).unwrap();
     let report = verify(&test.cluster.nodes[0].http, false, true, patience()).unwrap();
     assert!(!report.identical && report.faults.iter().any(|fault| fault.contains("page")), "{report:?}");
-    heals(&test, node, "app", "is not what it was at entry", 1);
+    heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
     goes_on(&mut reader);
 
     // The file: touched, which is no harm, and changed. (The verification before has brought it up to date.)
     test.assert_identical("app", &[]);
     let file = File::options().read(true).write(true).open(&path).unwrap();
     file.set_modified(std::time::SystemTime::now()).unwrap();
-    heals(&test, node, "app", "was touched by another process", 1);
+    test.wait("the warning", || test.node(node).log().contains("was touched by another process"));
     file.read_exact_at(&mut page, 2 * 4096).unwrap();
     page[3000..3100].fill(0xee);
     file.write_all_at(&page, 2 * 4096).unwrap();
-    heals(&test, node, "app", "is not what it was at entry", 2);
+    heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 2);
     goes_on(&mut reader);
 }

@@ -87,7 +87,10 @@ impl Registry {
             status.unreadable.get_or_insert_with(|| UNVERIFIED.to_owned());
         }
         let mut kept = kept::list(&self.directory);
-        all.iter_mut().for_each(|status| status.kept = kept.remove(&status.name).unwrap_or_default());
+        for status in &mut all {
+            status.kept = kept.remove(&status.name).unwrap_or_default();
+            status.repairs = self.context.repair_stats.of(DbId(status.id));
+        }
         all
     }
 
