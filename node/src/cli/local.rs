@@ -3,6 +3,7 @@
 use super::client::Client;
 use super::extension::{self, NAME};
 use super::libc;
+use crate::db::found::IS_COMPARED;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -305,7 +306,12 @@ impl LocalCluster {
         self.wait("all nodes to catch up", patience(), |cluster| {
             let running = cluster.nodes.iter().filter(|node| node.is_running());
             let states: Vec<_> = running.map(|node| node.database_status(name)).collect();
-            states.iter().all(|state| state["queued"] == 0 && state["index"] == states[0]["index"])
+            let is_recovering = |why: &str| why.starts_with("is incomplete") || why.starts_with(IS_COMPARED);
+            states.iter().all(|state| {
+                state["queued"] == 0
+                    && state["index"] == states[0]["index"]
+                    && !state["unreadable"].as_str().is_some_and(is_recovering)
+            })
         })
     }
 

@@ -108,7 +108,8 @@ async fn open_when(
             database.ask_repair();
             // The new files may need a repair as well.
             (deadline, repaired) = (now + OPEN_DEADLINE, now + REPAIR);
-        } else if database.is_changed() {
+        // An app that holds up the replay has to reconnect to learn the outcome of its commit.
+        } else if database.is_changed() || database.is_unproven() && !database.is_stuck() {
             if now >= checked {
                 let why = database.unreadable().unwrap_or_default();
                 return Err(OpenError::Unavailable(format!("{name} {why}; try again")));

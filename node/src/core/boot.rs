@@ -22,6 +22,8 @@ const CUT: &str = "cut ";
 pub struct Boot {
     /// The system has been running since the node last ran.
     is_same: bool,
+    /// The node last ran in another boot. Neither is set if that is unknown.
+    is_other: bool,
     began: SystemTime,
 }
 
@@ -32,6 +34,7 @@ impl Boot {
         let (id, began) = now().unwrap_or_else(|| (String::new(), SystemTime::now()));
         let before = std::fs::read_to_string(&path).unwrap_or_default();
         let is_same = !id.is_empty() && before == id;
+        let is_other = !id.is_empty() && !before.is_empty() && before != id;
         #[cfg(test)]
         let began = before
             .strip_prefix(CUT)
@@ -41,12 +44,17 @@ impl Boot {
             // If the file can't be written, the next start doesn't know the boot, either.
             let _ = std::fs::write(&path, id);
         }
-        Boot { is_same, began }
+        Boot { is_same, is_other, began }
     }
 
     /// Whether no write can have been lost.
     pub(crate) fn is_same(&self) -> bool {
         self.is_same
+    }
+
+    /// Whether the system has certainly been restarted, so that no process has outlived the node.
+    pub(crate) fn is_other(&self) -> bool {
+        self.is_other
     }
 
     /// Whether a file may have been changed by another program than the node.

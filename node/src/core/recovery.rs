@@ -1,8 +1,8 @@
 //! Decides what a restarted node does with a database's files.
 //!
 //! The files are a cache of the log. If no other process has the database open, the node drops WAL and index,
-//! and reads the log again from the durable entry on. If a process has it open, the operating system did not
-//! crash, so WAL and index are complete and stay. Then the node has to find out which entry they contain.
+//! and reads the log again from the durable entry on. If a process has it open and the operating system was not
+//! restarted, WAL and index are complete and stay. Then the node has to find out which entry they contain.
 //!
 //! Before a transaction is published, its *publication* (entry, WAL generation, last frame) is recorded in the side
 //! file, and marked once it was seen to be published; the next one can't begin before. So at most the newest record is
@@ -50,7 +50,7 @@ pub enum WalPlan {
     },
 }
 
-/// Decides. `attached` says whether another process has the database open. `header` is the index's, if valid,
+/// Decides. `attached` says whether another process has the database open, in the same boot. `header` is the index's, if valid,
 /// and `publications` are the recorded ones, in ascending order.
 pub fn plan(
     attached: bool,

@@ -13,6 +13,7 @@
 use super::found::Found;
 use super::incoming::Incoming;
 use super::side_file::Durable;
+use super::stamp::FileHistory;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{HashDelta, PageHashes};
 use quire_vfs::format::{PageNo, PageSize};
@@ -37,6 +38,8 @@ pub(super) struct Applied {
     pub installed: Option<Incoming>,
     /// A change that the start has found in the database file, until it is accounted for.
     pub found: Option<Found>,
+    /// Set while nothing proves that the files are as the node left them (`super::found::unproven`).
+    pub unproven: Option<FileHistory>,
 }
 
 impl Applied {
@@ -52,6 +55,7 @@ impl Applied {
             durable,
             installed: None,
             found: None,
+            unproven: None,
         }
     }
 
@@ -89,12 +93,17 @@ impl Applied {
 
     /// Whether readers see the last entry, or one before it.
     pub(super) fn is_readable(&self) -> bool {
-        self.lacks().is_none() && self.found.is_none()
+        self.lacks().is_none() && self.found.is_none() && self.unproven.is_none()
+    }
+
+    /// Whether files and hashes should be of the same entry.
+    pub(super) fn is_comparable(&self) -> bool {
+        self.lacks().is_none() && self.found.is_none() && self.published <= self.last()
     }
 
     /// Whether files and hashes are of the same entry.
     pub(super) fn is_consistent(&self) -> bool {
-        self.is_readable() && self.published <= self.last()
+        self.is_comparable() && self.unproven.is_none()
     }
 
     /// Whether the database file has the last entry.
@@ -137,7 +146,7 @@ impl Applied {
         self.forget_beyond_end();
         self.installed = Some(incoming.clone());
         // Its pages were chosen by the file's actual content.
-        self.found = None;
+        (self.found, self.unproven) = (None, None);
     }
 
     /// A checkpoint is about to write the hashes of the dirty pages, which this returns.

@@ -237,7 +237,10 @@ impl Database {
     /// publishing its last entry failed.
     fn snapshot(&self, state: &mut State) -> Result<Option<Snapshot>, DbError> {
         let applied = &mut state.applied;
-        if !applied.is_published(applied.last()) || applied.found.is_some() {
+        // An unproven file stays as it is, unless an installed state has to make way for the next one.
+        let is_in_doubt =
+            applied.found.is_some() || applied.unproven.is_some() && applied.installed.is_none();
+        if !applied.is_published(applied.last()) || is_in_doubt {
             return Ok(None);
         }
         let region0 = self.holder.region(0)?;
@@ -296,14 +299,12 @@ impl Database {
             self.record(Durable { target, stamp, ..before })?;
         }
         fault::point("checkpoint.begun");
-        let mut newest = index;
-        if !snapshot.filled {
-            if !self.copy(snapshot)? {
-                return Ok(false);
-            }
-            newest = self.state().applied.last();
-        }
-        if newest > index && !self.is_fed(newest, patience) {
+        let is_copied = snapshot.filled || self.copy(snapshot)?;
+        let newest = if snapshot.filled { index } else { self.state().applied.last() };
+        if !is_copied || newest > index && !self.is_fed(newest, patience) {
+            // A reader may prevent the next checkpoint for long, and foreign writes must show meanwhile.
+            let stamp = Stamp { mark: before.stamp.mark, ..self.stamp()? };
+            self.record(Durable { target, stamp, ..before })?;
             return Ok(false);
         }
         // Done even if there was nothing to copy, as an earlier checkpoint may have ended before this.
@@ -350,14 +351,17 @@ impl Database {
     }
 
     /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
-    /// lifted the fence.
+    /// lifted the fence, and an unproven file gets no stamp.
     pub(super) fn put_on_record(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
         let mut files = self.files();
-        let (before, is_fenced) = {
+        let (before, is_fenced, is_unproven) = {
             let state = self.state();
-            (state.applied.durable, state.fenced.is_some())
+            (state.applied.durable, state.fenced.is_some(), state.applied.unproven.is_some())
         };
         let mut durable = next(before);
+        if is_unproven {
+            durable.stamp = Stamp { mark: durable.stamp.mark, ..Stamp::default() };
+        }
         if before.stamp.is_corrupt() && is_fenced {
             durable.stamp = durable.stamp.corrupt();
         }

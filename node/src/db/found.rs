@@ -10,11 +10,13 @@
 //! | anything else | sets it aside ([`kept`]) if it is intact, and repairs it |
 //!
 //! Until then the database can't be read, and no checkpoint changes its file. The evidence is recorded before the
-//! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision.
+//! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file without any
+//! evidence is verified after the replay (`unproven`).
 
 mod frames;
 pub(super) mod inspection;
 pub(crate) mod kept;
+mod unproven;
 
 use super::DbError;
 use super::database::Database;

@@ -438,7 +438,7 @@ impl Database {
         } else {
             let busy = state.running || state.pending.is_some() || state.publishing.is_some();
             let busy = busy || state.writers.held.is_some() || !state.queue.is_empty();
-            if busy || last < lease.head {
+            if busy || last < lease.head || state.applied.unproven.is_some() {
                 return false;
             }
             state.writers.arrived = None;

@@ -87,6 +87,8 @@ impl Database {
         if state.fenced.is_none()
             && holds!(Head)
             && !self.is_dropped()
+            // It has no hashes any more; its successor is compared instead.
+            && self.retired().is_none()
             && let Some(why) = head.difference(last, checksum)
         {
             self.fence(state, format!("{why}; its state comes from another node"));
@@ -96,7 +98,8 @@ impl Database {
     /// Waits until readers see every commit that was handed to this database, by a verified head, or until it is
     /// fenced.
     pub async fn fresh(self: &Arc<Self>) {
-        while self.is_unverified() && self.fenced().is_none() && !self.is_dropped() {
+        let is_in_doubt = || self.is_unverified() || self.is_unproven() && self.retired().is_none();
+        while is_in_doubt() && self.fenced().is_none() && !self.is_dropped() {
             tokio::time::sleep(VERIFIED_POLL_INTERVAL).await;
         }
         self.caught_up().await;

@@ -11,9 +11,9 @@ use super::applier::Wal;
 use super::checkpoint::{PATIENCE, stamp};
 use super::database::{Database, Files, State};
 use super::incoming::{Incoming, Target};
+use super::lag;
 use super::side_file::{Durable, Record, SideFile, Stamp};
 use super::view::patiently;
-use super::{lag, scrub};
 use crate::core::recovery::Publication;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -196,11 +196,12 @@ pub(super) fn install_into_file(
     wal.reset(holder, hashes.len())?;
     let all: Vec<_> = (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect();
     side.write_hashes(&all)?;
-    // A blank stamp doesn't show whether another program has written the file, but the new hashes do.
-    let is_unproven = before.stamp.is_blank() && target == position.index;
-    let is_corrupt = mark.is_some() || is_unproven && scrub::first_difference(holder, hashes)?.is_some();
-    let stamp = stamp(holder, size)?;
-    let stamp = if is_corrupt { stamp.corrupt() } else { stamp };
+    let stamp = match mark {
+        Some(_) => stamp(holder, size)?.corrupt(),
+        // The file stays unproven.
+        None if before.stamp.is_blank() => Stamp::default(),
+        None => stamp(holder, size)?,
+    };
     let durable = Durable { stamp, ..Durable::of(position, target, hashes) };
     side.set_durable(&durable)?;
     incoming.remove()?;

@@ -18,6 +18,7 @@ use super::queue::Queue;
 use super::recovering::Remembered;
 use super::side_file::{Contents, RING_LEN, Record, SideFile};
 use super::touched::Placement;
+use crate::core::boot::Boot;
 use crate::core::command::Described;
 use crate::core::holds;
 use crate::core::recovery::{self, WalPlan};
@@ -60,30 +61,30 @@ impl Database {
         #[cfg(test)]
         let attached = attached || context.sim.is_attached(path);
         let header = wal_index::recover_header(holder.region(0)?);
-        let frames = header.map_or(0, |header| header.max_frame.0);
-        if was_closed && attached && frames > 0 {
-            let why =
-                format!("a process without the quire VFS has written {frames} pages to its WAL; end it");
-            fenced = fenced.or(Some(why));
-        }
+        let boot = context.boot.get();
+        // A stock reader that came after a power cut has recovered an index from what was left of the WAL.
+        let is_recovered = !was_closed && boot.is_some_and(Boot::is_other);
         let publications: Vec<_> = records.iter().map(|r| r.publication).collect();
-        let plan = recovery::plan(attached, header.as_ref(), durable.position.index, &publications);
+        let plan =
+            recovery::plan(attached && !is_recovered, header.as_ref(), durable.position.index, &publications);
         // If another node's state is waiting, or apps have the files open, the log alone doesn't define the
         // right state.
         let is_logs =
             plan == WalPlan::Rebuild && !attached && incoming.is_none() && !is_behind && fenced.is_none();
-        let mut found = None;
-        let boot = context.boot.get();
+        let index = header.filter(|_| attached);
+        let is_wal_in_use = plan == WalPlan::Rebuild && index.is_some_and(|index| index.max_frame.0 > 0);
+        if is_wal_in_use {
+            // Fails during a read, which dropping the WAL would corrupt. The registry retries.
+            holder.lock(IndexLock::Readers)?;
+        }
         let files =
             Inspection { holder: &holder, boot, side: &mut side, durable: &mut durable, hashes: &hashes };
-        if is_logs {
-            match files.look(&records)? {
-                FileCondition::AsLeft => {}
-                FileCondition::Changed(change) => found = Some(change),
-                FileCondition::Damaged(why) => fenced = Some(why),
-            }
-        } else {
-            fenced = fenced.or(files.verify()?);
+        let (mut found, mut unproven) = (None, None);
+        match if is_logs { files.look(&records)? } else { files.verify(&records, index.as_ref(), plan)? } {
+            FileCondition::AsLeft => {}
+            FileCondition::Changed(change) => found = Some(change),
+            FileCondition::Damaged(why) => fenced = fenced.or(Some(why)),
+            FileCondition::Unproven(history) => unproven = Some(history),
         }
         if plan == WalPlan::Rebuild {
             if holds!(Void) {
@@ -110,7 +111,7 @@ impl Database {
                 // After an interrupted checkpoint, the file may have pages of later entries, so even a stock
                 // reader must wait until the log has delivered these.
                 let behind = durable.target > durable.position.index || found.is_some();
-                if (behind || incoming.is_some()) && !holder.exclude_readers()? {
+                if (behind || unproven.is_some() || incoming.is_some()) && !holder.exclude_readers()? {
                     warn!(database = name, "a stock reader is there while the database is rebuilt");
                 }
                 holder.lock(IndexLock::Recover)?;
@@ -120,7 +121,7 @@ impl Database {
                     if durable.stamp.is_corrupt() {
                         fenced = fenced.or(Some("its file was changed while the node was down".into()));
                     }
-                    if durable.target == durable.position.index {
+                    if durable.target == durable.position.index && unproven.is_none() {
                         holder.admit_readers();
                     }
                 }
@@ -130,6 +131,9 @@ impl Database {
                     wal.hide();
                 }
                 holder.unlock(IndexLock::Recover);
+                if is_wal_in_use {
+                    holder.unlock(IndexLock::Readers);
+                }
                 durable.position.index
             }
             WalPlan::Resume { published } => published,
@@ -193,16 +197,16 @@ impl Database {
             transfer: None,
             scrub,
         };
-        if let Some(found) = found {
-            state.applied.found = Some(found);
-            let _ = context.changed.send(id);
-        }
         if let Some(incoming) = incoming {
             if has_state {
                 state.applied.take_over(&incoming);
             } else if durable.position.index == incoming.target.position.index {
                 state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
             }
+        }
+        if found.is_some() || unproven.is_some() {
+            (state.applied.found, state.applied.unproven) = (found, unproven);
+            let _ = context.changed.send(id);
         }
         if let Some(fence) = &state.fenced {
             context.repair_stats.record_fence(id, &fence.why);

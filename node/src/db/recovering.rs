@@ -74,9 +74,11 @@ impl Database {
                 let has = state.applied.last();
                 Some(format!("is incomplete after a start: it has entry {has}, and needs entry {needs}"))
             }
+            None if state.applied.found.is_some() => {
+                Some(format!("{IS_COMPARED}: its file was changed while the node was down"))
+            }
             None => {
-                let is_changed = state.applied.found.is_some();
-                is_changed.then(|| format!("{IS_COMPARED}: its file was changed while the node was down"))
+                state.applied.unproven.map(|_| format!("{IS_COMPARED}: all its pages are being verified"))
             }
         };
         state.fenced.as_ref().map(Fence::to_string).or_else(incomplete)

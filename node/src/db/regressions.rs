@@ -526,8 +526,9 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
         drop((database, registry));
         edit_offline(&path);
         for start in 0..2 {
-            let database = open(&path).unwrap();
+            let database = Arc::new(open(&path).unwrap());
             assert_eq!(database.stored().position, at(10));
+            database.prove().await;
             assert!(database.fenced().is_some(), "target {target}, blank: {is_blank}, start {start}");
         }
     }

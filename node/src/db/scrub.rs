@@ -30,7 +30,7 @@ impl Database {
             }
             Err(error) => return Err(error),
         };
-        if !view.consistent {
+        if !view.comparable {
             let busy = io::Error::from(io::ErrorKind::ResourceBusy);
             return Err(DbError::io(self.path(), "scrubbing it while the log is read again")(busy));
         }
@@ -64,6 +64,10 @@ impl Database {
 
     /// Handles a page that doesn't match its hash. Blocks.
     pub fn damaged(&self, page: PageNo, index: u64) {
+        let kept = match self.keep_unproven() {
+            Ok(kept) => kept.map(|kept| format!("; {kept}")).unwrap_or_default(),
+            Err(error) => format!("; it can't be kept: {error}"),
+        };
         // Held until the fence is up, so that no checkpoint records a stamp without the mark.
         let mut files = self.files();
         let durable = {
@@ -82,7 +86,8 @@ impl Database {
         let mut state = self.state();
         state.applied.durable = durable;
         if state.fenced.is_none() {
-            let why = format!("page {page} is not what it was at entry {index}: it was changed or damaged");
+            let why =
+                format!("page {page} is not what it was at entry {index}: it was changed or damaged{kept}");
             self.fence(&mut state, why);
         }
     }
@@ -117,7 +122,7 @@ pub async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Option<Page
 }
 
 /// Scrubs a database without a pause.
-async fn all(database: &Arc<Database>) -> Result<(), String> {
+pub(super) async fn all(database: &Arc<Database>) -> Result<(), String> {
     let mut next = Some(PageNo(1));
     while let Some(from) = next {
         next = piece(database, from).await?;

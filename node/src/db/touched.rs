@@ -117,7 +117,7 @@ impl Database {
 
     /// Whether the file still has the stamp of the last checkpoint.
     fn is_untouched(&self, durable: Durable) -> bool {
-        !durable.is_exact() || durable.stamp.is_of(self.path())
+        !durable.stamp.is_clean() || durable.stamp.is_of(self.path())
     }
 
     /// Notes that a checkpoint is about to change the file, and whether the file was unchanged until now.
@@ -201,13 +201,15 @@ impl Database {
     pub(super) fn touched(&self, sound: bool) -> Result<(), DbError> {
         let checkpointing = blocking::lock(&self.checkpointing);
         let durable = self.state().applied.durable;
-        let result = if sound && self.fenced().is_none() && durable.is_exact() {
-            // Bytes after the last page don't belong to any page.
-            let cut = self.holder.cut_and_sync(durable.pages, self.page_size).map_err(DbError::from);
-            cut.and_then(|()| self.stamp()).and_then(|stamp| self.record(Durable { stamp, ..durable }))
-        } else {
-            Ok(())
+        let restamp = || {
+            if durable.is_exact() {
+                // Bytes after the last page don't belong to any page.
+                self.holder.cut_and_sync(durable.pages, self.page_size)?;
+            }
+            self.record(Durable { stamp: self.stamp()?, ..durable })
         };
+        let result =
+            if sound && self.fenced().is_none() && durable.stamp.is_clean() { restamp() } else { Ok(()) };
         drop(checkpointing);
         self.placement.is_read.store(false, Ordering::SeqCst);
         result

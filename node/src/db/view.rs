@@ -47,6 +47,8 @@ pub struct View {
     pub checksum: DbChecksum,
     /// Whether files and hashes are of the same entry. They aren't while the log is read again after a start.
     pub consistent: bool,
+    /// Whether they should be, so that a page that differs from its hash is corrupt.
+    pub comparable: bool,
     pub pages: u32,
     /// The first page whose hash is in `hashes`.
     pub first: PageNo,
@@ -116,6 +118,7 @@ impl Database {
             position: state.applied.position,
             checksum: state.applied.hashes().checksum(),
             consistent: state.applied.is_consistent(),
+            comparable: state.applied.is_comparable(),
             pages: state.applied.pages(),
             first,
             hashes: state

@@ -37,7 +37,7 @@ enum Attempt {
     Later(String),
 }
 
-/// Serves databases whose file was changed, for as long as the node runs.
+/// Serves databases whose file was or may have been changed, for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<DbId>) {
     while let Some(id) = changed.recv().await {
         let ours = node.clone();
@@ -53,6 +53,7 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
                 }
             };
             database.settled().await;
+            database.prove().await;
             take_over(&ours, &database).await;
         });
     }

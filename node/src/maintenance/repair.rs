@@ -335,7 +335,7 @@ fn between(pause: Duration, closed: usize) -> Duration {
 async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, String> {
     let mark = database.scrub_mark();
     let Some(mut from) = begins(mark, now(), pause) else { return Ok(true) };
-    if database.is_changed() {
+    if database.is_changed() || database.is_unproven() {
         return Ok(false);
     }
     let record = async |mark| {

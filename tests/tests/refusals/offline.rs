@@ -5,7 +5,7 @@ use crate::between::{COUNT, End, INSERT, kept, write_and_die, write_and_end};
 use crate::touched::quire;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
-use quire_tests::hosts::{Program, stock};
+use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::{http, patience, programs, retry};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -297,5 +297,102 @@ fn a_change_on_top_of_an_adopted_one_is_adopted_after_a_crash() {
         test.start_with(node, None);
         assert_everywhere(&test, node, "SELECT x FROM flag", last);
         assert!(kept(&test, node).is_empty());
+    }
+}
+
+/// Restarts a node without its background scrub, which would hide what the start has missed.
+fn restart_without_scrub(test: &mut TestCluster, node: u64) {
+    test.stop(node);
+    test.node_mut(node).flags.extend(["--scrub-rate-mib".to_owned(), "0".to_owned()]);
+    test.start_node(node);
+    test.wait("the database to be served", || is_served(test, node));
+}
+
+/// The change stayed in the WAL, and the node took it for its own: one replica had it, and the next write mixed it in.
+#[test]
+fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    for nodes in [1, 3] {
+        let (mut test, node) = bank(nodes);
+        restart_without_scrub(&mut test, node);
+        let path = test.node(node).database("app");
+        let mut app = Host::open(Program::Cli, &path);
+        assert_eq!(app.sql(COUNT).unwrap(), ["0"]);
+        test.stop(node);
+        stock(&path, "INSERT INTO note VALUES ('by hand'); CREATE TABLE migrated(x)").unwrap();
+        test.start_node(node);
+        test.wait("the file to be kept", || !kept(&test, node).is_empty());
+        let file = kept(&test, node).remove(0);
+        if nodes == 1 {
+            assert!(wait_fenced(&test, node).contains(file.to_str().unwrap()));
+        } else {
+            assert_everywhere(&test, node, "SELECT count(*) FROM note", "0");
+        }
+        adopt(&test, node, &file);
+        assert_everywhere(&test, node, "SELECT x FROM note", "by hand");
+    }
+}
+
+/// The node took the reader for a process that had outlived it, and the shortened WAL for complete.
+#[test]
+fn a_stock_reader_after_a_power_cut_does_not_vouch_for_the_wal() {
+    let (mut test, node) = bank(3);
+    restart_without_scrub(&mut test, node);
+    let path = test.node(node).database("app");
+    let wal = path.with_extension("db-wal");
+    execute(&test, "INSERT INTO orders VALUES (1)");
+    test.wait_applied("app");
+    let synced = wal.metadata().unwrap().len();
+    execute(&test, "INSERT INTO orders VALUES (2)");
+    test.wait_applied("app");
+    test.kill(node);
+    File::options().write(true).open(&wal).unwrap().set_len(synced).unwrap();
+    let booted = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros();
+
+    let reader = rusqlite::Connection::open(&path).unwrap();
+    let count = || reader.query_row(COUNT, [], |row| row.get::<_, u32>(0));
+    assert_eq!(count(), Ok(1));
+    test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
+    test.start_node(node);
+    assert_everywhere(&test, node, COUNT, "2");
+    assert_eq!(count(), Ok(2));
+    assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
+}
+
+/// While a checkpoint was unfinished, nothing was on record of the file, and the node served whatever it found.
+#[test]
+fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    for crashes in [false, true] {
+        let (mut test, node) = bank(3);
+        let path = test.node(node).database("app");
+        let backup = std::fs::read(&path).unwrap();
+        execute(&test, "INSERT INTO orders VALUES (1)");
+        test.wait_applied("app");
+        restart_without_scrub(&mut test, node);
+        if crashes {
+            test.stop(node);
+            test.start_with(node, Some("checkpoint.begun"));
+            test.wait("the database to be served", || is_served(&test, node));
+            execute(&test, "INSERT INTO note VALUES (1)");
+            test.wait_applied("app");
+            let _no_answer = http::request(&test.node(node).http, "POST", "/snapshot", &[], b"");
+            test.dies(node);
+        } else {
+            // Its snapshot keeps the last checkpoint from completing.
+            let mut reader = Host::open(Program::Cli, &path);
+            reader.sql("BEGIN; SELECT * FROM note").unwrap();
+            execute(&test, "INSERT INTO note VALUES (1)");
+            test.wait_applied("app");
+            test.stop(node);
+        }
+        std::fs::write(&path, &backup).unwrap();
+        test.start_with(node, None);
+        test.wait("the file to be kept", || !kept(&test, node).is_empty());
+        assert_everywhere(&test, node, COUNT, "1");
     }
 }

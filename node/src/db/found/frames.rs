@@ -5,6 +5,7 @@ use crate::db::DbError;
 use crate::db::applier::wal_path;
 use quire_vfs::format::checksum::{HashDelta, PageHashes, page_hash};
 use quire_vfs::format::wal::{self, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader};
+use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::Holder;
 use std::collections::BTreeMap;
@@ -64,6 +65,37 @@ pub(super) fn ends_on_record(
     })
 }
 
+/// Whether a live wal-index ends with one of these publications. Only padding and fills, which have no record of
+/// their own, may follow it.
+pub(super) fn index_ends_on_record(
+    database: &Path,
+    size: PageSize,
+    index: &IndexHeader,
+    publications: impl Iterator<Item = Publication>,
+) -> Result<bool, DbError> {
+    let before = publications.filter(|p| p.salts == index.salts && p.frame <= index.max_frame);
+    let Some(last) = before.map(|p| p.frame).max() else { return Ok(false) };
+    let path = wal_path(database);
+    let Some((file, ..)) = open(&path, size)? else { return Ok(false) };
+    let read = |number| {
+        let mut frame = vec![0; FRAME_HEADER_SIZE + size.bytes()];
+        match file.read_exact_at(&mut frame, wal::frame_offset(number, size)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            read => read.map(|()| Some(frame)).map_err(DbError::io(&path, "reading it")),
+        }
+    };
+    let Some(commit) = read(last)? else { return Ok(false) };
+    for number in (last.0..index.max_frame.0).map(|before| FrameNo(before + 1)) {
+        let Some(frame) = read(number)? else { return Ok(false) };
+        let image = &frame[FRAME_HEADER_SIZE..];
+        let is_padding = frame[..4] == commit[..4] && *image == commit[FRAME_HEADER_SIZE..];
+        if !is_padding && image.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 impl WalCommits {
     /// `None`: the WAL has no transaction.
     pub(super) fn of(database: &Path, size: PageSize) -> Result<Option<WalCommits>, DbError> {
@@ -118,14 +150,29 @@ impl WalCommits {
     /// Copies the transactions into the database file, as SQLite would.
     pub(super) fn copy(&self, holder: &Holder, size: PageSize) -> Result<(), DbError> {
         info!(database = %holder.path().display(), frames = self.last.0, "copying what a program has left in its WAL");
+        self.for_each_frame(size, |page, image| Ok(holder.write_page(page, size, image)?))?;
+        Ok(holder.cut_and_sync(self.pages, size)?)
+    }
+
+    /// Size of the database after the last transaction, in pages.
+    pub(super) fn pages(&self) -> u32 {
+        self.pages
+    }
+
+    /// Reads the pages of all transactions, oldest first.
+    pub(super) fn for_each_frame(
+        &self,
+        size: PageSize,
+        mut take: impl FnMut(PageNo, &mut [u8]) -> Result<(), DbError>,
+    ) -> Result<(), DbError> {
         let mut frame = vec![0; FRAME_HEADER_SIZE + size.bytes()];
         for number in (1..=self.last.0).map(FrameNo) {
             let read = self.file.read_exact_at(&mut frame, wal::frame_offset(number, size));
             read.map_err(DbError::io(&self.path, "reading it"))?;
-            let (head, image) = frame.split_at(FRAME_HEADER_SIZE);
+            let (head, image) = frame.split_at_mut(FRAME_HEADER_SIZE);
             let page = head.first_chunk().map_or(0, |b| u32::from_be_bytes(*b));
-            holder.write_page(PageNo(page), size, image)?;
+            take(PageNo(page), image)?;
         }
-        Ok(holder.cut_and_sync(self.pages, size)?)
+        Ok(())
     }
 }

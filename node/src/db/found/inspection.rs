@@ -2,9 +2,10 @@
 //! proves who changed them. Records the result in the side file before anything else touches them.
 
 use super::Found;
-use super::frames::{WalCommits, ends_on_record};
+use super::frames::{WalCommits, ends_on_record, index_ends_on_record};
 use super::kept::{self, KeptFile};
 use crate::core::boot::Boot;
+use crate::core::recovery::WalPlan;
 use crate::db::applier::wal_path;
 use crate::db::export::{JournalMode, VERSIONS, set_journal};
 use crate::db::side_file::{Durable, Record, SideFile};
@@ -12,6 +13,7 @@ use crate::db::stamp::{FileHistory, FileMark, Stamp};
 use crate::db::{DbError, checkpoint, scrub};
 use quire_vfs::format::checksum::{PageHashes, page_hash};
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
+use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
 use std::io;
@@ -29,6 +31,8 @@ pub(in crate::db) enum FileCondition {
     Changed(Found),
     /// It needs a repair.
     Damaged(String),
+    /// Only the replayed log can tell ([`super::unproven`]).
+    Unproven(FileHistory),
 }
 
 /// The files of a database that is being opened, before anything changes them.
@@ -74,7 +78,11 @@ impl Inspection<'_> {
             false => stamp.is_corrupt().then(|| STILL_MARKED.to_owned()),
         };
         if !is_changed && foreign.is_none() {
-            return if is_unchanged { Ok(FileCondition::AsLeft) } else { self.conclude(corrupt) };
+            return match corrupt {
+                _ if is_unchanged => Ok(FileCondition::AsLeft),
+                None if !is_settled => self.defer(),
+                corrupt => self.conclude(corrupt),
+            };
         }
         if let Some(why) = why_another(self.holder, size)? {
             return self.conclude(Some(why));
@@ -133,32 +141,85 @@ impl Inspection<'_> {
     }
 
     /// Checks files on which no change can be adopted: apps have them open, or their state comes from another node.
-    /// Returns why they need a repair.
-    pub(in crate::db) fn verify(mut self) -> Result<Option<String>, DbError> {
+    /// `index` is the header of the wal-index that other processes use, if there is one.
+    pub(in crate::db) fn verify(
+        mut self,
+        records: &[Record],
+        index: Option<&IndexHeader>,
+        plan: WalPlan,
+    ) -> Result<FileCondition, DbError> {
         let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
-        if stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)? {
-            return Ok(None);
-        }
-        let is_settled = target <= position.index;
-        // After an interrupted checkpoint the hashes can't verify the file, so any foreign write counts.
-        let is_written = !stamp.is_blank() && self.history()? != FileHistory::Unwritten;
-        if stamp.mark.is_none() && !is_settled && !is_written {
-            return Ok(None);
-        }
-        warn!(database = %self.holder.path().display(), "its file was changed while the node was down; reading all of it");
-        let mut why = match (is_settled, stamp.mark) {
-            (true, _) => scrub::first_difference(self.holder, self.hashes)?,
-            (false, Some(_)) => Some(STILL_MARKED.to_owned()),
-            (false, None) => Some("its file was changed while the node was down".to_owned()),
-        };
-        if let Some(why) = &mut why
-            && self.history()? != FileHistory::Unwritten
-            && let Some(kept) = keep_file(self.holder, size)?
+        let path = self.holder.path();
+        let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
+        let seen =
+            publications.clone().filter(|p| p.seen && p.index > position.index).max_by_key(|p| p.index);
+        // Whether the index may lack a commit that was seen in it, or have one that has no record.
+        let mut is_index_in_doubt = false;
+        if let Some(index) = index.filter(|_| plan != WalPlan::Rebuild) {
+            is_index_in_doubt = seen.is_some_and(|p| p.salts != index.salts || p.frame > index.max_frame);
+            if index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications)? {
+                let why = self.keep_foreign_commits(index)?;
+                // Without any record, the side file may be new.
+                if !records.is_empty() || position.index == target && !stamp.is_blank() {
+                    return Ok(FileCondition::Damaged(why));
+                }
+                is_index_in_doubt = true;
+            }
+        } else if let Some(index) = index.filter(|index| index.max_frame.0 > 0)
+            && self.boot.is_some_and(|boot| boot.may_have_changed(&wal_path(path)))
+            && !index_ends_on_record(path, size, index, publications)?
         {
-            *why = format!("{why}; {kept}");
+            // The WAL is about to be dropped.
+            self.keep_foreign_commits(index)?;
         }
-        self.conclude(why.clone())?;
+
+        let is_unchanged = stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)?;
+        let is_settled = target <= position.index;
+        if !is_unchanged && (is_settled || stamp.mark.is_some()) {
+            warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
+            let mut why = match is_settled {
+                true => scrub::first_difference(self.holder, self.hashes)?,
+                false => Some(STILL_MARKED.to_owned()),
+            };
+            if let Some(why) = &mut why
+                && self.history()? != FileHistory::Unwritten
+                && let Some(kept) = keep_file(self.holder, size)?
+            {
+                *why = format!("{why}; {kept}");
+            }
+            if why.is_some() || !is_index_in_doubt {
+                return self.conclude(why);
+            }
+        }
+        if is_unchanged && !is_index_in_doubt { Ok(FileCondition::AsLeft) } else { self.defer() }
+    }
+
+    /// Sets the database aside as other processes see it, with the commits of one that doesn't use the VFS.
+    /// Returns the description of that.
+    fn keep_foreign_commits(&self, index: &IndexHeader) -> Result<String, DbError> {
+        let (path, size, frames) = (self.holder.path(), self.hashes.page_size(), index.max_frame.0);
+        let mut why =
+            format!("a process without the quire VFS has written {frames} pages to its WAL; end it");
+        if let Some(wal) = WalCommits::of(path, size)?
+            && let tag = Stamp::of(&wal_path(path), &[])?.modified
+            && let Some(kept) = kept::keep_with_wal(self.holder, size, &wal, tag)?
+        {
+            why = format!(
+                "{why}. The change can't be adopted while the database is open; {}",
+                KeptFile::new(&kept)
+            );
+        }
+        warn!(database = %path.display(), "{why}");
         Ok(why)
+    }
+
+    /// Leaves the decision to a verification after the replay. The blank stamp makes a restart do the same.
+    fn defer(&mut self) -> Result<FileCondition, DbError> {
+        let history = self.history()?;
+        if !self.durable.stamp.is_blank() {
+            self.record(Stamp::default())?;
+        }
+        Ok(FileCondition::Unproven(history))
     }
 
     fn history(&self) -> Result<FileHistory, DbError> {
@@ -187,7 +248,7 @@ fn count_pages(holder: &Holder, size: PageSize) -> Result<(u32, u32), DbError> {
 }
 
 /// Sets the file aside as it is. `None`: it fails the integrity check.
-fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFile>, DbError> {
+pub(super) fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFile>, DbError> {
     let tag = Stamp::of(holder.path(), &[])?.modified;
     Ok(kept::keep(holder, size, count_pages(holder, size)?.0, tag)?.as_deref().map(KeptFile::new))
 }

@@ -1,6 +1,7 @@
 //! Copies of a database that the node has set aside for its owner, `NAME.db.found-…`. Each is an ordinary SQLite
 //! file. The node never uses or removes one, and reports it for as long as it is there.
 
+use super::frames::WalCommits;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::db::export::{JournalMode, set_journal};
 use crate::db::{DbError, scrub};
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// What follows the database's name in the name of a copy.
@@ -71,18 +73,36 @@ pub(super) fn keep(
     pages: u32,
     tag: impl fmt::Display,
 ) -> Result<Option<PathBuf>, DbError> {
+    keep_copy(holder, tag, |part| copy(holder, size, pages, None, part))
+}
+
+/// The same for the database file with the transactions of its WAL.
+pub(super) fn keep_with_wal(
+    holder: &Holder,
+    size: PageSize,
+    wal: &WalCommits,
+    tag: impl fmt::Display,
+) -> Result<Option<PathBuf>, DbError> {
+    keep_copy(holder, tag, |part| copy(holder, size, wal.pages(), Some(wal), part))
+}
+
+fn keep_copy(
+    holder: &Holder,
+    tag: impl fmt::Display,
+    write: impl FnOnce(&Path) -> Result<(), DbError>,
+) -> Result<Option<PathBuf>, DbError> {
     let path = beside(holder.path(), &format!(".found-{tag}"));
     let rename = |part: &Path| std::fs::rename(part, &path).and_then(|()| sync_dir(&path));
     let part = beside(&path, PART);
-    let is_kept =
-        path.exists() || with_checked_copy(holder, size, pages, &part, rename)? != Integrity::Corrupt;
+    let is_kept = path.exists() || with_checked_copy(&part, write, rename)? != Integrity::Corrupt;
     Ok(is_kept.then_some(path))
 }
 
 /// Whether the first `pages` of the database file pass the integrity check.
 pub(super) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
     let part = beside(holder.path(), &format!(".found-check{PART}"));
-    Ok(with_checked_copy(holder, size, pages, &part, |_| Ok(()))? == Integrity::Intact)
+    Ok(with_checked_copy(&part, |part| copy(holder, size, pages, None, part), |_| Ok(()))?
+        == Integrity::Intact)
 }
 
 /// What SQLite finds in a file.
@@ -97,13 +117,11 @@ enum Integrity {
 
 /// Checks a temporary copy, and hands it to `take` unless it is corrupt.
 fn with_checked_copy(
-    holder: &Holder,
-    size: PageSize,
-    pages: u32,
     part: &Path,
+    write: impl FnOnce(&Path) -> Result<(), DbError>,
     take: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<Integrity, DbError> {
-    let result = copy(holder, size, pages, part).and_then(|()| {
+    let result = write(part).and_then(|()| {
         let integrity = integrity_check(part)?;
         if integrity != Integrity::Corrupt {
             take(part).map_err(DbError::io(part, "renaming it"))?;
@@ -114,7 +132,13 @@ fn with_checked_copy(
     result
 }
 
-fn copy(holder: &Holder, size: PageSize, pages: u32, to: &Path) -> Result<(), DbError> {
+fn copy(
+    holder: &Holder,
+    size: PageSize,
+    pages: u32,
+    wal: Option<&WalCommits>,
+    to: &Path,
+) -> Result<(), DbError> {
     let io = |what| DbError::io(to, what);
     let file = File::create(to).map_err(io("creating it"))?;
     let mut out = BufWriter::with_capacity(1 << 20, &file);
@@ -127,6 +151,16 @@ fn copy(holder: &Holder, size: PageSize, pages: u32, to: &Path) -> Result<(), Db
         out.write_all(&image).map_err(io("writing it"))?;
     }
     out.flush().map_err(io("writing it"))?;
+    if let Some(wal) = wal {
+        wal.for_each_frame(size, |page, image| {
+            if page == PageNo(1) {
+                set_journal(image, JournalMode::Delete);
+            }
+            let is_inside = (1..=pages).contains(&page.0);
+            let offset = |page: PageNo| u64::from(page.0 - 1) * u64::from(size.get());
+            if is_inside { file.write_all_at(image, offset(page)).map_err(io("writing it")) } else { Ok(()) }
+        })?;
+    }
     file.sync_all().map_err(io("syncing it"))
 }
 

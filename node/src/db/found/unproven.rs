@@ -1,0 +1,76 @@
+//! Verifies files of which the start could not tell whether another program has changed them.
+//!
+//! After an interrupted checkpoint, the database file has pages of several entries, so neither its stamp nor the
+//! stored hashes can vouch for it. Such a replica is *unproven*: once the log has been replayed, the node compares
+//! all its pages with their hashes. Until then it admits no writer, serves no fresh read, and records only blank
+//! stamps, so that the next start verifies it again.
+
+use super::inspection::keep_file;
+use super::kept::KeptFile;
+use crate::core::blocking;
+use crate::db::database::Database;
+use crate::db::side_file::Durable;
+use crate::db::stamp::{FileHistory, Stamp};
+use crate::db::{DbError, scrub};
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::{debug, info, warn};
+
+/// How often the verification is retried while the log is replayed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+impl Database {
+    /// Whether the replica waits for its verification.
+    pub(crate) fn is_unproven(&self) -> bool {
+        let state = self.state();
+        state.applied.unproven.is_some() && state.fenced.is_none()
+    }
+
+    /// Reads all pages of an unproven replica. Afterwards it is served, or fenced.
+    pub(crate) async fn prove(self: &Arc<Self>) {
+        while self.is_unproven() && !self.is_dropped() && self.retired().is_none() {
+            let is_replayed = self.state().applied.lacks().is_none();
+            if is_replayed {
+                match self.try_prove().await {
+                    Ok(()) => return,
+                    Err(why) => debug!(database = self.name, "not verified yet: {why}"),
+                }
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    async fn try_prove(self: &Arc<Self>) -> Result<(), String> {
+        // Taken first, so that it doesn't cover a write during the verification.
+        let stamp = self.stamp().map_err(|error| error.to_string())?;
+        scrub::all(self).await?;
+        let ours = self.clone();
+        self.context.on_thread(move || ours.finish_proof(stamp)).await.map_err(|error| error.to_string())
+    }
+
+    fn finish_proof(self: &Arc<Self>, stamp: Stamp) {
+        let _no_checkpoint = blocking::lock(&self.checkpointing);
+        {
+            let state = &mut *self.state();
+            if state.fenced.is_some() || state.applied.unproven.take().is_none() {
+                return;
+            }
+            info!(database = self.name, "all pages match the log");
+            self.holder.admit_readers();
+            self.advance(state);
+        }
+        // Without the stamp, the next start only verifies the file again.
+        if let Err(error) = self.put_on_record(|durable| Durable { stamp, ..durable }) {
+            warn!(database = self.name, "{error}");
+        }
+    }
+
+    /// Sets the file of an unproven replica aside, as it may be its owner's work. Blocks.
+    pub(in crate::db) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
+        let history = self.state().applied.unproven;
+        match history {
+            None | Some(FileHistory::Unwritten) => Ok(None),
+            Some(FileHistory::Written | FileHistory::Unknown) => keep_file(&self.holder, self.page_size),
+        }
+    }
+}
