@@ -72,6 +72,11 @@ async fn until(what: &str, met: impl Fn() -> bool) {
     }
 }
 
+/// Drops a database as a crash does. Its worker may still have it, and with it the locks of its files.
+async fn close(database: Arc<Database>) {
+    until("the worker has gone", || Arc::strong_count(&database) == 1).await;
+}
+
 fn open(path: &Path) -> Result<Database, DbError> {
     Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE }, false)
 }
@@ -82,7 +87,8 @@ async fn incomplete(dir: &Path) -> Arc<Database> {
     let path = database.path().to_owned();
     let durable = database.state().applied.durable;
     database.record(Durable { target: 20, ..durable }).unwrap();
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     Arc::new(open(&path).unwrap())
 }
 
@@ -172,7 +178,8 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     assert_eq!((durable.position, durable.target), (at(10), 20));
 
     // And should the node be started again before the repair has ended, its log has what is missing.
-    drop((database, first));
+    drop(first);
+    close(database).await;
     let database = Arc::new(open(&path).unwrap());
     assert_eq!(database.fenced(), None);
     assert_eq!((database.dealt_with(), database.consistent_from()), (10, 20));
@@ -241,7 +248,8 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
     let path = database.path().to_owned();
     drop(sealed(&path, &pages(&path, 10)));
     std::fs::write(behind_path(&path), "").unwrap();
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     for start in 0..2 {
         let database = Arc::new(open(&path).unwrap());
         assert_eq!(database.durable().0, at(10), "the state is completed");
@@ -250,6 +258,7 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
         let ours = database.clone();
         tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap();
         assert!(behind_path(&path).exists(), "start {start}");
+        close(database).await;
     }
 }
 
@@ -264,7 +273,8 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
     take(&database, 1, &pages(&path, 20));
     database.settled().await;
     assert_eq!(database.fenced(), None);
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     let records = || SideFile::open(&path, DbId(1), SIZE).unwrap().1.records;
     assert!(records().iter().any(|record| !record.publication.is_void()));
     std::fs::File::options().write(true).open(wal_path(&path)).unwrap().set_len(LONG).unwrap();
@@ -290,7 +300,8 @@ async fn an_entry_that_comes_again_does_not_make_a_database_older() {
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
     drop(sealed(&path, &pages(&path, 10)));
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     let database = Arc::new(open(&path).unwrap());
     assert_eq!((database.dealt_with(), database.consistent_from()), (10, 10));
     take_at(&database, 5, 1, &pages(&path, 5));
@@ -366,8 +377,7 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
 async fn crash_and_touch(database: Arc<Database>, registry: Arc<Registry>, sql: &str) {
     let path = database.path().to_owned();
     drop(registry);
-    until("the worker has gone", || Arc::strong_count(&database) == 1).await;
-    drop(database);
+    close(database).await;
     let stock = rusqlite::Connection::open(&path).unwrap();
     stock.execute_batch(sql).unwrap();
     drop(stock);
@@ -395,7 +405,7 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     assert_eq!((database.is_changed(), database.unreadable()), (false, None));
     let ours = database.clone();
     assert!(tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap());
-    drop(database);
+    close(database).await;
     let database = open(&path).unwrap();
     assert_eq!((database.fenced(), database.unreadable(), database.dealt_with()), (None, None, 20));
 }
@@ -481,7 +491,8 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     let dir = tempfile::tempdir().unwrap();
     let (registry, database) = created(dir.path()).await;
     let (path, described) = (database.path().to_owned(), database.summary().database);
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     let flushed = watch::Sender::new(1);
     let context = Arc::new(Context { flushed: OnceLock::from(flushed.subscribe()), ..Context::alone() });
     let database = Arc::new(Database::open(context, &path, &described, false).unwrap());
@@ -523,13 +534,15 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
         let durable = database.stored();
         let stamp = if is_blank { Stamp::default() } else { durable.stamp };
         database.record(Durable { target, stamp, ..durable }).unwrap();
-        drop((database, registry));
+        drop(registry);
+        close(database).await;
         edit_offline(&path);
         for start in 0..2 {
             let database = Arc::new(open(&path).unwrap());
             assert_eq!(database.stored().position, at(10));
             database.prove().await;
             assert!(database.fenced().is_some(), "target {target}, blank: {is_blank}, start {start}");
+            close(database).await;
         }
     }
 }
@@ -541,7 +554,8 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
     let state = pages(&path, 10);
-    drop((database, registry));
+    drop(registry);
+    close(database).await;
     edit_offline(&path);
     let database = Arc::new(open(&path).unwrap());
     take_at(&database, 10, 1, &state);
