@@ -395,6 +395,9 @@ async fn follow_leadership(node: Arc<Node>) {
     }
 }
 
+/// How often the start checks whether an app blocks the replay of a database.
+const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Waits until everything that the log held as committed at the start is applied.
 async fn become_ready(node: Arc<Node>) {
     let status = node.raft_status();
@@ -402,8 +405,18 @@ async fn become_ready(node: Arc<Node>) {
         node.wait_taken(index).await;
     }
     for database in node.registry().open_ones() {
-        // A database whose gate a paused app holds must not keep the others.
-        if timeout(SETTLE, database.settled()).await.is_err() {
+        // An app that holds the gate lock may be paused, or wait inside COMMIT for this node to be ready.
+        let stuck = async {
+            while !database.is_stuck() {
+                tokio::time::sleep(STUCK_POLL_INTERVAL).await;
+            }
+        };
+        let is_settled = tokio::select! {
+            biased;
+            settled = timeout(SETTLE, database.settled()) => settled.is_ok(),
+            () = stuck => false,
+        };
+        if !is_settled {
             warn!(database = database.name, "entries are still being applied to it");
         }
     }

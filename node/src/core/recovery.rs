@@ -59,6 +59,10 @@ pub fn plan(
     publications: &[Publication],
 ) -> WalPlan {
     let (true, Some(header)) = (attached, header) else { return WalPlan::Rebuild };
+    // A reader has recovered the index from a WAL that a power cut has shortened.
+    if publications.iter().any(|p| p.seen && p.salts == header.salts && p.frame > header.max_frame) {
+        return WalPlan::Rebuild;
+    }
     let shows = |p: &Publication| header.salts == p.salts && header.max_frame == p.frame;
     let newest = publications.iter().rev().find(|p| p.seen || shows(p));
     WalPlan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
@@ -95,6 +99,12 @@ mod tests {
         let seen = [publication(5, 1, 3, true)];
         assert_eq!(plan(false, Some(&header(1, 3)), 2, &seen), WalPlan::Rebuild);
         assert_eq!(plan(true, None, 2, &seen), WalPlan::Rebuild);
+    }
+
+    #[test]
+    fn an_index_that_lacks_a_seen_publication_means_rebuild() {
+        let seen = [publication(5, 1, 3, true), publication(6, 1, 7, true)];
+        assert_eq!(plan(true, Some(&header(1, 3)), 2, &seen), WalPlan::Rebuild);
     }
 
     #[test]

@@ -36,13 +36,7 @@ use tracing::{info, warn};
 
 impl Database {
     /// Opens a database whose files exist: takes its locks, and recovers its WAL as [`recovery`] decides.
-    /// With `was_closed`, this process has closed it before, without a WAL.
-    pub fn open(
-        context: Arc<Context>,
-        path: &Path,
-        database: &Described,
-        was_closed: bool,
-    ) -> Result<Database, DbError> {
+    pub fn open(context: Arc<Context>, path: &Path, database: &Described) -> Result<Database, DbError> {
         let &Described { id, ref name, page_size } = database;
         let gate_lock = GateLock::open(path, true).map_err(DbError::io(path, "opening the gate file"))?;
         // SAFETY: the functions are those of the SQLite that is linked into this program.
@@ -63,7 +57,7 @@ impl Database {
         let header = wal_index::recover_header(holder.region(0)?);
         let boot = context.boot.get();
         // A stock reader that came after a power cut has recovered an index from what was left of the WAL.
-        let is_recovered = !was_closed && boot.is_some_and(Boot::is_other);
+        let is_recovered = boot.is_some_and(Boot::is_other);
         let publications: Vec<_> = records.iter().map(|r| r.publication).collect();
         let plan =
             recovery::plan(attached && !is_recovered, header.as_ref(), durable.position.index, &publications);

@@ -282,7 +282,7 @@ impl Registry {
                 moving.step = Step::Busy;
                 (id, moving.closed.database.clone())
             };
-            match self.open_files(&database, true) {
+            match self.open_files(&database) {
                 Ok(database) => self.is_open(id, Arc::new(database), true),
                 Err(error) => self.has_not_opened(id, &error),
             }
@@ -352,7 +352,7 @@ impl Registry {
         let closed = Closed::find(&path, database).ok().flatten();
         match closed.filter(|_| lock(&self.slots).open().nth(self.keep.always() - 1).is_some()) {
             Some(closed) => self.insert_closed(closed),
-            None => match self.open_files(database, false) {
+            None => match self.open_files(database) {
                 Ok(open) => {
                     let open = Arc::new(open);
                     lock(&self.slots)

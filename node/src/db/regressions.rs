@@ -78,7 +78,7 @@ async fn close(database: Arc<Database>) {
 }
 
 fn open(path: &Path) -> Result<Database, DbError> {
-    Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE }, false)
+    Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE })
 }
 
 /// A database that was started again while a checkpoint up to entry 20 was under way.
@@ -495,7 +495,7 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     close(database).await;
     let flushed = watch::Sender::new(1);
     let context = Arc::new(Context { flushed: OnceLock::from(flushed.subscribe()), ..Context::alone() });
-    let database = Arc::new(Database::open(context, &path, &described, false).unwrap());
+    let database = Arc::new(Database::open(context, &path, &described).unwrap());
     let (old, new) = (pages(&path, 10), pages(&path, 20));
     take_at(&database, 10, 1, &old);
     database.settled().await;

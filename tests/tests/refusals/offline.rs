@@ -354,8 +354,12 @@ fn a_stock_reader_after_a_power_cut_does_not_vouch_for_the_wal() {
     let reader = rusqlite::Connection::open(&path).unwrap();
     let count = || reader.query_row(COUNT, [], |row| row.get::<_, u32>(0));
     assert_eq!(count(), Ok(1));
+    reader.execute_batch("BEGIN; SELECT * FROM orders").unwrap();
     test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
     test.start_node(node);
+    assert!(wait_fenced(&test, node).contains("READ"), "the node waits for the read");
+    assert_eq!(count(), Ok(1));
+    reader.execute_batch("COMMIT").unwrap();
     assert_everywhere(&test, node, COUNT, "2");
     assert_eq!(count(), Ok(2));
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
@@ -395,4 +399,67 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
         test.wait("the file to be kept", || !kept(&test, node).is_empty());
         assert_everywhere(&test, node, COUNT, "1");
     }
+}
+
+/// The fenced node checkpointed the foreign commit, and after a reboot nothing told the file from its own.
+#[test]
+fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    restart_without_scrub(&mut test, node);
+    let path = test.node(node).database("app");
+    let mut app = Host::open(Program::Cli, &path);
+    assert_eq!(app.sql(COUNT).unwrap(), ["0"]);
+    (1..=3).for_each(|id| test.stop(id));
+    stock(&path, "UPDATE flag SET x = 77").unwrap();
+    test.start_node(node);
+    wait_fenced(&test, node);
+    drop(app);
+    test.stop(node);
+    let booted = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros();
+    test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
+    (1..=3).for_each(|id| test.start_node(id));
+    assert_everywhere(&test, node, "SELECT x FROM flag", "5");
+}
+
+/// The file was compared with the hashes of the node's last checkpoint, which fenced the only copy.
+#[test]
+fn a_stock_checkpoint_beside_an_app_is_no_change() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(1);
+    let path = test.node(node).database("app");
+    let mut app = Host::open(Program::Cli, &path);
+    app.sql("INSERT INTO orders VALUES (1)").unwrap();
+    test.wait_applied("app");
+    test.kill(node);
+    stock(&path, "PRAGMA wal_checkpoint").unwrap();
+    test.start_node(node);
+    assert_everywhere(&test, node, COUNT, "1");
+    assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
+}
+
+/// The commit of a stock program ended at the frame that was on record for another one, and passed for it.
+#[test]
+fn a_foreign_commit_does_not_pass_for_an_unpublished_one() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    restart_without_scrub(&mut test, node);
+    test.stop(node);
+    test.start_with(node, Some("gate.decided:2"));
+    test.wait("the database to be served", || is_served(&test, node));
+    let path = test.node(node).database("app");
+    let [mut idle, mut writer] = [(); 2].map(|()| Host::open(Program::Cli, &path));
+    idle.sql("INSERT INTO orders VALUES (1)").unwrap();
+    writer.send("INSERT INTO orders VALUES (2)");
+    test.dies(node);
+    drop(writer);
+    stock(&path, "UPDATE orders SET x = 77").unwrap();
+    test.start_with(node, None);
+    assert_everywhere(&test, node, "SELECT sum(x) FROM orders", "3");
 }

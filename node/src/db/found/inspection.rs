@@ -151,47 +151,66 @@ impl Inspection<'_> {
         let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
         let path = self.holder.path();
         let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
-        let seen =
-            publications.clone().filter(|p| p.seen && p.index > position.index).max_by_key(|p| p.index);
-        // Whether the index may lack a commit that was seen in it, or have one that has no record.
+        let is_foreign = |index: &IndexHeader| {
+            Ok::<_, DbError>(
+                index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications.clone())?,
+            )
+        };
+        // The last entry that a program's checkpoint may have copied from the WAL.
+        let mut in_wal = publications.clone().map(|p| p.index).max().unwrap_or(0);
         let mut is_index_in_doubt = false;
-        if let Some(index) = index.filter(|_| plan != WalPlan::Rebuild) {
-            is_index_in_doubt = seen.is_some_and(|p| p.salts != index.salts || p.frame > index.max_frame);
-            if index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications)? {
-                let why = self.keep_foreign_commits(index)?;
-                // Without any record, the side file may be new.
-                if !records.is_empty() || position.index == target && !stamp.is_blank() {
-                    return Ok(FileCondition::Damaged(why));
+        match (index, plan) {
+            (None, _) => {}
+            (Some(index), WalPlan::Resume { published }) => {
+                in_wal = published;
+                // An index only proves what was seen in it: another commit may end at the same frame.
+                let newest =
+                    publications.clone().rfind(|p| p.index == published && published > position.index);
+                is_index_in_doubt = newest.is_some_and(|p| !p.seen || p.salts != index.salts);
+                if is_foreign(index)? {
+                    let why = self.keep_foreign_commits(index)?;
+                    // Without any record, the side file may be new.
+                    if !records.is_empty() || position.index == target && !stamp.is_blank() {
+                        // The mark is needed, as a checkpoint may copy these commits into the file.
+                        return self.conclude(Some(why));
+                    }
+                    is_index_in_doubt = true;
                 }
-                is_index_in_doubt = true;
             }
-        } else if let Some(index) = index.filter(|index| index.max_frame.0 > 0)
-            && self.boot.is_some_and(|boot| boot.may_have_changed(&wal_path(path)))
-            && !index_ends_on_record(path, size, index, publications)?
-        {
             // The WAL is about to be dropped.
-            self.keep_foreign_commits(index)?;
+            (Some(index), WalPlan::Rebuild) => {
+                if self.boot.is_some_and(|boot| boot.may_have_changed(&wal_path(path))) && is_foreign(index)?
+                {
+                    self.keep_foreign_commits(index)?;
+                }
+            }
         }
 
         let is_unchanged = stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)?;
-        let is_settled = target <= position.index;
-        if !is_unchanged && (is_settled || stamp.mark.is_some()) {
-            warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
-            let mut why = match is_settled {
-                true => scrub::first_difference(self.holder, self.hashes)?,
-                false => Some(STILL_MARKED.to_owned()),
-            };
-            if let Some(why) = &mut why
-                && self.history()? != FileHistory::Unwritten
-                && let Some(kept) = keep_file(self.holder, size)?
-            {
-                *why = format!("{why}; {kept}");
-            }
-            if why.is_some() || !is_index_in_doubt {
-                return self.conclude(why);
-            }
+        if is_unchanged {
+            return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::AsLeft) };
         }
-        if is_unchanged && !is_index_in_doubt { Ok(FileCondition::AsLeft) } else { self.defer() }
+        if stamp.mark.is_none() && target.max(in_wal) > position.index {
+            self.durable.target = target.max(in_wal);
+            return self.defer();
+        }
+        warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
+        let mut why = match target <= position.index {
+            true => scrub::first_difference(self.holder, self.hashes)?,
+            false => Some(STILL_MARKED.to_owned()),
+        };
+        if let Some(why) = &mut why
+            && self.history()? != FileHistory::Unwritten
+            && let Some(kept) = keep_file(self.holder, size)?
+        {
+            *why = format!("{why}; {kept}");
+        }
+        // The mark may stand for foreign commits in the WAL.
+        if why.is_none() && (is_index_in_doubt || stamp.mark.is_some()) {
+            self.defer()
+        } else {
+            self.conclude(why)
+        }
     }
 
     /// Sets the database aside as other processes see it, with the commits of one that doesn't use the VFS.
@@ -216,9 +235,7 @@ impl Inspection<'_> {
     /// Leaves the decision to a verification after the replay. The blank stamp makes a restart do the same.
     fn defer(&mut self) -> Result<FileCondition, DbError> {
         let history = self.history()?;
-        if !self.durable.stamp.is_blank() {
-            self.record(Stamp::default())?;
-        }
+        self.record(Stamp::default())?;
         Ok(FileCondition::Unproven(history))
     }
 

@@ -21,10 +21,10 @@ const LOOK: usize = 256;
 
 impl Registry {
     /// Opens a database's files, whatever was done to them.
-    pub(super) fn open_files(&self, described: &Described, was_closed: bool) -> Result<Database, DbError> {
+    pub(super) fn open_files(&self, described: &Described) -> Result<Database, DbError> {
         let &Described { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
-        let open = || Database::open(self.context.clone(), &path, described, was_closed);
+        let open = || Database::open(self.context.clone(), &path, described);
         let mut missing = mend(&path, page_size)?;
         let mut database = match open() {
             Err(error) if is_of_side_file(&path, &error) => {
@@ -101,7 +101,7 @@ impl Registry {
             }
             blocking::sleep(RETRY);
         };
-        match self.open_files(&described, false) {
+        match self.open_files(&described) {
             Ok(new) => {
                 if let Some(missing) = missing {
                     new.fence(&mut new.state(), format!("{why}: {missing}"));
