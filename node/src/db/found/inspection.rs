@@ -190,8 +190,12 @@ impl Inspection<'_> {
         if is_unchanged {
             return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::AsLeft) };
         }
-        if stamp.mark.is_none() && target.max(in_wal) > position.index {
-            self.durable.target = target.max(in_wal);
+        // Only on proof of a write, as a target that the change feed hasn't read is a gap in the feed.
+        let is_written = self.history()? == FileHistory::Written
+            && self.boot.is_none_or(|boot| boot.may_have_changed(path));
+        let copied = if is_written { target.max(in_wal) } else { target };
+        if stamp.mark.is_none() && copied > position.index {
+            self.durable.target = copied;
             return self.defer();
         }
         warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
