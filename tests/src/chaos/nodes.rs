@@ -264,9 +264,14 @@ impl Nodes {
                 continue;
             }
             // With a status of its own: it has said why. A signal is a crash.
-            if status.code().is_none() || self.may_end.get(&id).is_none_or(|until| Instant::now() > *until) {
-                let log = self.cluster.node(id).map(|node| node.log()).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
+            let log = self.cluster.node(id).map(|node| node.log()).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            // Another fault may keep this check waiting until long after the disk has healed.
+            let blames_disk = lines
+                .last()
+                .is_some_and(|line| line.contains("No space left") || line.contains("Input/output error"));
+            let may_end = self.may_end.get(&id).is_some_and(|until| blames_disk || Instant::now() <= *until);
+            if status.code().is_none() || !may_end {
                 let end = lines[lines.len().saturating_sub(12)..].join("\n");
                 self.wrong.push(format!("node {id} ended by itself: {status}\n{end}"));
             }
