@@ -17,6 +17,7 @@ use crate::node::machine::Machine;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::PageHashes;
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
+use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::lock::GateLock;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
@@ -566,4 +567,18 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     let ours = database.clone();
     tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
     assert!(database.stored().is_exact());
+}
+
+/// An app with the old files died after the database had got new ones. The node made their index valid again, and raised
+/// an alarm.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retired_index_is_not_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    database.retire("for a test");
+    database.renew(1).unwrap();
+    database.enqueue(Work::Tidy);
+    database.settled().await;
+    assert!(wal_index::is_retired(database.holder.region(0).unwrap()));
+    assert_eq!(database.fenced(), None);
 }

@@ -153,8 +153,11 @@ impl Database {
 
 impl Database {
     /// Repairs the index after a writer that died, with the gate lock. Fails if another program has changed
-    /// it, too.
+    /// it, too. A retired index stays invalid, or its apps would go on reading the old files.
     pub(super) fn tidy(&self) -> Result<(), DbError> {
+        if wal_index::is_retired(self.holder.region(0)?) && self.retired().is_some() {
+            return Ok(());
+        }
         self.files().wal.tidy(&self.holder, None).map(drop)
     }
 
