@@ -20,11 +20,16 @@ const CUT: &str = "cut ";
 /// The result of the comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct Boot {
-    /// The system has been running since the node last ran.
-    is_same: bool,
-    /// The node last ran in another boot. Neither is set if that is unknown.
-    is_other: bool,
+    last_run: LastRun,
     began: SystemTime,
+}
+
+/// The boot in which the node last ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastRun {
+    ThisBoot,
+    EarlierBoot,
+    Unknown,
 }
 
 impl Boot {
@@ -33,37 +38,47 @@ impl Boot {
         let path = directory.join(FILE);
         let (id, began) = now().unwrap_or_else(|| (String::new(), SystemTime::now()));
         let before = std::fs::read_to_string(&path).unwrap_or_default();
-        let is_same = !id.is_empty() && before == id;
-        let is_other = !id.is_empty() && !before.is_empty() && before != id;
+        let last_run = if id.is_empty() || before.is_empty() {
+            LastRun::Unknown
+        } else if before == id {
+            LastRun::ThisBoot
+        } else {
+            LastRun::EarlierBoot
+        };
         #[cfg(test)]
         let began = before
             .strip_prefix(CUT)
             .and_then(|at| at.parse().ok())
             .map_or(began, |at| UNIX_EPOCH + Duration::from_secs(at));
-        if !is_same {
+        if last_run != LastRun::ThisBoot {
             // If the file can't be written, the next start doesn't know the boot, either.
             let _ = std::fs::write(&path, id);
         }
-        Boot { is_same, is_other, began }
+        Boot { last_run, began }
     }
 
     /// Whether no write can have been lost.
     pub(crate) fn is_same(&self) -> bool {
-        self.is_same
+        self.last_run == LastRun::ThisBoot
     }
 
     /// Whether the system has certainly been restarted, so that no process has outlived the node.
     pub(crate) fn is_other(&self) -> bool {
-        self.is_other
+        self.last_run == LastRun::EarlierBoot
     }
 
     /// Whether a file may have been changed by another program than the node.
     pub(crate) fn may_have_changed(&self, path: &Path) -> bool {
-        self.is_same
+        self.is_same()
             || std::fs::metadata(path).is_ok_and(|metadata| {
                 let (seconds, nanoseconds) = (metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
                 UNIX_EPOCH + Duration::new(seconds, nanoseconds) >= self.began
             })
+    }
+
+    /// Whether a file was written in this boot. A reader that runs as root only changes the ctime, by `fchown`.
+    pub(crate) fn was_written(&self, path: &Path) -> bool {
+        std::fs::metadata(path).and_then(|metadata| metadata.modified()).is_ok_and(|time| time >= self.began)
     }
 
     /// Simulates a power cut, after which the machine boots at this time, in seconds since 1970.

@@ -295,8 +295,7 @@ impl Database {
         self.before_checkpoint(before);
         // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
         if target != before.target || !before.stamp.is_blank() {
-            let stamp = Stamp { mark: before.stamp.mark, ..Stamp::default() };
-            self.record(Durable { target, stamp, ..before })?;
+            self.record(Durable { target, stamp: before.stamp.blank(), ..before })?;
         }
         fault::point("checkpoint.begun");
         let is_copied = snapshot.filled || self.copy(snapshot)?;
@@ -360,7 +359,7 @@ impl Database {
         };
         let mut durable = next(before);
         if is_unproven {
-            durable.stamp = Stamp { mark: durable.stamp.mark, ..Stamp::default() };
+            durable.stamp = durable.stamp.blank();
         }
         if before.stamp.is_corrupt() && is_fenced {
             durable.stamp = durable.stamp.corrupt();

@@ -83,6 +83,11 @@ impl Stamp {
         Stamp { mark: Some(FileMark::Corrupt), ..self }
     }
 
+    /// A blank stamp with the same mark.
+    pub fn blank(self) -> Stamp {
+        Stamp { mark: self.mark, ..Stamp::default() }
+    }
+
     pub fn is_corrupt(&self) -> bool {
         self.mark == Some(FileMark::Corrupt)
     }

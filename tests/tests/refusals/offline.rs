@@ -12,6 +12,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 const BALANCE: &str = "SELECT x FROM account";
 
@@ -422,6 +423,31 @@ fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
     test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
     (1..=3).for_each(|id| test.start_node(id));
     assert_everywhere(&test, node, "SELECT x FROM flag", "5");
+}
+
+/// The node kept the change aside, but then served the older state as if nothing had happened.
+#[test]
+fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(1);
+    let path = test.node(node).database("app");
+    test.stop(node);
+    // File times lag behind the clock by up to a tick.
+    let booted = (std::time::UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1)).as_micros();
+    let reader = rusqlite::Connection::open(&path).unwrap();
+    assert_eq!(reader.query_row(COUNT, [], |row| row.get(0)), Ok(0));
+    stock(&path, "INSERT INTO note VALUES ('by hand')").unwrap();
+    test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
+    test.start_node(node);
+    let why = wait_fenced(&test, node);
+    let file = kept(&test, node).remove(0);
+    assert!(why.contains(file.to_str().unwrap()), "{why}");
+    assert!(!is_served(&test, node));
+    drop(reader);
+    adopt(&test, node, &file);
+    assert_everywhere(&test, node, "SELECT x FROM note", "by hand");
 }
 
 /// The file was compared with the hashes of the node's last checkpoint, which fenced the only copy.

@@ -5,7 +5,7 @@ use super::Found;
 use super::frames::{WalCommits, ends_on_record, index_ends_on_record};
 use super::kept::{self, KeptFile};
 use crate::core::boot::Boot;
-use crate::core::recovery::WalPlan;
+use crate::core::recovery::{Publication, WalPlan};
 use crate::db::applier::wal_path;
 use crate::db::export::{JournalMode, VERSIONS, set_journal};
 use crate::db::side_file::{Durable, Record, SideFile};
@@ -35,6 +35,16 @@ pub(in crate::db) enum FileCondition {
     Unproven(FileHistory),
 }
 
+/// Who has written the commits that a live wal-index shows.
+enum WalOrigin {
+    /// This node, or the WAL is about to be dropped and nothing proves another writer.
+    Node,
+    /// Only the replayed log can tell.
+    Unknown,
+    /// A process without the VFS. The text says where its commits are kept.
+    Foreign(String),
+}
+
 /// The files of a database that is being opened, before anything changes them.
 pub(in crate::db) struct Inspection<'a> {
     pub holder: &'a Holder,
@@ -49,7 +59,7 @@ impl Inspection<'_> {
     pub(in crate::db) fn look(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
         let (path, size) = (self.holder.path(), self.hashes.page_size());
         let Durable { position, target, stamp, .. } = *self.durable;
-        let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
+        let publications = publications(records);
         let is_unchanged = scrub::bears(self.holder, size, &stamp)?;
         if is_unchanged && ends_on_record(path, size, publications.clone())? {
             return Ok(FileCondition::AsLeft);
@@ -150,41 +160,17 @@ impl Inspection<'_> {
     ) -> Result<FileCondition, DbError> {
         let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
         let path = self.holder.path();
-        let publications = records.iter().map(|record| record.publication).filter(|p| !p.is_void());
-        let is_foreign = |index: &IndexHeader| {
-            Ok::<_, DbError>(
-                index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications.clone())?,
-            )
+        let is_index_in_doubt = match index.map(|index| self.wal_origin(records, index, plan)).transpose()? {
+            None | Some(WalOrigin::Node) => false,
+            Some(WalOrigin::Unknown) => true,
+            // The mark is needed, as a checkpoint may copy these commits into the file.
+            Some(WalOrigin::Foreign(why)) => return self.conclude(Some(why)),
         };
         // The last entry that a program's checkpoint may have copied from the WAL.
-        let mut in_wal = publications.clone().map(|p| p.index).max().unwrap_or(0);
-        let mut is_index_in_doubt = false;
-        match (index, plan) {
-            (None, _) => {}
-            (Some(index), WalPlan::Resume { published }) => {
-                in_wal = published;
-                // An index only proves what was seen in it: another commit may end at the same frame.
-                let newest =
-                    publications.clone().rfind(|p| p.index == published && published > position.index);
-                is_index_in_doubt = newest.is_some_and(|p| !p.seen || p.salts != index.salts);
-                if is_foreign(index)? {
-                    let why = self.keep_foreign_commits(index)?;
-                    // Without any record, the side file may be new.
-                    if !records.is_empty() || position.index == target && !stamp.is_blank() {
-                        // The mark is needed, as a checkpoint may copy these commits into the file.
-                        return self.conclude(Some(why));
-                    }
-                    is_index_in_doubt = true;
-                }
-            }
-            // The WAL is about to be dropped.
-            (Some(index), WalPlan::Rebuild) => {
-                if self.boot.is_some_and(|boot| boot.may_have_changed(&wal_path(path))) && is_foreign(index)?
-                {
-                    self.keep_foreign_commits(index)?;
-                }
-            }
-        }
+        let in_wal = match plan {
+            WalPlan::Resume { published } => published,
+            WalPlan::Rebuild => publications(records).map(|p| p.index).max().unwrap_or(0),
+        };
 
         let is_unchanged = stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)?;
         if is_unchanged {
@@ -215,6 +201,36 @@ impl Inspection<'_> {
         } else {
             self.conclude(why)
         }
+    }
+
+    /// Compares a live wal-index with the node's records, and sets foreign commits aside.
+    fn wal_origin(
+        &self,
+        records: &[Record],
+        index: &IndexHeader,
+        plan: WalPlan,
+    ) -> Result<WalOrigin, DbError> {
+        let (Durable { position, target, stamp, .. }, size) = (*self.durable, self.hashes.page_size());
+        let (path, wal) = (self.holder.path(), wal_path(self.holder.path()));
+        // After a power cut, the node's own commits may have lost their records.
+        let is_lossy = plan == WalPlan::Rebuild;
+        if is_lossy && !self.boot.is_some_and(|boot| boot.may_have_changed(&wal)) {
+            return Ok(WalOrigin::Node);
+        }
+        if index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications(records))? {
+            let why = self.keep_foreign_commits(index)?;
+            if is_lossy && !self.boot.is_some_and(|boot| boot.was_written(&wal)) {
+                return Ok(WalOrigin::Node);
+            }
+            // Without any record, the side file may be new.
+            let has_history = !records.is_empty() || position.index == target && !stamp.is_blank();
+            return Ok(if has_history { WalOrigin::Foreign(why) } else { WalOrigin::Unknown });
+        }
+        let WalPlan::Resume { published } = plan else { return Ok(WalOrigin::Node) };
+        // An index only proves what was seen in it: another commit may end at the same frame.
+        let newest = publications(records).rfind(|p| p.index == published && published > position.index);
+        let is_unseen = newest.is_some_and(|p| !p.seen || p.salts != index.salts);
+        Ok(if is_unseen { WalOrigin::Unknown } else { WalOrigin::Node })
     }
 
     /// Sets the database aside as other processes see it, with the commits of one that doesn't use the VFS.
@@ -258,6 +274,11 @@ impl Inspection<'_> {
         self.durable.stamp = stamp;
         self.side.set_durable(self.durable)
     }
+}
+
+/// The publications that describe the WAL.
+fn publications(records: &[Record]) -> impl DoubleEndedIterator<Item = Publication> + Clone {
+    records.iter().map(|record| record.publication).filter(|publication| !publication.is_void())
 }
 
 /// The number of pages in the file, and the number that its header names, or else 0.

@@ -157,8 +157,11 @@ fn copy(
                 set_journal(image, JournalMode::Delete);
             }
             let is_inside = (1..=pages).contains(&page.0);
-            let offset = |page: PageNo| u64::from(page.0 - 1) * u64::from(size.get());
-            if is_inside { file.write_all_at(image, offset(page)).map_err(io("writing it")) } else { Ok(()) }
+            if is_inside {
+                file.write_all_at(image, size.offset_of(page)).map_err(io("writing it"))
+            } else {
+                Ok(())
+            }
         })?;
     }
     file.sync_all().map_err(io("syncing it"))
