@@ -2,6 +2,8 @@
 # package registries, and no input. Builds stay in ~/.cache/quire-ci, or $QUIRE_CI_CACHE, for other clones on this machine.
 
 exec </dev/null
+# These select single cases of a test.
+unset SEED SIM_FROM CASES
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Nothing is compiled twice here, and a third of the time goes without line numbers in backtraces.
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_DEBUG=false
@@ -9,7 +11,8 @@ export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_D
 . .ci/steps.sh
 
 # The end-to-end tests that need more than SQLite and Python, as nextest filters. .ci/run has all others.
-languages='test(/^(client_matrix|host_matrix|stores|run::hooks|run::supervisor)::/) | test(untouched_apps)'
+languages='test(/^(client_matrix|host_matrix|stores|run::hooks)::/) | test(untouched_apps)'
+languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_when_supervisors)'
 languages+=' | test(a_file_that_could_not_be_written_comes_later)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(judges|testfixture|versions)::/)'
@@ -55,6 +58,8 @@ cargo clippy --version || run rustup component add clippy
 cache=${QUIRE_CI_CACHE:-${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/quire-ci}
 mkdir -p "$cache"
 exec {turn}>"$cache/lock"
+# An earlier run's link: another clone may have built there since.
+[[ $(readlink target) != "$cache/target" ]] || rm target
 # Unless this clone has been built, or another run has the cache.
 if [[ ! -e target ]] && flock --nonblock "$turn"; then
     # It grows with each new version of a dependency.
@@ -78,7 +83,10 @@ exec {turn}>&-
 
 
 finish() {
-    [[ -z ${sources-} ]] || .ci/sources.py "$sources"
+    # A source that was written during the run may have been built with other content.
+    if [[ -n ${sources-} && -z $(git ls-files -z | xargs -0 sh -c 'find "$@" -newer "$0"' "$sources") ]]; then
+        .ci/sources.py "$sources"
+    fi
     step
     printf '\nSeconds for each step, and those of processors:\n'
     cat "$times"

@@ -46,10 +46,11 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
         std::fs::remove_dir_all(&scratch)?;
     }
     std::fs::create_dir_all(&source)?;
-    if let Err(why) = check_out(commit, &source) {
-        eprintln!("skipped: commit {commit} isn't in this repository's history: {why}");
+    if !git().args(["cat-file", "-e", commit]).output()?.status.success() {
+        eprintln!("skipped: commit {commit} isn't in this repository's history");
         return Ok(None);
     }
+    check_out(commit, &source).map_err(io::Error::other)?;
     let profile = target.join(today.file_name().unwrap());
     take_dependencies(today, &profile)?;
     build_as_today(&source)?;
@@ -81,13 +82,17 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
     Ok(Some(built))
 }
 
-/// Puts the commit's files in a directory.
-fn check_out(commit: &str, directory: &Path) -> Result<(), String> {
-    let archive = directory.with_extension("tar");
+fn git() -> Command {
     let mut git = Command::new("git");
     // A checkout that belongs to another user, as in containers, is this one all the same.
     git.args(["-c", "safe.directory=*", "-C"]).arg(crate::package_file(".."));
-    step(git.args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
+    git
+}
+
+/// Puts the commit's files in a directory.
+fn check_out(commit: &str, directory: &Path) -> Result<(), String> {
+    let archive = directory.with_extension("tar");
+    step(git().args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
     step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))
 }
 

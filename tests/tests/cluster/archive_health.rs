@@ -122,7 +122,9 @@ fn a_stop_without_the_archive_is_short_and_says_what_is_missing() {
     archived.write(10);
     archived.test.wait_stoppable(1);
     archived.test.node(1).signal(Signal::SIGTERM).unwrap();
+    let signaled = std::time::Instant::now();
     assert!(archived.test.wait_exit(1).success());
+    assert!(signaled.elapsed().as_secs() < 60, "the limit is 5 s");
     let log = archived.test.node(1).log();
     assert!(log.contains("the archive lacks the last transactions"), "{log}");
     archived.unblock(&away);
