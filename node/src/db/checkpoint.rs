@@ -292,7 +292,7 @@ impl Database {
         if !self.is_fed(target, patience) {
             return Ok(false);
         }
-        self.before_checkpoint(before);
+        self.check_stamp(before);
         // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
         if target != before.target || !before.stamp.is_blank() {
             self.record(Durable { target, stamp: before.stamp.blank(), ..before })?;
@@ -350,7 +350,7 @@ impl Database {
     }
 
     /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
-    /// lifted the fence, and an unproven file gets no stamp.
+    /// lifted the fence, and an unproven or touched file gets no stamp.
     pub(super) fn put_on_record(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
         let mut files = self.files();
         let (before, is_fenced, is_unproven) = {
@@ -364,7 +364,7 @@ impl Database {
         if before.stamp.is_corrupt() && is_fenced {
             durable.stamp = durable.stamp.corrupt();
         }
-        files.side.set_durable(&durable)?;
+        files.side.set_durable(&Durable { stamp: self.lasting_stamp(durable.stamp), ..durable })?;
         self.state().applied.durable = durable;
         Ok(())
     }

@@ -142,9 +142,10 @@ impl Database {
     /// The part that stays in memory when it is closed.
     pub(super) fn summary(&self) -> Closed {
         let state = self.state();
+        let durable = state.applied.durable;
         Closed {
             database: Described { id: self.id, name: self.name.clone(), page_size: self.page_size },
-            durable: state.applied.durable,
+            durable: Durable { stamp: self.lasting_stamp(durable.stamp), ..durable },
             scrub: state.scrub,
             verifications: state.verifications.clone(),
             large: state.large.clone(),

@@ -133,9 +133,15 @@ pub(super) async fn all(database: &Arc<Database>) -> Result<(), String> {
 /// Scrubs a database whose file another process has changed. If all pages match, the file's new stamp is
 /// recorded.
 pub(super) async fn after_touch(database: Arc<Database>) {
-    let sound = all(&database).await;
+    let read = async {
+        let ours = database.clone();
+        let begun = database.context.on_thread(move || ours.begin_reading()).await;
+        begun.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        all(&database).await
+    };
+    let is_complete = read.await.inspect_err(|why| warn!(database = database.name, "{why}")).is_ok();
     let ours = database.clone();
-    let settled = database.context.on_thread(move || ours.touched(sound.is_ok())).await;
+    let settled = database.context.on_thread(move || ours.end_reading(is_complete)).await;
     let settled =
         settled.map_err(|error| error.to_string()).and_then(|result| result.map_err(|e| e.to_string()));
     if let Err(why) = settled {

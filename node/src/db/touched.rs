@@ -8,13 +8,16 @@
 //!   frames are appended or copied out. If it differs, `Wal::tidy` restores it. If the database file has changed
 //!   without a checkpoint, all of it is read. Pages that were changed in place in the WAL are found by the scrub, or
 //!   are overwritten. All these changes fence the database, and the repair overwrites them.
+//!
+//! From the discovery of a write until a complete read without another one, the side file gets only blank stamps.
+//! So a node that stops or closes the database meanwhile reads all of it when it opens it again.
 
 use super::DbError;
 use super::applier::wal_path;
 use super::database::Database;
 use super::mending::remove_journal;
 use super::scrub;
-use super::side_file::Durable;
+use super::side_file::{Durable, Stamp};
 use crate::core::blocking;
 use crate::core::files::beside;
 use quire_vfs::format::wal_index::{self, WalIndex};
@@ -37,7 +40,7 @@ pub(super) struct Placement {
     opened: [Identity; OPEN.len()],
     /// Why the node uses other files by now.
     retired: OnceLock<String>,
-    /// Whether its file was changed before a checkpoint began, which has hidden the trace.
+    /// Whether another program has changed its file, and no read has begun since.
     is_doubtful: AtomicBool,
     /// Whether another program has changed its file, which is being read.
     is_read: AtomicBool,
@@ -115,16 +118,18 @@ impl Database {
         if self.holder.file_size().is_ok_and(|size| size < least) { cut(self.path()) } else { None }
     }
 
-    /// Whether the file still has the stamp of the last checkpoint.
-    fn is_untouched(&self, durable: Durable) -> bool {
-        !durable.stamp.is_clean() || durable.stamp.is_of(self.path())
-    }
-
-    /// Notes that a checkpoint is about to change the file, and whether the file was unchanged until now.
-    pub(super) fn before_checkpoint(&self, before: Durable) {
-        if !self.is_untouched(before) {
+    /// Notes a foreign write if the file has lost the stamp of the last checkpoint. No checkpoint may be copying.
+    pub(super) fn check_stamp(&self, durable: Durable) {
+        if durable.stamp.is_clean() && !durable.stamp.is_of(self.path()) {
             self.placement.is_doubtful.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// The stamp as it may outlive this object: blank while a foreign write is unresolved.
+    pub(super) fn lasting_stamp(&self, stamp: Stamp) -> Stamp {
+        let Placement { is_doubtful, is_read, .. } = &self.placement;
+        let is_in_doubt = is_doubtful.load(Ordering::SeqCst) || is_read.load(Ordering::SeqCst);
+        if is_in_doubt && stamp.mark.is_none() { stamp.blank() } else { stamp }
     }
 
     /// Retires this object, as the node uses other files from now on.
@@ -192,29 +197,76 @@ impl Database {
         }
         drop(files);
         let Ok(_no_checkpoint) = self.checkpointing.try_lock() else { return };
-        let is_doubtful = self.placement.is_doubtful.swap(false, Ordering::SeqCst);
-        let is_touched = is_doubtful || !self.is_untouched(state.applied.durable);
-        if is_touched && !self.placement.is_read.swap(true, Ordering::SeqCst) {
+        self.check_stamp(state.applied.durable);
+        if self.placement.is_doubtful.load(Ordering::SeqCst)
+            && !self.placement.is_read.swap(true, Ordering::SeqCst)
+        {
             warn!(database = self.name, "its file was touched by another process; reading all of it");
             self.context.spawn(scrub::after_touch(self.clone()));
         }
     }
 
-    /// Takes the result of reading a changed file. If it is `sound`, its present stamp is recorded. Blocks.
-    pub(super) fn touched(&self, sound: bool) -> Result<(), DbError> {
-        let checkpointing = blocking::lock(&self.checkpointing);
+    /// Takes the file's stamp before it is read, so that a write during the read shows. Blocks.
+    pub(super) fn begin_reading(&self) -> Result<(), DbError> {
+        let _no_checkpoint = blocking::lock(&self.checkpointing);
+        self.placement.is_doubtful.store(false, Ordering::SeqCst);
         let durable = self.state().applied.durable;
-        let restamp = || {
-            if durable.is_exact() {
-                // Bytes after the last page don't belong to any page.
-                self.holder.cut_and_sync(durable.pages, self.page_size)?;
-            }
-            self.record(Durable { stamp: self.stamp()?, ..durable })
-        };
-        let result =
-            if sound && self.fenced().is_none() && durable.stamp.is_clean() { restamp() } else { Ok(()) };
-        drop(checkpointing);
+        if !durable.stamp.is_clean() {
+            return Ok(());
+        }
+        if durable.is_exact()
+            && self.holder.file_size()? > u64::from(durable.pages) * u64::from(self.page_size.get())
+        {
+            // Bytes after the last page don't belong to any page.
+            self.holder.cut_and_sync(durable.pages, self.page_size)?;
+        }
+        self.record(Durable { stamp: self.stamp()?, ..durable })
+    }
+
+    /// Records the stamp if all pages were read and the file wasn't written meanwhile. Otherwise it is read again,
+    /// unless it is marked corrupt. Blocks.
+    pub(super) fn end_reading(&self, is_complete: bool) -> Result<(), DbError> {
+        let _no_checkpoint = blocking::lock(&self.checkpointing);
+        let durable = self.state().applied.durable;
+        self.check_stamp(durable);
+        // The scrub skips a fenced database.
+        if !(is_complete && self.fenced().is_none() || durable.stamp.is_corrupt()) {
+            self.placement.is_doubtful.store(true, Ordering::SeqCst);
+        }
         self.placement.is_read.store(false, Ordering::SeqCst);
-        result
+        self.put_on_record(|durable| durable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::regressions::created;
+    use crate::db::side_file::SideFile;
+    use std::io::Write as _;
+
+    /// The stamp was taken after the read, so it vouched for a page that was written behind the reader.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_write_during_the_read_of_a_touched_file_is_not_stamped() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let reads = move || {
+            let stored =
+                || SideFile::glance(database.path(), database.id, database.page_size).unwrap().0.stamp;
+            for is_written in [true, false] {
+                database.placement.is_read.store(true, Ordering::SeqCst);
+                database.begin_reading().unwrap();
+                assert!(stored().is_blank());
+                if is_written {
+                    let mut file = std::fs::File::options().append(true).open(database.path()).unwrap();
+                    file.write_all(b"x").unwrap();
+                }
+                database.end_reading(true).unwrap();
+                assert_eq!(database.placement.is_doubtful.load(Ordering::SeqCst), is_written);
+                assert_eq!(stored().is_of(database.path()), !is_written);
+                assert_eq!(database.summary().durable.stamp.is_blank(), is_written);
+            }
+        };
+        tokio::task::spawn_blocking(reads).await.unwrap();
     }
 }
