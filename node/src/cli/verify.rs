@@ -80,8 +80,10 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
                 report.faults.push(format!("{name} on node {}: {why}", entry["node_id"]));
             }
         }
+        // A node that couldn't read the database has only its error.
+        let read: Vec<_> = found.iter().filter(|entry| !entry["checksum"].is_null()).collect();
         for key in ["last_index", "checksum", "pages", "sha256"] {
-            if found.iter().any(|entry| entry[key] != found[0][key]) {
+            if read.iter().any(|entry| entry[key] != read[0][key]) {
                 report.faults.push(format!("{name}: {key} differs"));
             }
         }

@@ -132,6 +132,17 @@ impl Verification {
     pub(super) fn new(index: u64, last_index: u64, checksum: DbChecksum, pages: u32) -> Verification {
         Verification { index, last_index, checksum, pages, file: Hashed::No, scrubbed: Scrubbed::No }
     }
+
+    /// Fails the parts that are under way.
+    pub(super) fn interrupt(mut self, why: &str) -> Verification {
+        if self.file == Hashed::Underway {
+            self.file = Hashed::Failed(format!("not read: {why}"));
+        }
+        if self.scrubbed == Scrubbed::Underway {
+            self.scrubbed = Scrubbed::Damaged(format!("not read: {why}"));
+        }
+        self
+    }
 }
 
 /// The result of hashing the file for a verification.

@@ -6,6 +6,7 @@
 //! app that ends before it could.
 
 use super::session::{Session, SessionError};
+use crate::cluster;
 use crate::core::command::DbId;
 use crate::db::DbError;
 use crate::db::alive::AppProcess;
@@ -13,6 +14,7 @@ use crate::db::database::Database;
 use crate::db::found::FileChange;
 use crate::db::found::kept::KeptFile;
 use crate::node::Node;
+use crate::node::confirmed::Confirmation;
 use bytes::BytesMut;
 use quire_vfs::format::transaction::{self, Before, Piece, TxnId};
 use quire_vfs::format::wal::Salts;
@@ -52,6 +54,13 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             };
+            while database.may_be_ahead() && !database.is_dropped() {
+                if let Confirmation::Confirmed(index) = cluster::read_index(ours.clone()).await {
+                    ours.wait_taken(index).await;
+                    break;
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
             database.settled().await;
             database.prove().await;
             take_over(&ours, &database).await;

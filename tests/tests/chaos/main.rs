@@ -29,7 +29,7 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     if !have_app() {
         return;
     }
-    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    let seed = quire_raft::rng::seed();
     let report = single::run(&Config { seed, lasts: Duration::from_secs(30), nodes: 3 }).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty(), "replay with SEED={seed}");

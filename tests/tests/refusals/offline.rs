@@ -402,6 +402,50 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     }
 }
 
+/// The checkpoint at the stop stamped the file as sound, so the next start didn't read it.
+#[test]
+fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(3);
+    let path = test.node(node).database("app");
+    let backup = std::fs::read(&path).unwrap();
+    execute(&test, "INSERT INTO orders VALUES (1)");
+    test.wait_applied("app");
+    restart_without_scrub(&mut test, node);
+    execute(&test, "INSERT INTO note VALUES ('for the checkpoint')");
+    test.wait_applied("app");
+    File::options().write(true).open(&path).unwrap().write_all_at(&backup, 0).unwrap();
+    test.stop(node);
+    test.start_node(node);
+    assert_everywhere(&test, node, COUNT, "1");
+}
+
+/// The file was compared with the node's last checkpoint, as the records of later commits were lost.
+#[test]
+fn a_stock_checkpoint_after_a_power_cut_is_no_change() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (mut test, node) = bank(1);
+    let path = test.node(node).database("app");
+    let side = path.with_file_name("app.db-quire");
+    let synced = std::fs::read(&side).unwrap();
+    execute(&test, "INSERT INTO orders VALUES (1)");
+    test.wait_applied("app");
+    test.kill(node);
+    std::fs::write(&side, synced).unwrap();
+    let booted = (std::time::UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1)).as_micros();
+    stock(&path, "PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+    let reader = rusqlite::Connection::open(&path).unwrap();
+    assert_eq!(reader.query_row(COUNT, [], |row| row.get(0)), Ok(1));
+    test.node_mut(node).env.push(("QUIRE_BOOTED".into(), booted.to_string()));
+    test.start_node(node);
+    assert_everywhere(&test, node, COUNT, "1");
+    assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
+}
+
 /// The fenced node checkpointed the foreign commit, and after a reboot nothing told the file from its own.
 #[test]
 fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {

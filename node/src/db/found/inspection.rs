@@ -180,7 +180,9 @@ impl Inspection<'_> {
         let is_written = self.history()? == FileHistory::Written
             && self.boot.is_none_or(|boot| boot.may_have_changed(path));
         let copied = if is_written { target.max(in_wal) } else { target };
-        if stamp.mark.is_none() && copied > position.index {
+        // A power cut may have lost the records of what was copied.
+        let may_be_ahead = is_written && self.boot.is_some_and(Boot::is_other);
+        if stamp.mark.is_none() && (copied > position.index || may_be_ahead) {
             self.durable.target = copied;
             return self.defer();
         }

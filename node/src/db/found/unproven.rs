@@ -8,6 +8,7 @@
 use super::inspection::keep_file;
 use super::kept::KeptFile;
 use crate::core::blocking;
+use crate::core::boot::Boot;
 use crate::db::database::Database;
 use crate::db::side_file::Durable;
 use crate::db::stamp::{FileHistory, Stamp};
@@ -24,6 +25,13 @@ impl Database {
     pub(crate) fn is_unproven(&self) -> bool {
         let state = self.state();
         state.applied.unproven.is_some() && state.fenced.is_none()
+    }
+
+    /// Whether its file may have entries that this node doesn't know to be committed: a program has written it after
+    /// a reboot, perhaps by a checkpoint of commits whose records were lost.
+    pub(crate) fn may_be_ahead(&self) -> bool {
+        let is_written = self.state().applied.unproven == Some(FileHistory::Written);
+        is_written && self.is_unproven() && self.context.boot.get().is_some_and(Boot::is_other)
     }
 
     /// Reads all pages of an unproven replica. Afterwards it is served, or fenced.

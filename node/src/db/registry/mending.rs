@@ -101,6 +101,12 @@ impl Registry {
             }
             blocking::sleep(RETRY);
         };
+        // The old files' worker has ended by now, perhaps with further results.
+        let verifications =
+            database.summary().verifications.into_iter().map(|found| found.interrupt(&why)).collect();
+        if let Some(moving) = lock(&self.slots).moving(id) {
+            moving.closed.verifications = verifications;
+        }
         match self.open_files(&described) {
             Ok(new) => {
                 if let Some(missing) = missing {
