@@ -206,11 +206,14 @@ async fn a_diverged_node_with_a_higher_term_does_not_take_the_lead() {
     let last = write(&nodes, "lost", 1).await;
     let newest = restore_all_but_the_last(&mut nodes).await;
     write(&nodes, "new", 30).await;
-    let term = nodes[0].raft.status().term;
-    assert!(term < newest.raft.status().term);
+    assert!(nodes[0].raft.status().term < newest.raft.status().term);
     assert_diverges(&newest, last).await;
+    // Its term may cause an election, if the first message that it gets shows no contradiction.
     write(&nodes, "new", 1).await;
-    assert_eq!(nodes[0].raft.status().term, term);
+    for node in &nodes {
+        assert_eq!(node.raft.diverged(), None);
+        assert!(node.machine.commands().iter().all(|command| command != "lost"));
+    }
     shut_down(&nodes).await;
 }
 
