@@ -88,6 +88,8 @@ impl Calendar {
         if dates.log.is_none_or(|log| log.now() < time) {
             dates.log = Some(SteadyClock::starting_at(time));
         }
+        // During a replay, `now` is the time of the previous entry.
+        let now = dates.compared.map_or_else(unix_millis, SteadyClock::now);
         if time > now + AHEAD && dates.warned.is_none_or(|at| clock::since(at) > WARN) {
             dates.warned = Some(clock::now());
             warn!(
@@ -173,6 +175,17 @@ impl Calendar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A lone node said that the clocks of nodes differ, after every crash.
+    #[test]
+    fn a_replay_of_old_entries_raises_no_warning() {
+        let (calendar, now) = (Calendar::default(), unix_millis());
+        calendar.take(1, Some(now - 20 * AHEAD));
+        calendar.take(2, Some(now - 10 * AHEAD));
+        assert!(lock(&calendar.0).warned.is_none());
+        calendar.take(3, Some(now + 1000 * AHEAD));
+        assert!(lock(&calendar.0).warned.is_some());
+    }
 
     #[test]
     fn times_are_those_of_the_log_and_never_go_back() {
