@@ -29,6 +29,7 @@ fuzz_target!(|data: &[u8]| {
             assert_eq!(again, bytes);
             assert_eq!(name::check(name), Ok(()));
         }
+        Command::Configure(_) => assert_eq!(again, bytes),
         Command::Barrier { .. }
         | Command::Verify { .. }
         | Command::Void { .. }

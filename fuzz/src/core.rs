@@ -22,6 +22,8 @@ pub mod rows;
 pub mod rule;
 #[path = "../../node/src/core/run.rs"]
 pub mod run;
+#[path = "../../node/src/core/settings.rs"]
+pub mod settings;
 #[path = "../../node/src/core/text.rs"]
 pub mod text;
 

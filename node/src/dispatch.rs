@@ -32,7 +32,7 @@ impl PeerHandler {
         let _ = self.sql.set(sql);
     }
 
-    /// Called once the change feeds have started, if there are any.
+    /// Called once the change feeds have started.
     pub fn attach_feeds(&self, feeds: Arc<Feeds>) {
         let _ = self.feeds.set(feeds);
     }

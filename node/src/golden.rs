@@ -8,6 +8,7 @@ use crate::cluster::{PeerRequest, PeerResponse};
 use crate::core::command::{Command, DbId, Described, TransactionHead, date, date_of};
 use crate::core::head_table::HeadTable;
 use crate::core::lease::{Lease, Sign};
+use crate::core::settings::{ClusterSettings, Epoch, SettingChange};
 use crate::db::incoming::{Incoming, Staging, Target, incoming_path};
 use crate::db::side_file::{Durable, Record, SideFile, Stamp, side_path};
 use crate::feed::{keep, segment};
@@ -60,6 +61,12 @@ fn golden_entries() {
         ("entry-1-void", Command::Void { database: DB, transaction: ID }),
         ("entry-1-create", Command::CreateDatabase { name: "app".into(), page_size: small() }),
         ("entry-1-drop", Command::DropDatabase { database: DB }),
+        ("entry-1-set", Command::Configure(SettingChange::Set { key: "changes".into(), value: None })),
+        (
+            "entry-1-default",
+            Command::Configure(SettingChange::Default { key: "changes".into(), value: "*".into() }),
+        ),
+        ("entry-1-epoch", Command::Configure(SettingChange::Epoch { id: "a1".repeat(16), recovered: 7 })),
         ("entry-1-barrier", Command::Barrier { nonce: 5 }),
         ("entry-1-verify", Command::Verify { files: true, scrub: true, nonce: 5 }),
     ] {
@@ -99,6 +106,7 @@ fn golden_manifest() {
         removed: BTreeSet::new(),
         ahead: true,
         heads: None,
+        settings: ClusterSettings::default(),
     };
     let kept = golden("manifest-2", &manifest.encode());
     assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
@@ -108,11 +116,16 @@ fn golden_manifest() {
     let manifest = Manifest { heads: Some(HeadTable::example()), ..manifest };
     let kept = golden("manifest-4", &manifest.encode());
     assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
-    for (version, said) in [(5, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
+    let values = [("archive".into(), Some("s3://b/p".into())), ("changes".into(), None)].into();
+    let epochs = vec![Epoch { id: "a1".repeat(16), branch: 6, first: 7 }];
+    let manifest = Manifest { settings: ClusterSettings { index: 70, values, epochs }, ..manifest };
+    let kept = golden("manifest-5", &manifest.encode());
+    assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
+    for (version, said) in [(6, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
         let mut other = kept.clone();
         other[8] = version;
         let why = Manifest::decode(&other).unwrap_err().to_string();
-        let found = format!("the manifest has version {version}, this build of Quire reads version 4: ");
+        let found = format!("the manifest has version {version}, this build of Quire reads version 5: ");
         assert!(why.contains(&found) && why.contains(said), "{why}");
     }
 }
@@ -344,6 +357,7 @@ fn golden_requests_of_nodes() {
             admitted: None,
             time: None,
             stopping: None,
+            archive: None,
         },
         PeerResponse::Index(77),
         PeerResponse::NotLeader(Some(address().0)),
@@ -361,6 +375,7 @@ fn golden_requests_of_nodes() {
                 admitted: Some(true),
                 time: None,
                 stopping: None,
+                archive: None,
             }
         },
     ];

@@ -5,6 +5,8 @@
 //! DIR/identity      which node of which cluster this directory belongs to
 //! DIR/cluster.key   unless --cluster-key names another file
 //! DIR/archive       the archive that this node has seen
+//! DIR/flags         the flags for cluster settings at the last start
+//! DIR/restore/      databases on their way from the archive, at a cluster's start
 //! DIR/manifest      the state machine's durable position
 //! DIR/raft/         Raft's log and vote
 //! DIR/changes/      what databases with a change feed have changed
@@ -18,8 +20,8 @@ use crate::api::auth::Auth;
 use crate::api::door::Door;
 use crate::api::server::Tls;
 use crate::archive::store::{Archive, abort_unfinished};
-use crate::archive::{ArchiveError, ending, feeder};
-use crate::cluster::{announce, clocks, join, parting};
+use crate::archive::{ArchiveError, bootstrap, ending, feeder};
+use crate::cluster::{announce, clocks, join, parting, settings};
 use crate::config::Config;
 use crate::db::context::Context;
 use crate::db::fed::Fed;
@@ -34,14 +36,15 @@ use crate::maintenance::checkpointer::{self, checkpoint};
 use crate::maintenance::full_disk;
 use crate::maintenance::{repair, runs, seeds};
 use crate::node::access::{Access, AccessError};
-use crate::node::archived;
 use crate::node::identity::Identity;
 use crate::node::machine::{Machine, MachineError};
+use crate::node::settings::NodeSettings;
 use crate::node::{Node, Parts};
 use crate::sql::service::Service;
 use nix::fcntl::{Flock, FlockArg};
-use quire_raft::{ClusterKey, KeyError, Peer, Raft, RaftConfig, ServerState, StartError};
+use quire_raft::{ClusterKey, KeyError, NodeId, Peer, Raft, RaftConfig, ServerState, StartError};
 use quire_vfs::fault;
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::net::SocketAddr;
@@ -142,28 +145,22 @@ pub struct Http {
 pub async fn start(config: Config, http: Http) -> Result<Arc<Node>, NodeError> {
     let (node, peers) = start_node(config).await?;
     let feeds = start_feeds(&node);
-    feeds.iter().cloned().for_each(|feeds| peers.attach_feeds(feeds));
+    peers.attach_feeds(feeds.clone());
     serve_http(&node, &peers, feeds, http)?;
     Ok(node)
 }
 
-fn start_feeds(node: &Arc<Node>) -> Option<Arc<Feeds>> {
+fn start_feeds(node: &Arc<Node>) -> Arc<Feeds> {
     let config = node.config();
     if node.context().fed.get().is_none() {
         keep::remove(&config.data_dir);
-        return None;
     }
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
     tokio::spawn(feed::reader::run(node.clone(), feeds.clone()));
-    Some(feeds)
+    feeds
 }
 
-fn serve_http(
-    node: &Arc<Node>,
-    peers: &PeerHandler,
-    feeds: Option<Arc<Feeds>>,
-    http: Http,
-) -> Result<(), NodeError> {
+fn serve_http(node: &Arc<Node>, peers: &PeerHandler, feeds: Arc<Feeds>, http: Http) -> Result<(), NodeError> {
     let Http { auth, tls } = http;
     let address = node.config().http_addr;
     let failed = |error| NodeError::Address { flag: "--http-addr", address, protocol: "TCP", error };
@@ -191,11 +188,9 @@ pub fn open_gate(node: &Arc<Node>) -> Result<JoinHandle<()>, NodeError> {
 
 async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), NodeError> {
     let dir = config.data_dir.clone();
-    if let Some(url) = config.archive.clone() {
-        // A directory that is missing is made anew later, if it was there before: its disk may be away. So may a network file
-        // system be, which blocks a thread that looks at it.
-        let may_begin = !archived::is_known(&dir, &url);
-        let opening = timeout(LOOK_AT_ARCHIVE, spawn_blocking(move || Archive::open(&url, may_begin)));
+    if let Some(url) = config.shared.get("archive").cloned() {
+        // Only checks the URL. A network file system that is away blocks the thread.
+        let opening = timeout(LOOK_AT_ARCHIVE, spawn_blocking(move || Archive::open(&url, false)));
         if let Ok(Ok(Err(error @ ArchiveError::Url { .. }))) = opening.await {
             return Err(error.into());
         }
@@ -215,9 +210,6 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
 
     let (context, asked) = Context::new(config.node_id, config.databases);
     let context = Arc::new(context);
-    if !config.changes.is_empty() {
-        let _ = context.fed.set(Fed::new(config.changes.clone()));
-    }
     let keep = config.keep.within(descriptors);
     if keep.most < config.keep.most {
         let most = keep.most;
@@ -235,6 +227,12 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
         let open = spawn_blocking(move || Machine::open(&dir, registry, context));
         Arc::new(open.await.map_err(|error| NodeError::Stopped(error.to_string()))??)
     };
+    let settings = NodeSettings::new(&dir, config.shared.clone(), machine.settings());
+    // Before the replay, whose checkpoints must wait for the feed.
+    let changes = settings.get(|shared| shared.changes.clone());
+    if !changes.is_empty() {
+        let _ = context.fed.set(Fed::new(changes));
+    }
     let handler = Arc::new(PeerHandler::default());
     let raft = Raft::start(raft_config(&config, key), machine.clone(), handler.clone()).await?;
     context.leadership.attach(raft.watch());
@@ -242,8 +240,18 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
 
     let consensus = Arc::new(raft.clone());
     let raft = Some(raft);
-    let node =
-        Node::new(Parts { config, access, cluster_id, context, registry, machine, raft, consensus, _lock });
+    let node = Node::new(Parts {
+        config,
+        access,
+        cluster_id,
+        context,
+        registry,
+        machine,
+        settings,
+        raft,
+        consensus,
+        _lock,
+    });
     handler.attach(&node);
     begin(&node);
     tokio::spawn(repair::repair(node.clone(), asked.repairs));
@@ -258,9 +266,8 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(close_idle(node.clone()));
     tokio::spawn(full_disk::watch(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));
-    if let Some(url) = node.config().archive.clone() {
-        tokio::spawn(feeder::run(node.clone(), url));
-    }
+    tokio::spawn(settings::follow(node.clone()));
+    tokio::spawn(feeder::run(node.clone()));
     Ok((node, handler))
 }
 
@@ -297,7 +304,12 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         let config = node.config();
         let voter = !config.non_voter;
         let entered = match config.bootstrap_expect {
-            Some(expect) if expect > 1 => join::bootstrap(node, &config.join, expect, voter).await,
+            Some(expect) if expect > 1 => {
+                join::bootstrap(node, &config.join, expect, voter, async |members, archive| {
+                    start_cluster(node, members, archive).await
+                })
+                .await
+            }
             _ if !config.join.is_empty() => join::join_cluster(node, &config.join, voter).await,
             _ if config.non_voter => Err("--non-voter needs --join: a cluster's first node votes".into()),
             _ => start_alone(node).await,
@@ -305,14 +317,26 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         entered.map_err(NodeError::Cluster)?;
     }
     tokio::spawn(announce::keep(node.clone()));
+    tokio::spawn(settings::propose_own(node.clone()));
     Ok(())
 }
 
 async fn start_alone(node: &Arc<Node>) -> Result<(), String> {
     info!("starting a cluster of one");
-    let members = [(node.id(), node.peer.clone())].into();
-    node.raft().initialize(members).await.map_err(|error| error.to_string())?;
+    start_cluster(node, [(node.id(), node.peer.clone())].into(), node.archive().url()).await?;
     join::admit(node).await
+}
+
+/// Starts a cluster of these voters: from an archive that has data, or else empty.
+async fn start_cluster(
+    node: &Arc<Node>,
+    members: BTreeMap<NodeId, Peer>,
+    archive: Option<String>,
+) -> Result<(), String> {
+    if bootstrap::restore_cluster(node, members.clone(), archive).await? {
+        return Ok(());
+    }
+    node.raft().initialize(members).await.map_err(|error| error.to_string())
 }
 
 /// Stops the node. The WALs are copied into the database files first, so that the next start has little to read. A cluster's last

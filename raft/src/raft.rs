@@ -30,10 +30,10 @@ use crate::read::Told;
 use crate::recover;
 use crate::status;
 use crate::timing::Timing;
-use crate::types::C;
+use crate::types::{C, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{
-    AppliedState, Bulk, Commands, Committed, Message, NodeId, Peer, RaftConfig, RaftError, RaftStatus,
-    RequestError, RequestHandler, ServerState, StartError, StateMachine,
+    AppliedState, Bulk, Commands, Committed, LogPosition, Message, NodeId, Peer, RaftConfig, RaftError,
+    RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
 };
 
 /// Limit for a change of membership, a transfer or a purge to take effect.
@@ -68,6 +68,7 @@ pub(crate) struct Inner {
     pub(crate) timing: Arc<Timing>,
     /// Members that the cluster was recovered without.
     pub(crate) given_up: BTreeSet<NodeId>,
+    recovered_at: u64,
     admission: Arc<Admission>,
     history: Arc<History>,
     pub(crate) room: Arc<Semaphore>,
@@ -171,7 +172,7 @@ impl Raft {
         recover::check_applied(&applied, &log)?;
         machine.log_opened(Commands(log.reader()));
         let target = machine.clone();
-        let given_up = recover::given_up(&config.dir, &log)?;
+        let (given_up, recovered_at) = recover::given_up(&config.dir, &log)?;
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);
         let bad_machine = |e: std::io::Error| StartError::StateMachine(e.to_string());
         let told = Arc::<Told>::default();
@@ -265,6 +266,7 @@ impl Raft {
             elections,
             timing,
             given_up,
+            recovered_at,
             admission,
             history,
             room,
@@ -317,6 +319,35 @@ impl Raft {
             Err(openraft::errors::RaftError::APIError(e)) => Err(RaftError::Refused(e.to_string())),
             Err(openraft::errors::RaftError::Fatal(e)) => Err(stopped(e)),
         }
+    }
+
+    /// Forms a new cluster whose log continues after `position`, of term 0. The state machine gets `snapshot` by
+    /// [`StateMachine::install`], without a fetch. The other voters get it as members that lag do.
+    pub async fn initialize_at(
+        &self,
+        position: LogPosition,
+        members: BTreeMap<NodeId, Peer>,
+        snapshot: Bytes,
+    ) -> RaftResult<()> {
+        members.values().try_for_each(check_peer)?;
+        if self.is_initialized() || position.term != 0 || members.len() > MAX_MEMBERS {
+            return Err(RaftError::Refused(format!("can't start a cluster at {position}")));
+        }
+        let membership = Membership::new(vec![members.keys().copied().collect()], members);
+        let membership = membership.map_err(|e| RaftError::Refused(e.to_string()))?;
+        let last_log_id = Some(log_id(position));
+        let meta =
+            SnapshotMeta { last_log_id, last_membership: StoredMembership::new(last_log_id, membership) };
+        // The core installs only a leader's snapshot, and this node must not lead without an election. The vote is
+        // stored first; in term 0, it leaves the node uninitialized after a crash.
+        let vote = Vote::new_committed(0, NodeId::MAX);
+        self.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
+        timed(ADMIN, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
+    }
+
+    /// The entry of the last recovery on this node's directory; 0: there was none.
+    pub fn recovered_at(&self) -> u64 {
+        self.inner.recovered_at
     }
 
     /// Adds a member without a vote, or changes the addresses of one; on the leader. Then waits up to

@@ -297,9 +297,9 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
     Ok(())
 }
 
-/// The ids of members that were given up, if the log confirms the recovery. The file of an unfinished one is
-/// removed.
-pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<BTreeSet<NodeId>, StartError> {
+/// The ids of members that were given up, and the entry of the last recovery or else 0, if the log confirms the
+/// recovery. The file of an unfinished one is removed.
+pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
     let mut lines = load(dir)?;
     let before = lines.len();
     lines.retain(|line| line.holds(log));
@@ -307,7 +307,8 @@ pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<BTreeSet<NodeId>, S
         tracing::warn!("a recovery was begun, but not completed; this node is as it was before");
         store(dir, &lines)?;
     }
-    Ok(lines.into_iter().flat_map(|line| line.without).collect())
+    let last = lines.last().map_or(0, |line| line.at.index);
+    Ok((lines.into_iter().flat_map(|line| line.without).collect(), last))
 }
 
 fn load(dir: &Path) -> Result<Vec<Line>, LogError> {

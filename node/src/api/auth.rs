@@ -227,6 +227,7 @@ pub fn needed(method: &Method, path: &str) -> &'static [&'static str] {
         "/remove" => &["remove"],
         "/readyz" => &["ready"],
         "/status" | "/metrics" | "/debug/vars" => &["status"],
+        "/config" if reads => &["status"],
         // `quire leader` and `quire verify` need no more than what they do.
         "/db/list" => &["query or leader-ops"],
         "/nodes" => &["status or leader-ops"],

@@ -39,7 +39,7 @@ const PATIENCE: (Duration, Duration) = (Duration::from_secs(60 * 60), Duration::
 pub(super) struct Api {
     pub(super) node: Arc<Node>,
     pub(super) sql: Arc<Service>,
-    pub(super) feeds: Option<Arc<Feeds>>,
+    pub(super) feeds: Arc<Feeds>,
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
     backups: Arc<Semaphore>,
@@ -49,12 +49,7 @@ pub(super) struct Api {
 pub(super) type ApiState = State<Arc<Api>>;
 
 impl Api {
-    pub(super) fn new(
-        node: Arc<Node>,
-        sql: Arc<Service>,
-        feeds: Option<Arc<Feeds>>,
-        auth: Option<Arc<Auth>>,
-    ) -> Api {
+    pub(super) fn new(node: Arc<Node>, sql: Arc<Service>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Api {
         let staging = crate::backup::load::staging(&node.config().data_dir).unwrap_or_else(|why| {
             // The requests that need it return the error again.
             error!("the staging directory can't be used: {why}");

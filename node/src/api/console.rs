@@ -113,7 +113,7 @@ pub(super) async fn session(State(api): ApiState, params: Params, request: Reque
         "user": user,
         "permissions": permissions,
         "nodes": addresses(node),
-        "has_archive": node.config().archive.is_some(),
+        "has_archive": node.archive().url().is_some(),
     });
     body(&session, params.flag("pretty"))
 }

@@ -33,12 +33,7 @@ pub struct Door {
 }
 
 impl Door {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        sql: Arc<Sql>,
-        feeds: Option<Arc<Feeds>>,
-        auth: Option<Arc<Auth>>,
-    ) -> Door {
+    pub(crate) fn new(node: Arc<Node>, sql: Arc<Sql>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Door {
         // Over TLS, a browser only uses names in the certificate.
         let is_guarded = auth.is_some() || node.config().https.is_some();
         let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();

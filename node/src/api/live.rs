@@ -16,12 +16,13 @@ use super::Params;
 use super::common::{self, Api};
 use super::older::{ArchivedChanges, Older};
 use super::refused::Refused;
-use crate::cluster::catalog;
+use crate::cluster::{catalog, read_index};
 use crate::core::command::DbId;
 use crate::feed::event;
 use crate::feed::keep::{Feeds, Over};
 use crate::feed::segment::FeedRecord;
 use crate::feed::tail::{Tail, TailItem};
+use crate::node::{Node, confirmed};
 use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -94,8 +95,27 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
     (headers, Body::from_stream(body)).into_response()
 }
 
+/// Timeout for the leader to confirm a position that this node has yet to reach.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
 fn gone(oldest: u64) -> String {
     format!("changes are kept after entry {oldest}: read all rows, and go on from there")
+}
+
+/// Refuses a position of another history: its reader would skip commits, or keep lost ones.
+async fn check_position(node: &Arc<Node>, from: u64) -> Result<(), Refused> {
+    let gone = |why| Refused(StatusCode::GONE, format!("{why}: read all rows, and go on from there"));
+    if from > node.taken() {
+        let newest = confirmed::newest(node, read_index, tokio::time::Instant::now() + CONFIRM_TIMEOUT).await;
+        let newest = newest
+            .map_err(|why| Refused::unavailable(format!("this node doesn't have entry {from}: {why}")))?;
+        if from > newest {
+            return Err(gone(format!(
+                "entry {from} is of another history, as this cluster's log ends at entry {newest}"
+            )));
+        }
+    }
+    node.settings().cluster().borrow().lost(from).map_or(Ok(()), |why| Err(gone(why)))
 }
 
 async fn begin(
@@ -106,15 +126,16 @@ async fn begin(
     let name = common::database_name(params)?;
     let node = api.node.clone();
     let has_feed = node.context().fed.get().is_some_and(|fed| fed.has(&name));
-    let Some(feeds) = api.feeds.clone().filter(|_| has_feed) else {
+    let feeds = api.feeds.clone();
+    if !has_feed {
         return Err(Refused(
             StatusCode::CONFLICT,
             format!(
-                "this node keeps no feed of {name}: start it with --changes {name}; or add to=now for the changes up to now, from \
+                "this node keeps no feed of {name}: start it with --changes {name}, or use `quire config set changes`; or add to=now for the changes up to now, from \
                  the archive"
             ),
         ));
-    };
+    }
     if params.get("key").is_some() {
         return Err("key: needs to=now, as it is looked for in the archive".into());
     }
@@ -123,6 +144,9 @@ async fn begin(
     };
     let from = params.get("from").map(index).transpose()?;
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).and_then(|id| id.parse().ok());
+    if let Some(from) = from.max(last) {
+        check_position(&node, from).await?;
+    }
     let now = node.taken();
     let missing = || format!("there is no database {name}");
     let id = catalog::find(&node, &name).await?.ok_or_else(missing)?;

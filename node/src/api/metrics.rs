@@ -147,6 +147,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "How long the oldest transaction of the last upload had waited, or one waits now.",
             archive.delay_ms as f64 / 1000.0,
         ),
+        gauge(
+            "quire_archive_complete_timestamp_seconds",
+            "The archive has all that was committed before this time, since 1970; 0 if that is unknown.",
+            number(archive.complete_until) / 1000.0,
+        ),
         gauge("quire_archive_size_bytes", "Size of the archive.", archive.size as f64),
         gauge(
             "quire_archive_oldest_timestamp_seconds",
@@ -240,7 +245,9 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     each("quire_db_transfer_total_pages", "Pages to be received.", &|db| {
         db.transfer.map(|transfer| transfer.total as f64)
     });
-    all.extend(feeds.iter().flat_map(|feeds| changes(node, feeds)));
+    if node.context().fed.get().is_some() {
+        all.extend(changes(node, feeds));
+    }
     let stats = sql.stats();
     let count = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed) as f64;
     all.push(histogram(

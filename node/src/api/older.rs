@@ -42,7 +42,7 @@ pub(super) struct ArchivedChanges {
 
 impl ArchivedChanges {
     async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, String> {
-        if api.node.config().archive.is_none() {
+        if api.node.archive().url().is_none() {
             return Err(String::new());
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");

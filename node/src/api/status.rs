@@ -68,6 +68,9 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line("log", Some(why));
     }
     line("store", (!node.is_ready()).then(|| "is reading the log again".to_owned()));
+    if let Some(what) = node.restoring.borrow().clone() {
+        line("restore", Some(what));
+    }
     for (name, why) in node.registry().faults() {
         line(&format!("database {name}"), Some(why));
     }
@@ -81,7 +84,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line("disk", Some(why));
     }
     // The node still serves, so a load balancer must not remove it, and all others with the same problem.
-    if node.config().archive.is_some() {
+    if node.archive().url().is_some() {
         let fault = node.archive().fault();
         lines.push(fault.map_or("[+]archive ok".to_owned(), |why| format!("[!]archive {why}")));
     }
@@ -184,7 +187,11 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             },
             "disk_full": node.disk_full(),
             "archive": node.archive().status(),
-            "changes": feeds.as_ref().map(|feeds| feeds.status(node.registry())),
+            "changes": node.context().fed.get().map(|_| feeds.status(node.registry())),
+            "settings": node.settings().values(),
+            "ignored_flags": node.settings().ignored(),
+            "epochs": node.settings().cluster().borrow().epochs,
+            "restoring": *node.restoring.borrow(),
             "arriving": arriving,
             "awaited": awaited,
             "databases": databases,

@@ -202,6 +202,9 @@ impl Chain {
 
 /// The name and size of a file.
 pub(crate) async fn header(folder: &Folder, file: &File) -> Result<ltx::Header, ArchiveError> {
+    if file.size < ltx::HEADER_SIZE as u64 {
+        return Err(damaged(&folder.name(file), format!("it has only {} bytes", file.size)));
+    }
     let bytes = folder.range(file, 0..ltx::HEADER_SIZE as u64).await?;
     ltx::Header::decode(&bytes).map_err(|why| damaged(&folder.name(file), why))
 }

@@ -26,8 +26,10 @@ pub(crate) struct LastNode<'a> {
 /// This node, if it has an archive and no other node will upload to it.
 pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<LastNode<'_>> {
     // A node whose log has failed ends at once.
-    let takes_part = node.raft_status().running.is_ok() && node.leadership().removed().is_none();
-    if node.config().archive.is_none() || !takes_part {
+    let status = node.raft_status();
+    let takes_part =
+        status.running.is_ok() && !status.voters.is_empty() && node.leadership().removed().is_none();
+    if node.archive().url().is_none() || !takes_part {
         return None;
     }
     if !node.is_ready() {

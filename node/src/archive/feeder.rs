@@ -11,10 +11,10 @@ mod whole;
 use super::chain::header;
 use super::compact;
 use super::cursor::{Cursor, Effect};
-use super::store::{Archive, ArchiveHead, abort_unfinished};
+use super::store::{Archive, ArchiveHead, REFRESH, abort_unfinished};
 use super::survey::Survey;
 use super::upload::{Batch, upload_end};
-use super::{ArchiveError, journal};
+use super::{ArchiveError, journal, lineage};
 use crate::cluster::{self, PeerRequest, PeerResponse};
 use crate::core::command::{Command, DbId, date_of};
 use crate::node::Node;
@@ -25,7 +25,7 @@ use quire_vfs::format::transaction::Transaction;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 use uploads::{UploadQueue, Uploaded};
@@ -46,9 +46,57 @@ const CLEAR: Duration = Duration::from_secs(300);
 /// How often the feeder looks for new entries.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Keeps the archive complete for as long as the node runs. A store that is away when the node starts may come back.
-pub(crate) async fn run(node: Arc<Node>, url: String) {
+/// Keeps the cluster's archive complete for as long as the node runs, whichever archive the settings name.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut settings = node.settings().watch();
+    let mut superseding = BTreeMap::<String, JoinHandle<()>>::new();
+    loop {
+        let url = node.archive().url();
+        let switched = async {
+            let switched = settings.wait_for(|shared| shared.archive != url).await;
+            switched.map(|shared| shared.archive.clone())
+        };
+        tokio::select! {
+            () = maintain(node.clone(), url.clone().unwrap_or_default()), if url.is_some() => return,
+            switched = switched => match switched {
+                Ok(next) => {
+                    // The cluster may return to an archive.
+                    next.iter().filter_map(|next| superseding.remove(next)).for_each(|task| task.abort());
+                    if let Some(url) = url {
+                        let task = tokio::spawn(supersede(node.clone(), url.clone(), next.clone().unwrap_or_default()));
+                        superseding.insert(url, task);
+                    }
+                    node.archive().reset(next);
+                }
+                Err(_) => return,
+            },
+        }
+    }
+}
+
+/// Notes in a former archive that it is out of date, as soon as it can be reached.
+async fn supersede(node: Arc<Node>, url: String, successor: String) {
+    loop {
+        let ours = url.clone();
+        let noted = async {
+            let archive = spawn_blocking(move || Archive::open(&ours, false)).await??;
+            lineage::supersede(&node, &archive, &successor).await
+        };
+        match noted.await {
+            Ok(()) | Err(ArchiveError::Away(_)) => return,
+            Err(why) => {
+                warn!("the former archive {url} can't be marked as out of date; don't restore it: {why}")
+            }
+        }
+        sleep(CLEAR).await;
+    }
+}
+
+/// Keeps one archive complete, until the node stops. A store that is away when the node starts may come back.
+async fn maintain(node: Arc<Node>, url: String) {
     node.wait_ready().await;
+    // Until then, the node may still restore the archive, or get another one from the cluster.
+    let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
     let mut pause = PAUSE.0;
     loop {
         let (began, ending) = (Instant::now(), node.archive().ending());
@@ -163,10 +211,27 @@ async fn clear(node: &Node, archive: &Archive) {
 
 /// Reads the archive's own record. Fails if it existed before and is missing now.
 fn look_at(node: &Node, head: Option<&ArchiveHead>) -> Result<(), ArchiveError> {
+    audit(node, head.unwrap_or(&ArchiveHead::default()));
     match node.archive().found(head.map(|head| head.index)) {
         true => Ok(()),
         false => Err(ArchiveError::Gone),
     }
+}
+
+/// Compares the archive's record with the heads of the databases.
+fn audit(node: &Node, record: &ArchiveHead) {
+    let archived = |id: u64| record.databases.get(&id).map_or(0, |archived| archived.last).max(id);
+    let lasts: Vec<_> =
+        node.context().heads().table().heads.iter().map(|(id, head)| (*id, head.last)).collect();
+    let missing = lasts.into_iter().filter(|(id, last)| *last > archived(id.0));
+    let missing =
+        missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
+    let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(INTERVAL.1);
+    node.archive().update(|status| {
+        status.complete_until = record.time.filter(|_| record.open.is_empty());
+        // A commit waits for its upload, for the record, and for this node's next read.
+        status.audit(archived, missing, 2 * REFRESH + 3 * interval);
+    });
 }
 
 /// Reads the progress from the archive and the leader, as long as another node leads.
@@ -184,6 +249,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
             node.archive().update(|status| status.hears(leader, told));
         }
         let head = archive.head().await?;
+        head.iter().try_for_each(|head| lineage::check_record(node, head))?;
         look_at(node, head.as_ref())?;
         let index = head.as_ref().map(|head| head.index);
         node.archive().update(|status| {
@@ -209,7 +275,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
 
 fn interval(node: &Node, archive: &Archive) -> Duration {
     let usual = if archive.is_directory() { INTERVAL.0 } else { INTERVAL.1 };
-    node.config().archive_interval.unwrap_or(usual)
+    node.settings().get(|shared| shared.archive_interval).unwrap_or(usual)
 }
 
 /// The leader's report on its uploads, if it answers. Earlier versions don't.
@@ -229,11 +295,15 @@ async fn feed(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError>
         // The archive may have entries that this node doesn't know to be committed yet.
         return Ok(true);
     }
+    // After a recovery, the new epoch comes first.
+    let recovered = node.raft().recovered_at();
+    let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
     node.archive().takes_over(node.taken());
     let mut feeder = Feeder::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
     while feeds(node) {
         let ending = node.archive().ending();
+        feeder.interval = interval(node, archive);
         feeder.read().await?;
         let due = feeder.begin_uploads(|_| ending != Ending::No);
         feeder.keep_house().await?;
@@ -382,6 +452,8 @@ impl<'a> Feeder<'a> {
         match archive.head().await? {
             None => {
                 look_at(node, None)?;
+                // It may have files without a record.
+                lineage::prove_files(node, archive).await?;
                 // A log that was never purged has everything.
                 let is_whole = node.raft().term_at(0).is_some();
                 if is_whole {
@@ -399,19 +471,18 @@ impl<'a> Feeder<'a> {
                 }
             }
             Some(head) => {
-                feeder.written = Some(head.clone());
-                if head.cluster != node.cluster_id() {
-                    return Err(ArchiveError::Node(
-                        "it belongs to another cluster; give --archive a URL that nothing else uses".into(),
-                    ));
+                lineage::prove(node, archive, &head).await?;
+                // At once, so that a previous writer stops.
+                let mut claimed = head.clone();
+                claimed.claim(node.settings().cluster().borrow().epochs.clone(), lineage::writer(node));
+                if claimed.without_times() == head.without_times() {
+                    claimed.clone_from(&head);
+                } else if archive.head().await?.as_ref() == Some(&head) {
+                    archive.set_head(&claimed, false).await?;
+                } else {
+                    return Err(ArchiveError::Changed);
                 }
-                let term = node.raft().term_at(head.index);
-                if node.taken() < head.index || term.is_some_and(|term| term != head.term) {
-                    return Err(ArchiveError::Node(format!(
-                        "it has transactions that this cluster has lost, up to entry {}: keep it, and give --archive a new URL",
-                        head.index
-                    )));
-                }
+                feeder.written = Some(claimed);
                 look_at(node, Some(&head))?;
                 feeder.next = head.index + 1;
                 for (id, archived) in head.databases {
@@ -544,7 +615,7 @@ impl<'a> Feeder<'a> {
                 self.chains.remove(&database);
                 self.delayed.remove(&database);
             }
-            Command::Barrier { .. } | Command::Verify { .. } => {}
+            Command::Configure(_) | Command::Barrier { .. } | Command::Verify { .. } => {}
         }
         Ok(())
     }

@@ -18,6 +18,8 @@
 //! | `ltx`, `journal`, `reader` | the two kinds of files |
 //! | `cursor` | follows a database's commits through the log |
 //! | `feeder`, `upload` | have the leader upload what is new |
+//! | `lineage` | proves that the archive has this cluster's history |
+//! | `bootstrap` | starts a new cluster from the archive |
 //! | `ending` | has the last node to stop upload what is left |
 //! | `chain`, `locate` | which files lead to a state, and which state a moment means |
 //! | `summary`, `survey` | what could be restored, and whether what was uploaded is still there |
@@ -30,6 +32,7 @@
 //! | `changes`, `replay`, `written`, `images` | the rows that each transaction has changed |
 //! | `last` | where the last transactions begin |
 
+pub(crate) mod bootstrap;
 pub mod chain;
 pub mod changes;
 mod client;
@@ -44,6 +47,7 @@ pub(crate) mod feeder;
 pub(crate) mod images;
 pub mod journal;
 mod last;
+mod lineage;
 mod listing;
 pub mod locate;
 pub(crate) mod log;
@@ -105,6 +109,9 @@ pub enum ArchiveError {
     Io { path: PathBuf, error: std::io::Error },
     #[error("there is no directory {}: mount its disk, or correct the archive's URL", .0.display())]
     Away(PathBuf),
+    /// The archive has another history than the cluster.
+    #[error("{0}")]
+    History(String),
     /// This node can't read its own database or log.
     #[error("{0}")]
     Node(String),

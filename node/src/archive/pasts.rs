@@ -10,9 +10,10 @@ use super::past::Past;
 use super::store::{Archive, Folder};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
 use crate::core::lock::lock;
+use crate::core::settings::EPOCH_SPAN;
 use crate::node::{Node, confirmed};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -28,30 +29,31 @@ const KEPT: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Pasts {
-    url: Option<String>,
-    /// Opened when a state is first asked for.
-    archive: OnceLock<Archive>,
+    /// The archive and its URL. It is opened when a state is first asked for.
+    archive: Mutex<Option<(String, Archive)>>,
     /// Recently requested states.
     recent: Mutex<VecDeque<(String, Moment, Arc<Past>)>>,
 }
 
 impl Pasts {
-    /// The past states in the node's archive, if it has one.
-    pub(crate) fn new(node: &Node) -> Pasts {
-        Pasts { url: node.config().archive.clone(), ..Pasts::default() }
-    }
-
     /// The archive, opened on a thread of its own: a directory on a disk that doesn't answer blocks it.
-    async fn archive(&self, patience: Duration) -> Result<&Archive, ArchiveError> {
-        if let Some(archive) = self.archive.get() {
-            return Ok(archive);
+    async fn archive(&self, node: &Node, patience: Duration) -> Result<Archive, ArchiveError> {
+        let missing = || {
+            ArchiveError::Missing(
+                "this node knows no archive; start it with --archive, or use `quire config set archive URL`"
+                    .into(),
+            )
+        };
+        let url = node.archive().url().ok_or_else(missing)?;
+        if let Some((_, archive)) = lock(&self.archive).as_ref().filter(|(opened, _)| *opened == url) {
+            return Ok(archive.clone());
         }
-        let missing = || ArchiveError::Missing("this node knows no archive; start it with --archive".into());
-        let url = self.url.clone().ok_or_else(missing)?;
-        let silent = format!("{url} doesn't answer");
-        let opening = timeout(patience, spawn_blocking(move || Archive::open(&url, false)));
+        let (silent, ours) = (format!("{url} doesn't answer"), url.clone());
+        let opening = timeout(patience, spawn_blocking(move || Archive::open(&ours, false)));
         let archive = opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::Late(silent))??;
-        Ok(self.archive.get_or_init(|| archive))
+        lock(&self.recent).clear();
+        *lock(&self.archive) = Some((url, archive.clone()));
+        Ok(archive)
     }
 
     /// The state of a database at a moment, with everything that was committed before.
@@ -62,7 +64,7 @@ impl Pasts {
         moment: Moment,
         patience: Duration,
     ) -> Result<Arc<Past>, ArchiveError> {
-        let folder = self.archive(patience).await?.of(database);
+        let folder = self.archive(node, patience).await?.of(database);
         let moment = resolve(node, moment)?;
         let known = |(name, at, _): &&(String, Moment, Arc<Past>)| name == database && *at == moment;
         if let Some((_, _, past)) = lock(&self.recent).iter().find(known) {
@@ -104,9 +106,17 @@ impl Pasts {
         last: Option<usize>,
         patience: Duration,
     ) -> Result<Changes, ArchiveError> {
-        let (folder, deadline) = (self.archive(patience).await?.of(database), Instant::now() + patience);
+        let (folder, deadline) =
+            (self.archive(node, patience).await?.of(database), Instant::now() + patience);
         let from = resolve(node, from)?;
         let through = through(node, &folder, to, deadline).await?;
+        if let (Moment::Entry(index), None) = (from, last) {
+            // A reader that continues from there into the next epoch may keep rows that the cluster has lost.
+            let cluster = node.settings().cluster().borrow().clone();
+            if let Some(why) = cluster.lost(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN) {
+                return Err(ArchiveError::Missing(why));
+            }
+        }
         let from = match last {
             Some(last) => Moment::Entry(Box::pin(before_last(&folder, last, through)).await?),
             None => from,

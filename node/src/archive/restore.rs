@@ -38,7 +38,7 @@ pub struct Restored {
     pub index: u64,
     /// When that was committed, in milliseconds since 1970.
     pub time: u64,
-    page_size: PageSize,
+    pub(super) page_size: PageSize,
     pages: u32,
     /// The checksum of the whole database, which the file was checked against.
     pub checksum: DbChecksum,

@@ -8,6 +8,8 @@ use super::listing::{Listing, is_passing};
 use super::outbox::{Outbox, Sending};
 use super::unfinished::{OpenUpload, OpenUploads};
 use super::{ArchiveError, HEAD, damaged, moment};
+use crate::config::shared::{URL_HELP, archive_url};
+use crate::core::settings::Epoch;
 use bytes::Bytes;
 use chrono::DateTime;
 use object_store::local::LocalFileSystem;
@@ -29,8 +31,12 @@ use url::Url;
 const REQUEST: Duration = Duration::from_secs(100);
 /// The directory of notes about running uploads, in a node's data directory.
 const UNFINISHED: &str = "uploads";
-/// Of the archive's own record.
+/// Of the archive's own record: without epochs, and with them.
 pub(crate) const VERSION: u32 = 1;
+const VERSION_WITH_EPOCHS: u32 = 2;
+/// The record is rewritten after this time even without commits, as it has the time up to which everything is
+/// archived, and renews its writer's lease.
+pub(super) const REFRESH: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct Archive {
@@ -73,6 +79,36 @@ pub(crate) struct ArchiveHead {
     /// How often the leader uploads, in milliseconds.
     #[serde(default)]
     pub(crate) interval: u64,
+    /// The history that it has, oldest epoch first. Empty in version 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) epochs: Vec<Epoch>,
+    /// `None` in version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) writer: Option<ArchiveWriter>,
+    /// Set once the cluster has left it: the URL of the next archive, or "" if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) successor: Option<String>,
+}
+
+/// The process that last wrote the record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchiveWriter {
+    pub(crate) node: u64,
+    pub(crate) host: String,
+    /// Equal only for processes that can't run at the same time.
+    pub(crate) instance: String,
+    /// The number of voters in its cluster.
+    pub(crate) voters: usize,
+    /// When it wrote the record, in milliseconds since 1970.
+    pub(crate) time: u64,
+    /// Whether it was stopping then.
+    pub(crate) stopped: bool,
+}
+
+impl std::fmt::Display for ArchiveWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {} on {}", self.node, self.host.escape_debug())
+    }
 }
 
 /// The archived part of a database.
@@ -84,6 +120,30 @@ pub(crate) struct Archived {
 }
 
 impl ArchiveHead {
+    /// Names its history and its writer. A cluster without epochs may have members that read only version 1.
+    pub(crate) fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
+        self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
+        self.writer = (!epochs.is_empty()).then_some(writer);
+        (self.epochs, self.successor) = (epochs, None);
+    }
+
+    /// The same without the times that each write renews.
+    pub(crate) fn without_times(&self) -> ArchiveHead {
+        let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });
+        ArchiveHead { time: None, writer, ..self.clone() }
+    }
+
+    /// A running writer rewrites the record well within this time.
+    pub(crate) fn lease(&self) -> Duration {
+        2 * (REFRESH + Duration::from_millis(self.interval))
+    }
+
+    /// When its writer counts as gone, in milliseconds since 1970.
+    pub(crate) fn lease_end(&self) -> u64 {
+        let written = self.writer.as_ref().map(|writer| writer.time).or(self.time);
+        written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
+    }
+
     /// The last archived entry of the newest database with a name; all 1s if its present state isn't archived
     /// yet.
     pub(crate) fn last_of(&self, database: &str) -> u64 {
@@ -94,19 +154,18 @@ impl ArchiveHead {
 }
 
 impl Archive {
-    /// Opens the archive that a URL names: `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. A directory is
+    /// Opens the archive that a URL names: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. A directory is
     /// created if it `may_begin` there.
     pub fn open(text: &str, may_begin: bool) -> Result<Archive, ArchiveError> {
+        let text = &archive_url(text);
         let bad = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
-        const HELP: &str =
-            "give file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
-        let url = Url::parse(text).map_err(|error| bad(format!("{error}; {HELP}")))?;
+        let url = Url::parse(text).map_err(|error| bad(format!("{error}; {URL_HELP}")))?;
         // The client of the stores uses the process's default provider, which may exist already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| bad(HELP.to_owned()))?;
+        let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| bad(URL_HELP.to_owned()))?;
         let failed = |error: object_store::Error| bad(error.to_string());
         if scheme == ObjectStoreScheme::Local {
-            let path = url.to_file_path().map_err(|()| bad(HELP.to_owned()))?;
+            let path = url.to_file_path().map_err(|()| bad(URL_HELP.to_owned()))?;
             let found = if may_begin { std::fs::create_dir_all(&path) } else { path.metadata().map(drop) };
             found.map_err(|error| match error.kind() {
                 ErrorKind::NotFound => ArchiveError::Away(path.clone()),
@@ -117,7 +176,7 @@ impl Archive {
             return Ok(Archive { store, place, root: Path::default(), dialect: Dialect::File });
         }
         let client = StoreClient::open(&scheme, text).map_err(failed)?;
-        Ok(Archive::new(text, client.ok_or_else(|| bad(HELP.to_owned()))?, root))
+        Ok(Archive::new(text, client.ok_or_else(|| bad(URL_HELP.to_owned()))?, root))
     }
 
     fn new(url: &str, client: StoreClient, root: Path) -> Archive {
@@ -276,8 +335,9 @@ impl Archive {
         };
         let head: ArchiveHead =
             serde_json::from_slice(&bytes).map_err(|error| damaged(&path, error.to_string()))?;
-        if head.version != VERSION {
-            let reason = format!("it has version {}, and this build reads {VERSION}", head.version);
+        if ![VERSION, VERSION_WITH_EPOCHS].contains(&head.version) {
+            let reason =
+                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", head.version);
             return Err(damaged(&path, reason));
         }
         Ok(Some(head))

@@ -2,13 +2,13 @@
 
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File, cover, header, records};
+use super::lineage::newest_file;
 use super::locate::{ArchivedState, History, attempt, next_state};
 use super::moment::{Moment, now};
 use super::store::{Archive, Folder};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A running node rewrites the archive's record more often than this, in milliseconds.
-const FED: u64 = 60_000;
 /// How much longer than the interval the archive may take to have a new transaction.
 const LATE: Duration = Duration::from_secs(40);
 /// Entries up to this far ahead may come soon.
@@ -58,13 +58,39 @@ async fn summarize(folder: &Folder) -> Result<Option<Summary>, ArchiveError> {
     }))
 }
 
+impl Archive {
+    /// The names of all databases with files, and of those that the record names although their files are missing.
+    pub async fn expected(&self) -> Result<Vec<String>, ArchiveError> {
+        let head = self.head().await?.unwrap_or_default();
+        let recorded = head.databases.into_values().filter(|it| it.last > 0).map(|it| it.name);
+        let all = recorded.chain(head.open.into_values()).chain(self.databases().await?);
+        Ok(all
+            .filter(|name| crate::core::name::check(name).is_ok())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect())
+    }
+
+    /// The databases of the newest state.
+    pub(super) async fn existing(&self) -> Result<Vec<String>, ArchiveError> {
+        let mut found = Vec::new();
+        for name in self.expected().await? {
+            if existed(&self.of(&name), Moment::Newest).await? {
+                found.push(name);
+            }
+        }
+        Ok(found)
+    }
+}
+
 /// Whether a database with this name existed at a moment. For past moments, the archive can't exclude that it
 /// was dropped by then.
 pub async fn existed(folder: &Folder, moment: Moment) -> Result<bool, ArchiveError> {
-    if moment == Moment::Newest
-        && let Some(head) = folder.archive.head().await?
-    {
-        return Ok(head.last_of(&folder.database) > 0);
+    if moment == Moment::Newest {
+        // Read first: the files may be newer than the record, and have a database's creation or its end.
+        let head = folder.archive.head().await?.unwrap_or_default();
+        let last = newest_file(&folder.list().await?).filter(|file| file.max > head.index);
+        return Ok(last.map_or(head.last_of(&folder.database) > 0, |file| !file.is_end()));
     }
     match History::look_up(folder, moment, false).await {
         Err(ArchiveError::Missing(_) | ArchiveError::Empty(_)) => Ok(false),
@@ -78,7 +104,7 @@ pub async fn existed(folder: &Folder, moment: Moment) -> Result<bool, ArchiveErr
 /// moment is wrong.
 pub async fn patience(archive: &Archive, moment: Moment) -> Result<Option<Duration>, ArchiveError> {
     let Some(head) = archive.head().await? else { return Ok(None) };
-    let is_fed = head.time.is_some_and(|time| time + FED + 2 * head.interval > now());
+    let is_fed = head.lease_end() > now();
     let is_near = is_fed && !matches!(moment, Moment::Entry(index) if index > head.index + NEAR);
     Ok(is_near.then(|| LATE + Duration::from_millis(2 * head.interval)))
 }

@@ -2,9 +2,10 @@
 //! ones to merge or remove.
 
 use super::ArchiveError;
-use super::chain::ArchiveFiles;
+use super::chain::{ArchiveFiles, File};
 use super::compact;
 use super::expire::{Limit, needs_whole};
+use super::lineage::newest_file;
 use super::locate::next_state;
 use super::store::Archive;
 use super::summary::holes;
@@ -21,6 +22,8 @@ pub(super) struct Survey {
     pub(super) untidy: VecDeque<String>,
     /// Other databases, unless the archive records that they were dropped.
     pub(super) unknown: Vec<String>,
+    /// The newest file of each requested database that has a later one than expected.
+    pub(super) ahead: Vec<(String, File)>,
 }
 
 /// The result for one database.
@@ -34,6 +37,8 @@ pub(super) struct Surveyed {
     pub(super) holes: usize,
     /// Whether it has to be uploaded with all pages again.
     pub(super) needs_whole: bool,
+    /// The entry of its newest file with all pages.
+    pub(super) base: u64,
 }
 
 impl Surveyed {
@@ -43,6 +48,7 @@ impl Surveyed {
             has_pages: files.newest_pages() >= Some(last),
             holes: holes(files, last).len(),
             needs_whole: needs_whole(files, limit),
+            base: files.ltx.iter().rfind(|file| file.is_first()).map_or(0, |file| file.max),
         }
     }
 }
@@ -56,10 +62,11 @@ pub(super) async fn survey(
     let mut found = Survey::default();
     found.databases.extend(expected.keys().map(|name| (name.clone(), Surveyed::default())));
     let mut first = None::<(u64, String, ArchiveFiles)>;
-    let (mut untidy, mut unknown) = (VecDeque::new(), Vec::new());
+    let (mut untidy, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
     let take = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
             *found = Surveyed::of(&files, last, limit);
+            ahead.extend(newest_file(&files).filter(|file| file.max > last).map(|file| (name.clone(), file)));
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_end()) {
             unknown.push(name.clone());
         }
@@ -74,7 +81,7 @@ pub(super) async fn survey(
         }
     };
     found.size = archive.list_all(take).await?;
-    (found.untidy, found.unknown) = (untidy, unknown);
+    (found.untidy, found.unknown, found.ahead) = (untidy, unknown, ahead);
     // The directory's disk may have been unmounted or mounted during the listing.
     for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_whole) {
         archive.head().await?.ok_or(ArchiveError::Gone)?;

@@ -12,6 +12,7 @@ use crate::archive::restore::{RestoreProgress, Restored, restore as restore_to};
 use crate::archive::store::Archive;
 use crate::archive::summary::{existed, patience, summary};
 use crate::config::args::{ClientArgs, RestoreArgs};
+use crate::config::shared::archive_url;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -43,6 +44,7 @@ pub(super) struct Site {
 }
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
+    let url = &archive_url(url);
     // A restore to a file continues where it was interrupted; one into a cluster doesn't.
     let litter = if args.into { Litter::watch()? } else { Litter::default() };
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -53,7 +55,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     };
     let moment = moment.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
     let site = Site { runtime, archive, moment };
-    let all = || site.runtime.block_on(site.archive.databases());
+    let all = || site.runtime.block_on(site.archive.expected());
     if args.list {
         return site.print_states(&all()?, args.client.json);
     }
@@ -100,6 +102,32 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         println!("{name}: {bytes} bytes in {file}, as of entry {index} ({time}), checksum verified");
     }
     all_of(&failed)
+}
+
+/// Restores each of these databases as of its last entry, and returns what differs from its checksum there.
+pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<Vec<String>> {
+    let status = || Client::with(flags)?.get("/status?key=store.archive");
+    let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: Moment::Newest };
+    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, Moment::Newest));
+    let mut faults = Vec::new();
+    for &(name, last, checksum) in states {
+        let directory = tempfile::Builder::new().prefix("quire-verify-").tempdir()?;
+        site.moment = Moment::Entry(last);
+        match site.one(name, &directory.path().join("restored.db")) {
+            Ok(restored) if restored.checksum.to_string() == checksum => {}
+            Ok(Restored { checksum: found, .. }) => {
+                faults.push(format!(
+                    "{name} in the archive: its checksum at entry {last} is {found}, not {checksum}"
+                ));
+            }
+            Err(why) => faults.push(format!("{name} in the archive: {why:#}")),
+        }
+    }
+    // The uploader knows whether later states in it are the cluster's.
+    faults.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
+    Ok(faults)
 }
 
 fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {

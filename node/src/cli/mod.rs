@@ -28,6 +28,7 @@ mod progress;
 pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod run;
+mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
 pub(crate) mod tx;
@@ -79,10 +80,11 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let logging = || log::begin(&cli.log, cli.log_json);
     // The other commands have child processes to end first, or write to sockets that may be closed.
     let only_tells = |command: &CliCommand| {
-        use CliCommand::{Changes, Db, Inspect, Invite, Leader, Remove, Status, Tx, Verify};
+        use CliCommand::{Changes, Config, Db, Inspect, Invite, Leader, Remove, Status, Tx, Verify};
         matches!(
             command,
             Status(_)
+                | Config(_)
                 | Verify(_)
                 | Inspect(_)
                 | Db(_)
@@ -107,6 +109,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => unless_cut_off(demo::run(&args)),
         CliCommand::Status(args) => status::run(&args),
+        CliCommand::Config(args) => settings::run(&args),
         CliCommand::Verify(args) => verify::run(&args),
         CliCommand::Db(what) => db::run(&what),
         CliCommand::Changes(args) => changes::run(&args),

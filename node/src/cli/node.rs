@@ -25,6 +25,10 @@ pub(super) const PARENT: &str = "QUIRE_RUN_PID";
 pub(super) const STOP: Signal = Signal::SIGINT;
 /// State for the supervisor once the node has a leader, after `READY=1`.
 pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
+/// Prefix of a state that is a line for the user.
+pub(super) const STATUS: &str = "STATUS=";
+/// Shortest time between two such lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between two looks for a leader.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -43,6 +47,20 @@ async fn report(node: Arc<Node>) {
         tokio::time::sleep(POLL).await;
     }
     tell_supervisor(HAS_LEADER);
+}
+
+/// Reports the progress of a restore at the start, in the log and to the supervisor.
+async fn report_restore(node: Arc<Node>) {
+    let (mut restoring, mut told) = (node.restoring.subscribe(), None);
+    loop {
+        let next =
+            restoring.wait_for(|now| now.is_some() && *now != told).await.ok().and_then(|now| now.clone());
+        let Some(what) = next else { return };
+        info!("{what}");
+        tell_supervisor(format!("{STATUS}{what}").as_bytes());
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        told = Some(what);
+    }
 }
 
 /// Has the kernel signal this process when its parent ends.
@@ -109,6 +127,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let gate = start::open_gate(&node)?;
+    tokio::spawn(report_restore(node.clone()));
     let mut entering = Box::pin(start::enter_cluster(&node));
     let mut entered = false;
     let raft = node.raft().clone();

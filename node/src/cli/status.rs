@@ -38,6 +38,10 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         println!("{all}");
         return Ok(code);
     }
+    if let Some(what) = store["restoring"].as_str() {
+        println!("node {} has no cluster yet; {what}", text(&store["node_id"]));
+        return Ok(code);
+    }
     if let Some(why) = store["removed"].as_str() {
         println!("{why}");
     }
@@ -85,6 +89,10 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         println!("the log {why}");
     }
     faults.iter().for_each(|line| println!("{line}"));
+    for node in list(nodes) {
+        let ignored = list(&node["details"]["ignored_flags"]);
+        ignored.for_each(|line| println!("node {}: {}", text(&node["id"]), text(line)));
+    }
     kept_files(store, nodes).iter().for_each(|line| println!("{line}"));
     // Only the leader has the writers of all nodes.
     let leader = list(nodes).find(|node| node["leader"] == true);
@@ -177,7 +185,9 @@ fn archive_state(archive: &Value) -> Option<String> {
         0 => String::new(),
         holes => format!(", with {holes} gaps, which `quire restore --list` names"),
     };
-    Some(format!("archive {url}: {state}{since}{holes}"))
+    let until = archive["complete_until"].as_u64().map(|time| clock::rfc3339(time / 1000));
+    let until = until.map(|time| format!("; it has all commits before {time}")).unwrap_or_default();
+    Some(format!("archive {url}: {state}{since}{holes}{until}"))
 }
 
 /// A hint for two voters, as both are needed to write.

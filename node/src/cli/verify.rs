@@ -26,13 +26,31 @@ pub struct Report {
 /// Prints the verification. Fails unless all replicas are identical.
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
-    let report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
+    let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
+    if args.archive {
+        let faults = super::archive::verify(&args.client, &states(&report))?;
+        report.identical &= faults.is_empty();
+        report.faults.extend(faults);
+    }
     if args.client.json {
         println!("{}", json!(report));
     } else {
         print(&report);
+        if args.archive && report.identical {
+            println!("the archive restores the same");
+        }
     }
     Ok(if report.identical { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The name, last entry and checksum of each database that was ever written.
+fn states(report: &Report) -> Vec<(&str, u64, &str)> {
+    let states = report.databases.iter().filter_map(|(name, found)| {
+        let entry =
+            found.iter().find(|entry| entry["error"].is_null() && entry["last_index"] != entry["id"])?;
+        Some((name.as_str(), entry["last_index"].as_u64()?, entry["checksum"].as_str()?))
+    });
+    states.collect()
 }
 
 /// Runs a verification over all nodes of the cluster that the node at `address` belongs to.

@@ -6,7 +6,7 @@ use crate::node::Node;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quire_raft::{Peer, RequestError};
+use quire_raft::{NodeId, Peer, RequestError};
 use quire_vfs::fault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -156,7 +156,7 @@ async fn ask_one_to_join(
 
 /// Starts a cluster with the nodes at `addresses`, once `expect` of them (this one included) have met, and
 /// none belongs to a cluster. The node with the lowest id starts the cluster. If one belongs to a cluster,
-/// this node joins that.
+/// this node joins that. `start` starts it, with these voters and the archive that any of them has.
 ///
 /// Voters of a first membership have votes and empty logs. So each is admitted before there is one, and only when none
 /// of the others has a cluster: a node whose disk was lost finds one that has, and is on its way to join then. And who
@@ -166,10 +166,12 @@ pub async fn bootstrap(
     addresses: &[String],
     expect: usize,
     voter: bool,
+    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut complaint = Instant::now();
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
+        let mut archives = BTreeSet::from_iter(node.archive().url());
         let (mut exists, mut all_admitted) = (false, node.raft().is_admitted());
         let all = join_all(addresses.iter().map(|name| resolve(name))).await;
         let all: BTreeSet<_> = all.into_iter().flatten().collect();
@@ -182,12 +184,21 @@ pub async fn bootstrap(
         }
         for address in &all {
             match ask_address(node, address, &PeerRequest::Hello, ATTEMPT).await {
-                Ok(PeerResponse::Hello { node_id, initialized, raft_addr, http_addr, admitted, .. }) => {
+                Ok(PeerResponse::Hello {
+                    node_id,
+                    initialized,
+                    raft_addr,
+                    http_addr,
+                    admitted,
+                    archive,
+                    ..
+                }) => {
                     if node_id == node.id() && raft_addr != node.peer.raft_addr {
                         return Err(format!("another node, at {raft_addr}, has the node id {node_id}, too"));
                     }
                     exists |= initialized && node_id != node.id();
                     all_admitted &= admitted.unwrap_or(true);
+                    archives.extend(archive);
                     met.insert(node_id, Peer { raft_addr, http_addr });
                 }
                 // A node that is starting answers so, and is asked again in a moment.
@@ -218,7 +229,12 @@ pub async fn bootstrap(
         }
         if met.len() >= expect && all_admitted && met.keys().next() == Some(&node.id()) {
             info!(nodes = ?met.keys().collect::<Vec<_>>(), "starting a cluster");
-            return node.raft().initialize(met).await.map_err(|error| error.to_string());
+            if archives.len() > 1 {
+                return Err(format!(
+                    "the nodes have different archives, {archives:?}: give them the same --archive"
+                ));
+            }
+            return start(met, archives.pop_first()).await;
         }
         if complaint.elapsed() > COMPLAIN {
             let met: Vec<_> = met.keys().collect();

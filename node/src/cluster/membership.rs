@@ -2,6 +2,7 @@
 
 use super::client::{Attempts, LeaderError, attempt};
 use super::message::{PeerRequest, PeerResponse};
+use super::settings;
 use crate::node::Node;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus};
 use std::collections::BTreeSet;
@@ -14,7 +15,10 @@ use tracing::info;
 pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
     let raft = node.raft();
     check_newcomer(node, id, &peer).await?;
+    let no_first_setting = node.settings().first_entry.read().await;
+    settings::check_joining(node, &peer).await?;
     raft.add_learner(id, peer.clone(), node.config().catch_up).await?;
+    drop(no_first_setting);
     if voter && !raft.status().voters.contains(&id) {
         raft.promote(id).await?;
     }

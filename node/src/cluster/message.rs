@@ -1,5 +1,6 @@
 //! Requests between nodes, and their answers, in JSON that older versions can read.
 
+use crate::core::settings::SettingChange;
 use bytes::Bytes;
 use quire_raft::{Message, NodeId, RaftError};
 use quire_vfs::gate::proto::Refusal;
@@ -69,6 +70,10 @@ pub enum PeerRequest {
     },
     /// Gives up such a claim. For the leader; answered by an index without meaning.
     GiveUp { node_id: NodeId, session: u64, app: String },
+    /// Appends a change of the cluster's settings. For the leader; answered by the entry's index.
+    Configure(SettingChange),
+    /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
+    KnowsSettings,
     /// Asks whether the log has room to grow. For any node; answered by an index without meaning.
     HasRoom,
     /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
@@ -103,6 +108,9 @@ pub enum PeerResponse {
         /// Whether it is about to stop. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stopping: Option<bool>,
+        /// Its archive, if it has one. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        archive: Option<String>,
     },
     /// The request is done once the receiver has applied this entry.
     Index(u64),
@@ -158,6 +166,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::Configure(_) | PeerRequest::KnowsSettings => 4,
             PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
             PeerRequest::MayJoin { .. }
             | PeerRequest::Claim { .. }

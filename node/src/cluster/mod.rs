@@ -9,6 +9,7 @@
 //! | [`join`] | a node enters a cluster, or starts one with others |
 //! | [`membership`] | on the leader: members join, move and are removed; the lead is handed over |
 //! | [`catalog`] | databases of the whole cluster: created, opened, dropped, verified |
+//! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `clocks` | what time it is by the clocks of all voters |
@@ -30,6 +31,7 @@ pub(crate) mod outcome;
 pub(crate) mod parting;
 pub(crate) mod report;
 pub mod serve;
+pub(crate) mod settings;
 
 pub use client::LeaderError;
 pub(crate) use client::{ask, ask_leader, read_index};

@@ -42,6 +42,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         "disk_full": node.disk_full(),
         "removed": node.leadership().removed(),
         "archive": node.archive().status(),
+        "ignored_flags": node.settings().ignored(),
         "database_count": total,
         "databases": databases,
         "arriving": arriving,
@@ -51,7 +52,7 @@ pub(crate) fn progress(node: &Node) -> Value {
 
 /// Whether this node has applied what its log held at the start, and the log has all that the node had acknowledged.
 pub(crate) fn is_ready(node: &Node) -> bool {
-    node.is_ready() && node.raft().rolled_back().is_none()
+    node.is_ready() && node.raft().rolled_back().is_none() && node.restoring.borrow().is_none()
 }
 
 /// Databases that this node doesn't have yet, and the progress of their transfers.

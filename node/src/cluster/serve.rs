@@ -6,6 +6,7 @@ use super::membership;
 use super::message::{PeerRequest, PeerResponse};
 use super::parting;
 use super::report;
+use super::settings;
 use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::core::lease::Who;
@@ -51,6 +52,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 admitted: Some(node.raft().is_admitted()),
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
+                archive: node.archive().url(),
             });
         }
         PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {
@@ -75,6 +77,8 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             node.consensus().hand_over(to).await?;
             return Ok(PeerResponse::Index(0));
         }
+        PeerRequest::Configure(change) => return settings::serve(node, change).await,
+        PeerRequest::KnowsSettings => return Ok(PeerResponse::Index(0)),
         PeerRequest::HasRoom => {
             return node
                 .why_not_lead()

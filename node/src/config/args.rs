@@ -14,7 +14,7 @@ pub use bench::{
     BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat,
     BenchWritersArgs, DemoArgs, HostArgs,
 };
-pub use client::{ClientArgs, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
+pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
 pub use data::{BackupArgs, ChangesArgs, Db, DiffArgs, ImportArgs, Inspect, RestoreArgs};
 pub use node::{NodeArgs, RecoverArgs};
 pub use run::{ExtensionArgs, InviteArgs, Libc, RunArgs};
@@ -59,6 +59,9 @@ pub enum CliCommand {
     Demo(DemoArgs),
     /// Show a cluster's nodes and databases.
     Status(ClientArgs),
+    /// Show or change the settings that all nodes share.
+    #[command(subcommand)]
+    Config(ConfigAction),
     /// Check that all nodes hold the same databases.
     Verify(VerifyArgs),
     /// Create, drop, list, import or export databases.

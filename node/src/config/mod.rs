@@ -3,8 +3,10 @@
 #[allow(missing_docs, reason = "clap shows the documentation of each flag; the types only group them")]
 pub mod args;
 pub mod invitation;
+pub mod shared;
 
 use crate::config::args::NodeArgs;
+use crate::config::shared::{KEYS, SettingValues, SharedSettings, archive_url, check_url};
 use crate::core::lease::LeaseTimeouts;
 use crate::db::context::Settings;
 use crate::db::registry::Keep;
@@ -59,15 +61,13 @@ pub struct Config {
     pub https: Option<(PathBuf, PathBuf)>,
     pub http_allow_origin: Vec<String>,
     pub foreign_keys: bool,
-    pub archive: Option<String>,
-    /// Time between uploads to it; by default, that depends on the kind of archive.
-    pub archive_interval: Option<Duration>,
-    /// How long it keeps states; by default, for ever.
-    pub archive_keep: Option<Duration>,
-    /// Most bytes of log that are kept while it can't be reached.
+    /// The flags for settings of the whole cluster.
+    pub shared: SettingValues,
+    pub restore_from: Option<String>,
+    pub archive_takeover: bool,
+    /// Most bytes of log that are kept while the archive can't be reached.
     pub archive_log_bytes: u64,
     pub archive_stop: Duration,
-    pub changes: Vec<String>,
     /// Bytes of the feed that are kept.
     pub changes_bytes: u64,
 }
@@ -77,8 +77,6 @@ pub struct Config {
 pub struct Limits {
     /// How long an app may wait for a commit's outcome.
     pub commit_deadline: Duration,
-    /// The largest transaction, in bytes of pages.
-    pub max_transaction: u64,
     /// Bytes of pages in one message of an app, and so in one entry of the log.
     pub part_bytes: u32,
 }
@@ -90,6 +88,10 @@ pub enum ConfigError {
     Missing(&'static str),
     #[error("{flag}: {reason}")]
     Value { flag: &'static str, reason: String },
+    #[error("{flag} {url}: {reason}")]
+    Url { flag: &'static str, url: String, reason: String },
+    #[error("{0:?} is not a cluster setting; those are {keys}", keys = KEYS.join(", "))]
+    Key(String),
 }
 
 impl Config {
@@ -100,6 +102,16 @@ impl Config {
 
     /// Validates the user's settings.
     pub fn new(args: NodeArgs) -> Result<Config, ConfigError> {
+        let shared = shared_flags(&args);
+        let mut parsed = SharedSettings::default();
+        shared.iter().try_for_each(|(key, value)| parsed.set(key, value))?;
+        let restore_from = args.restore_from.as_deref().map(archive_url);
+        if let Some(url) = &restore_from {
+            check_url("--restore-from", url)?;
+            let reason =
+                "names the node's own archive, which --archive alone restores; a copy must not write to it";
+            ensure(parsed.archive != restore_from, "--restore-from", reason)?;
+        }
         let data_dir = args.data_dir.ok_or(ConfigError::Missing("--data-dir"))?;
         let node_id = args.node_id.ok_or(ConfigError::Missing("--node-id"))?;
         ensure(node_id != 0, "--node-id", "0 is no node id; ids begin at 1")?;
@@ -147,16 +159,12 @@ impl Config {
             ms.map(|ms| within(100..=3_600_000, flag, ms).map(Duration::from_millis)).transpose()
         };
         let lease_timeout = LeaseTimeouts {
-            progress: patience("--lease-timeout-ms", args.lease_timeout_ms)?,
+            progress: parsed.lease_timeout,
             silence: patience("--stopped-timeout-ms", args.stopped_timeout_ms)?
                 .unwrap_or(LeaseTimeouts::default().silence),
         };
         let most = within(1..=65_536, "--max-open-databases", args.max_open_databases.unwrap_or(256))?;
         let idle = within(100..=86_400_000, "--idle-timeout-ms", args.idle_timeout_ms.unwrap_or(300_000))?;
-        let max_transaction = match args.max_transaction_mib.unwrap_or(0) {
-            0 => u64::MAX,
-            mib => mib.saturating_mul(1 << 20),
-        };
         let part_kib = within(1..=32_768, "--part-kib", args.part_kib.unwrap_or(PART_BYTES >> 10))?;
         let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         let is_pair = args.http_cert.is_some() == args.http_key.is_some();
@@ -169,14 +177,6 @@ impl Config {
                  that somebody opens could write"
             );
             ensure(is_origin(site), "--http-allow-origin", reason)?;
-        }
-        let archive_interval = args
-            .archive_interval
-            .map(|seconds| within(1..=3600, "--archive-interval", seconds))
-            .transpose()?
-            .map(|seconds| Duration::from_secs(seconds.into()));
-        for name in args.changes.iter().filter(|name| *name != "*") {
-            crate::core::name::check(name).map_err(|why| bad("--changes", format!("{name:?}: {why}")))?;
         }
         let commit_deadline = Duration::from_millis(deadline);
         let mib = |flag, range, given: Option<u64>, default| {
@@ -200,7 +200,7 @@ impl Config {
             election_timeout,
             adapts,
             segment_bytes: mib("--log-segment-mib", 1..=1024, args.log_segment_mib, 16)?,
-            limits: Limits { commit_deadline, max_transaction, part_bytes: part_kib << 10 },
+            limits: Limits { commit_deadline, part_bytes: part_kib << 10 },
             databases: Settings {
                 checkpoint_bytes: mib("--checkpoint-mib", 1..=65_536, args.checkpoint_mib, 16)?,
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
@@ -215,15 +215,27 @@ impl Config {
             https: args.http_cert.zip(args.http_key),
             http_allow_origin,
             foreign_keys: args.foreign_keys,
-            archive: args.archive,
-            archive_interval,
-            archive_keep: args.archive_keep_days.map(|days| Duration::from_secs(86_400 * u64::from(days))),
+            shared,
+            restore_from,
+            archive_takeover: args.archive_takeover,
             archive_log_bytes: args.archive_log_mib.unwrap_or(4096) << 20,
             archive_stop: Duration::from_secs(args.archive_stop_s.unwrap_or(8).into()),
-            changes: args.changes,
             changes_bytes: mib("--changes-mib", 1..=1 << 30, args.changes_mib, 1024)?,
         })
     }
+}
+
+/// The flags for cluster settings, by key.
+fn shared_flags(args: &NodeArgs) -> SettingValues {
+    let values = [
+        args.archive.as_deref().map(archive_url),
+        args.archive_interval.map(|seconds| seconds.to_string()),
+        args.archive_keep_days.map(|days| days.to_string()),
+        (!args.changes.is_empty()).then(|| args.changes.join(",")),
+        args.lease_timeout_ms.map(|ms| ms.to_string()),
+        args.max_transaction_mib.map(|mib| mib.to_string()),
+    ];
+    KEYS.into_iter().zip(values).filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
 fn bad(flag: &'static str, reason: impl Into<String>) -> ConfigError {

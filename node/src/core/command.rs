@@ -20,10 +20,10 @@
 //!  48  a part                                     2  6 × 0
 //!                                                 8  u64     database id
 //!                                                16  [u8;16] transaction id
-//! drop a database
-//!   0  u8   kind, 7
-//!   1  u8   version, 1
-//!   2  6 × 0
+//! drop a database                               change a setting
+//!   0  u8   kind, 7                               0  u8      kind, 8
+//!   1  u8   version, 1                            1  u8      version, 1
+//!   2  6 × 0                                      2  JSON without spaces (`settings.rs`)
 //!   8  u64  database id
 //! ```
 //!
@@ -34,6 +34,7 @@
 //! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
 //! there, and don't read it.
 
+use super::settings::SettingChange;
 use bytes::{Bytes, BytesMut};
 use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
@@ -105,6 +106,7 @@ pub enum Command {
     DropDatabase {
         database: DbId,
     },
+    Configure(SettingChange),
     /// Changes nothing. When it is applied, so is everything before it.
     Barrier {
         /// Tells barriers apart.
@@ -161,6 +163,10 @@ impl Command {
             Command::DropDatabase { database } => {
                 out.extend_from_slice(&[7, VERSION, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&database.0.to_le_bytes());
+            }
+            Command::Configure(change) => {
+                out.extend_from_slice(&[8, VERSION]);
+                out.extend_from_slice(&serde_json::to_vec(change).unwrap_or_default());
             }
             Command::Barrier { nonce } => {
                 out.extend_from_slice(&[3, VERSION, 0, 0, 0, 0, 0, 0]);
@@ -244,6 +250,15 @@ impl Command {
                 exactly(16)?;
                 Ok(Command::DropDatabase { database: DbId(word(8)?) })
             }
+            8 => {
+                let change = serde_json::from_slice(&bytes[2..]).map_err(|why| err(2, why.to_string()))?;
+                let command = Command::Configure(change);
+                if command.encode() == bytes {
+                    Ok(command)
+                } else {
+                    Err(err(2, "the JSON is not canonical".into()))
+                }
+            }
             _ => Err(err(0, format!("unknown kind {kind}"))),
         }
     }
@@ -294,6 +309,7 @@ pub fn describe(head: &[u8]) -> Option<String> {
         2 => Some("create database".into()),
         3 => Some("barrier".into()),
         4 => Some("verify".into()),
+        8 => Some("change a setting".into()),
         7 => Some(format!("drop database {}", word(8)?)),
         6 => Some(format!("void transaction {}, database {}", id(16)?, word(8)?)),
         _ => None,
@@ -334,6 +350,8 @@ mod tests {
             "[a-z][a-z0-9_]{0,20}"
                 .prop_map(|name| Command::CreateDatabase { name, page_size: PageSize::DEFAULT }),
             any::<u64>().prop_map(|id| Command::DropDatabase { database: DbId(id) }),
+            any::<(String, Option<String>)>()
+                .prop_map(|(key, value)| Command::Configure(SettingChange::Set { key, value })),
             any::<u64>().prop_map(|nonce| Command::Barrier { nonce }),
             any::<(bool, bool, u64)>().prop_map(|(files, scrub, nonce)| Command::Verify {
                 files,
@@ -352,7 +370,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..8) {
+        fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..9) {
             let mut bytes = bytes;
             bytes.splice(0..0, [kind, 1]);
             let _ = Command::decode(&Bytes::from(bytes));

@@ -370,6 +370,10 @@ impl LeaseTable {
         actions
     }
 
+    pub fn set_timeouts(&mut self, timeouts: LeaseTimeouts) {
+        self.patience = timeouts;
+    }
+
     /// Whether a holder has kept others waiting for too long.
     fn is_overdue(&self, holder: &Holder, now: Instant) -> bool {
         let (since, most) = match (self.patience.progress, holder.sign) {

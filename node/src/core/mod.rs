@@ -31,6 +31,7 @@ pub mod recovery;
 pub mod rows;
 pub mod rule;
 pub mod run;
+pub mod settings;
 pub(crate) mod text;
 
 /// Whether a rule of the product holds: always, but where a simulation takes it away, to see that this is noticed.

@@ -51,6 +51,8 @@ pub struct Context {
     /// Databases whose file was changed while the node was down.
     pub changed: mpsc::UnboundedSender<DbId>,
     pub settings: Settings,
+    /// Those of `settings`, or what the cluster's settings have changed them to.
+    pub(crate) lease_timeouts: Mutex<LeaseTimeouts>,
     pub repair_stats: Repairs,
     /// Entries that wait for workers.
     pub backlog: Backlog,
@@ -115,6 +117,7 @@ impl Context {
             repairs,
             changed,
             settings,
+            lease_timeouts: Mutex::new(settings.lease_timeout),
             backlog: Backlog::default(),
             commands: OnceLock::new(),
             boot: OnceLock::new(),
@@ -126,6 +129,15 @@ impl Context {
             sim: Default::default(),
         };
         (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
+    }
+
+    /// How long a writer may block others.
+    pub(crate) fn lease_timeouts(&self) -> LeaseTimeouts {
+        *lock(&self.lease_timeouts)
+    }
+
+    pub(crate) fn set_lease_timeout(&self, timeout: Option<Duration>) {
+        lock(&self.lease_timeouts).progress = timeout;
     }
 
     /// Where a new sequence of tokens, tickets or session numbers begins: above all that the node has used, as it uses

@@ -1,15 +1,18 @@
-//! Creates the files of a new, empty database.
+//! Creates the files of a new database: an empty one, or one that was restored from an archive.
 
 use super::DbError;
+use super::database::database_path;
+use super::export::{JournalMode, set_journal};
 use super::side_file::{Durable, SideFile, Stamp, side_path};
-use crate::core::command::DbId;
-use crate::core::files::{beside, sync_dir};
+use crate::core::command::{DbId, Described};
+use crate::core::files::{beside, remove_if_there, sync_dir};
 use quire_raft::LogPosition;
-use quire_vfs::format::checksum::PageHashes;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use quire_vfs::format::database::empty_database;
 use quire_vfs::format::{PageNo, PageSize};
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;
@@ -45,6 +48,69 @@ pub(super) fn create_files(
     SideFile::create(path, DbId(position.index), &durable, &hashes)?;
     sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
     Ok(durable)
+}
+
+/// The state of a restored database.
+#[derive(Debug)]
+pub(crate) struct RestoredFile {
+    /// Its last entry in the archive, and the commit time of that.
+    pub archived: (u64, u64),
+    pub checksum: DbChecksum,
+    pub pages: u32,
+    pub first_page: Vec<u8>,
+}
+
+/// Moves a restored file into the directory of databases, as the state at `position`. Fails unless it has this
+/// checksum. Returns its first page, and the number of pages.
+pub(crate) fn import_file(
+    restored: &Path,
+    directory: &Path,
+    database: &Described,
+    position: LogPosition,
+    checksum: DbChecksum,
+) -> Result<(Vec<u8>, u32), DbError> {
+    let (path, size) = (&database_path(directory, &database.name), database.page_size);
+    let hash = || -> io::Result<(File, Vec<u8>, PageHashes)> {
+        let file = File::options().read(true).write(true).open(restored)?;
+        let mut first = vec![0; size.bytes()];
+        file.read_exact_at(&mut first, 0)?;
+        set_journal(&mut first, JournalMode::Wal);
+        file.write_all_at(&first, 0)?;
+        let (mut reader, mut image) = (BufReader::with_capacity(1 << 20, &file), first.clone());
+        let pages =
+            u32::try_from(file.metadata()?.len() / u64::from(size.get())).map_err(io::Error::other)?;
+        let hashes =
+            (1..=pages).map(|page| reader.read_exact(&mut image).map(|()| page_hash(PageNo(page), &image)));
+        let hashes = PageHashes::from_hashes(size, hashes.collect::<io::Result<_>>()?);
+        if hashes.checksum() != checksum {
+            return Err(io::Error::other(format!("its checksum is {}, not {checksum}", hashes.checksum())));
+        }
+        Ok((file, first, hashes))
+    };
+    let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
+    // What an interrupted restore has left is of no use.
+    if SideFile::glance(path, database.id, size)
+        .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.is_of(path))
+    {
+        for file in [path.clone(), side_path(path)] {
+            remove_if_there(&file).map_err(DbError::io(&file, "removing it"))?;
+        }
+    }
+    put_aside(path, &empty_database(size))?;
+    let rename = || {
+        // With the group and mode of a file that is created there.
+        let like = File::create(path)?.metadata()?;
+        fchown(&file, None, Some(like.gid()))?;
+        file.set_permissions(like.permissions())?;
+        file.sync_all()?;
+        std::fs::rename(restored, path)
+    };
+    rename().map_err(DbError::io(path, "putting the restored file in its place"))?;
+    let durable =
+        Durable { stamp: Stamp::of(path, &first)?, ..Durable::of(position, position.index, &hashes) };
+    SideFile::create(path, database.id, &durable, &hashes)?;
+    sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
+    Ok((first, hashes.len()))
 }
 
 /// Keeps a file that is in the way, under another name.

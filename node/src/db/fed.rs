@@ -18,7 +18,7 @@ const ALL: &str = "*";
 /// The feed of a node.
 #[derive(Debug)]
 pub struct Fed {
-    names: Vec<String>,
+    names: Mutex<Vec<String>>,
     synced: watch::Sender<u64>,
     asked: Notify,
     /// When a checkpoint first stopped waiting, and the entry that the last one needed.
@@ -28,11 +28,25 @@ pub struct Fed {
 impl Fed {
     /// A feed of these databases that hasn't read anything yet.
     pub fn new(names: Vec<String>) -> Fed {
-        Fed { names, synced: watch::Sender::default(), asked: Notify::new(), late: Mutex::default() }
+        Fed {
+            names: Mutex::new(names),
+            synced: watch::Sender::default(),
+            asked: Notify::new(),
+            late: Mutex::default(),
+        }
     }
 
     pub fn has(&self, name: &str) -> bool {
-        self.names.iter().any(|known| known == name || known == ALL)
+        lock(&self.names).iter().any(|known| known == name || known == ALL)
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        lock(&self.names).clone()
+    }
+
+    /// Changes which databases have a feed. The caller isn't reading the log meanwhile.
+    pub fn set_names(&self, names: Vec<String>) {
+        *lock(&self.names) = names;
     }
 
     /// The last entry whose changes it has read and synced.

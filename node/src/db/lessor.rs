@@ -228,6 +228,7 @@ impl Database {
             };
             let mut lost = false;
             let hears = |node, since| self.context.hears(node, since);
+            state.lessor.lease.set_timeouts(self.context.lease_timeouts());
             for action in state.lessor.lease.poll(clock::now(), open, hears) {
                 trace!(database = self.name, ?action, "lease");
                 match action {
@@ -330,7 +331,7 @@ impl Database {
     }
 
     pub(super) fn lease_ended(&self) -> String {
-        let LeaseTimeouts { silence, progress } = self.context.settings.lease_timeout;
+        let LeaseTimeouts { silence, progress } = self.context.lease_timeouts();
         let why = match progress {
             Some(most) => format!("the transaction was open for longer than {most:?} (--lease-timeout-ms)"),
             None => format!("the app was stopped for {silence:?}"),

@@ -53,7 +53,7 @@ pub mod changed;
 pub mod checkpoint;
 pub mod closed;
 pub mod context;
-mod creation;
+pub(crate) mod creation;
 pub mod database;
 pub mod dropping;
 pub mod entry;

@@ -179,7 +179,7 @@ impl Database {
             behind: is_behind.then_some(Behind { last: 0, is_recorded: true }),
             running: false,
             head: None,
-            lessor: Lessor::new(context.first_token(), context.settings.lease_timeout),
+            lessor: Lessor::new(context.first_token(), context.lease_timeouts()),
             writers: Writers::new(context.first_token()),
             pending: None,
             publishing: None,

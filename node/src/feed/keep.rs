@@ -47,7 +47,7 @@ fn directory(data_dir: &Path) -> PathBuf {
 pub(crate) fn remove(data_dir: &Path) {
     let directory = directory(data_dir);
     if directory.exists() {
-        info!("{}: removed, as the node is started without --changes", directory.display());
+        info!("{}: removed, as no database has a change feed", directory.display());
         let _ = remove_dir_all(&directory).inspect_err(|error| warn!("{}: {error}", directory.display()));
     }
 }
@@ -73,6 +73,8 @@ struct All {
     troubles: BTreeMap<DbId, String>,
     /// How often each feed has begun again.
     gaps: BTreeMap<DbId, u64>,
+    /// Feeds that were turned on or off while the node ran.
+    switched: BTreeSet<DbId>,
 }
 
 /// The feeds in `/status`.
@@ -153,7 +155,8 @@ impl Feeds {
                     warn!(%id, from, "{MISSING} in the change feed: it begins anew");
                 }
                 // After a gap, the feed may have passed over what it has read since.
-                let read = if all.gaps.contains_key(&id) { *self.position.borrow() } else { 0 };
+                let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);
+                let read = if has_skipped { *self.position.borrow() } else { 0 };
                 Kept::begin(id, &directory, from.max(read))
             }
         };
@@ -167,6 +170,16 @@ impl Feeds {
         let mut all = lock(&self.all);
         *all.gaps.entry(id).or_default() += 1;
         all.troubles.insert(id, why.to_owned());
+        if let Some(kept) = all.kept.remove(&id) {
+            kept.end_with(Over::Gap);
+        }
+        self.remove(id);
+    }
+
+    /// Discards the feed of a database, as it is turned on or off. Its readers get a gap.
+    pub(super) fn reset(&self, id: DbId) {
+        let mut all = lock(&self.all);
+        all.switched.insert(id);
         if let Some(kept) = all.kept.remove(&id) {
             kept.end_with(Over::Gap);
         }

@@ -9,6 +9,7 @@ use super::keep::{Feeds, MISSING};
 use crate::archive::written::{HELD, Pool, Shared};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
+use crate::db::fed::Fed;
 use crate::node::Node;
 use quire_raft::{Committed, Payload};
 use quire_vfs::fault;
@@ -34,9 +35,14 @@ const WELL: Duration = Duration::from_secs(120);
 
 /// Keeps the feeds for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
+    if node.context().fed.get().is_none() {
+        let _ = node.settings().watch().wait_for(|shared| !shared.changes.is_empty()).await;
+    }
     tokio::spawn(sweep(node.clone(), feeds.clone()));
     let mut pause = PAUSE.0;
     loop {
+        let (ours, theirs) = (node.clone(), feeds.clone());
+        let _ = spawn_blocking(move || apply_setting(&ours, &theirs)).await;
         let began = Instant::now();
         let reader = Reader::new(node.clone(), feeds.clone(), pause);
         if let Err(error) = reader.run().await {
@@ -45,6 +51,22 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
         }
         pause = if began.elapsed() > WELL { PAUSE.0 } else { (2 * pause).min(PAUSE.1) };
     }
+}
+
+/// Begins and ends feeds as the setting `changes` says. Blocks.
+fn apply_setting(node: &Node, feeds: &Feeds) {
+    let names = node.settings().get(|shared| shared.changes.clone());
+    let (fed, next) = (node.context().fed.get_or_init(|| Fed::new(Vec::new())), Fed::new(names.clone()));
+    let databases = node.registry().known().into_iter().map(|known| known.database);
+    let switched: Vec<_> =
+        databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();
+    // Before a reader can open a new feed, and after the last one has opened an old one.
+    switched.iter().for_each(|database| feeds.reset(database.id));
+    fed.set_names(names);
+    switched
+        .iter()
+        .filter(|database| !next.has(&database.name))
+        .for_each(|database| feeds.reset(database.id));
 }
 
 /// Removes the feeds of databases that were dropped while the node was down.
@@ -89,12 +111,13 @@ impl Reader {
         }
     }
 
-    /// Reads until a feed has to begin again.
+    /// Reads until a feed has to begin again, or the setting changes.
     async fn run(mut self) -> io::Result<()> {
         let node = self.node.clone();
         let Some(fed) = node.context().fed.get() else { return Ok(()) };
         let mut is_asked = false;
-        while self.retry.is_none_or(|at| Instant::now() < at) {
+        let is_current = || node.settings().get(|shared| shared.changes == fed.names());
+        while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
             let end = node.taken() + 1;
             let entries = match self.next < end {
                 true => node.raft().entries(self.next, end).await?,
@@ -195,7 +218,10 @@ impl Reader {
                 }
                 self.feeds.dropped(database, position.index);
             }
-            Command::CreateDatabase { .. } | Command::Barrier { .. } | Command::Verify { .. } => {}
+            Command::CreateDatabase { .. }
+            | Command::Configure(_)
+            | Command::Barrier { .. }
+            | Command::Verify { .. } => {}
         }
         Ok(())
     }

@@ -49,7 +49,7 @@ impl Session {
         if message.len() < COMMIT_PREFIX + HEADER_SIZE {
             return Err(SessionError::Order("a Part without a part of a transaction"));
         }
-        let max_transaction = self.node.limits().max_transaction;
+        let max_transaction = self.node.max_transaction();
         let (id, sequence, begun) = {
             let txn = proto::commit_transaction(&message)?;
             let Piece::Part { sequence } = txn.piece() else {

@@ -55,7 +55,12 @@ async fn reach(
         ReadGoal::Index(_) | ReadGoal::Newest => asked,
     };
     let confirmed = match goal {
-        ReadGoal::Index(index) => Confirmed { at: asked, index },
+        ReadGoal::Index(index) => match node.settings().cluster().borrow().lost(index) {
+            Some(why) => {
+                return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; drop this session token")));
+            }
+            None => Confirmed { at: asked, index },
+        },
         ReadGoal::Age(_) | ReadGoal::Newest => {
             // On the heap, as this future is large, and would be part of every session.
             let got = Box::pin(confirmed::get(&node, read_index, since));

@@ -40,7 +40,7 @@ pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
 /// Serves connections until the node stops.
 pub async fn serve(listener: UnixListener, node: Arc<Node>) {
     let places = Arc::new(Semaphore::new(MAX_SESSIONS));
-    let pasts = Arc::new(Pasts::new(&node));
+    let pasts = Arc::new(Pasts::default());
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,

@@ -158,7 +158,7 @@ impl Session {
             page_size: database.page_size,
             node_id: self.node.id(),
             commit_deadline_ms: limits.commit_deadline.as_millis() as u32,
-            max_transaction: limits.max_transaction,
+            max_transaction: self.node.max_transaction(),
             wal_limit: database.wal_limit(),
             part_bytes: self.node.part_bytes(),
         }

@@ -131,7 +131,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         FileChange::Pages(pages, db_size) => (pages, db_size),
     };
     let (bytes, most) =
-        (pages.len() as u64 * u64::from(database.page_size.get()), session.node.limits().max_transaction);
+        (pages.len() as u64 * u64::from(database.page_size.get()), session.node.max_transaction());
     if bytes > most {
         return Ok(Attempt::Impossible(format!(
             "the change takes {bytes} bytes, the node takes at most {most} (--max-transaction-mib)"

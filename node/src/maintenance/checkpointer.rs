@@ -164,11 +164,8 @@ fn read(node: &Node) -> u64 {
         warn!(index, "{reader} is too far behind: the log is purged past what it has");
         u64::MAX
     };
-    let config = node.config();
-    let archived = config.archive.is_some().then(|| {
-        let recorded = node.archive().status().map_or(0, |status| status.recorded);
-        up_to("the archive", recorded, config.archive_log_bytes)
-    });
+    let most = node.config().archive_log_bytes;
+    let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, most));
     let fed = node.context().fed.get().map(|fed| up_to("the change feed", fed.synced(), MAX_FEED));
     archived.into_iter().chain(fed).min().unwrap_or(u64::MAX)
 }

@@ -2,10 +2,11 @@
 //!
 //! The leader uploads, and the other nodes ask for its state every few seconds, so that all show the same.
 
-use crate::core::clock::unix_millis;
+use crate::core::clock::{rfc3339, unix_millis};
 use crate::core::files::replace_file;
 use crate::core::lock::lock;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -28,6 +29,9 @@ pub(crate) struct ArchiveStatus {
     pub index: Option<u64>,
     /// The last entry in the archive's own record. The next leader continues there, so the log must keep what follows.
     pub recorded: u64,
+    /// By the archive's record, as this node last read or wrote it: it has all that was committed before this time, in
+    /// milliseconds since 1970.
+    pub complete_until: Option<u64>,
     /// Commit time of the oldest transaction that the archive lacks, in milliseconds since 1970.
     pub waits_since: Option<u64>,
     /// The archive's delay: how long the oldest transaction has waited, or had waited at the last upload.
@@ -51,6 +55,8 @@ pub(crate) struct ArchiveStatus {
     lacks_since: Option<u64>,
     #[serde(skip)]
     fault: Option<Fault>,
+    #[serde(skip)]
+    backlog: Option<Backlog>,
     /// A database that can't be read, with the reason.
     #[serde(skip)]
     pub delayed: Option<String>,
@@ -62,6 +68,16 @@ pub(crate) struct ArchiveStatus {
     moved: Option<Instant>,
     #[serde(skip)]
     failures: u64,
+}
+
+/// Commits that this node had applied at one time, and that the archive's record has lacked ever since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Backlog {
+    /// The last entry and the name of each database, by its id.
+    databases: BTreeMap<u64, (u64, String)>,
+    /// That time, in seconds since 1970.
+    since: u64,
+    deadline: Instant,
 }
 
 /// An attempt that failed.
@@ -114,6 +130,34 @@ impl ArchiveStatus {
         (self.index, self.fault, self.delayed, self.lacks_since) = (index, None, None, None);
     }
 
+    /// Compares the archive's record with this node's own log, so that it needn't trust the leader. `archived` returns
+    /// the last entry of a database in the record, and `missing` has the databases with later ones.
+    pub(crate) fn audit(
+        &mut self,
+        archived: impl Fn(u64) -> u64,
+        missing: BTreeMap<u64, (u64, String)>,
+        timeout: Duration,
+    ) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.databases.retain(|id, (last, _)| missing.contains_key(id) && archived(*id) < *last);
+        }
+        if self.backlog.as_ref().is_none_or(|backlog| backlog.databases.is_empty()) {
+            let (since, deadline) = (unix_millis() / 1000, Instant::now() + timeout);
+            self.backlog = Some(Backlog { databases: missing, since, deadline });
+        }
+    }
+
+    /// What has been missing for too long.
+    fn overdue(&self) -> Option<String> {
+        let backlog = self.backlog.as_ref().filter(|backlog| Instant::now() >= backlog.deadline)?;
+        let (last, name) = backlog.databases.values().next()?;
+        let others = match backlog.databases.len() - 1 {
+            0 => String::new(),
+            others => format!(" and commits of {others} more databases"),
+        };
+        Some(format!("it has lacked entry {last} of {name}{others} since {}", rfc3339(backlog.since)))
+    }
+
     /// Takes the leader's report.
     pub(crate) fn hears(&mut self, leader: u64, told: Told) {
         (self.waits_since, self.delay_ms) = (told.waits_since, told.delay_ms);
@@ -138,7 +182,8 @@ impl ArchiveStatus {
                 format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
             })
         };
-        own.cloned().or_else(still).map(|why| (node, why)).or_else(|| self.told.clone())
+        let found = own.cloned().or_else(still).map(|why| (node, why)).or_else(|| self.told.clone());
+        found.or_else(|| Some((node, self.overdue()?)))
     }
 }
 
@@ -164,9 +209,9 @@ pub(crate) enum Ending {
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveState {
     node: u64,
-    /// The file that names the archive that this node has seen, so that the node notices after a restart if
-    /// it is gone.
-    note: PathBuf,
+    /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
+    /// restart if it is gone.
+    directory: PathBuf,
     status: watch::Sender<Option<ArchiveStatus>>,
     /// The last entry that a client has waited for.
     awaited: watch::Sender<u64>,
@@ -199,17 +244,20 @@ fn note(directory: &Path) -> PathBuf {
 }
 
 impl ArchiveState {
-    pub(crate) fn new(node: u64, directory: &Path, url: Option<&str>) -> ArchiveState {
-        let is_known = url.is_some_and(|url| is_known(directory, url));
-        let status = url.map(|url| ArchiveStatus { url: url.to_owned(), ..ArchiveStatus::default() });
-        ArchiveState {
-            node,
-            note: note(directory),
-            status: watch::Sender::new(status),
-            awaited: watch::Sender::default(),
-            seen: Mutex::new(Seen { is_known, gone: None }),
-            ending: watch::Sender::default(),
-        }
+    pub(crate) fn new(node: u64, directory: &Path) -> ArchiveState {
+        ArchiveState { node, directory: directory.to_owned(), ..ArchiveState::default() }
+    }
+
+    /// Switches to another archive, or to none.
+    pub(crate) fn reset(&self, url: Option<String>) {
+        let is_known = url.as_ref().is_some_and(|url| is_known(&self.directory, url));
+        *lock(&self.seen) = Seen { is_known, gone: None };
+        self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
+    }
+
+    /// The archive's URL, if there is one.
+    pub(crate) fn url(&self) -> Option<String> {
+        self.status.borrow().as_ref().map(|status| status.url.clone())
     }
 
     pub(crate) fn status(&self) -> Option<ArchiveStatus> {
@@ -232,7 +280,7 @@ impl ArchiveState {
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut ArchiveStatus)) {
-        self.status.send_modify(|status| change(status.get_or_insert_default()));
+        self.status.send_modify(|status| _ = status.as_mut().map(change));
     }
 
     /// Notes that a part of a large upload has succeeded.
@@ -281,8 +329,8 @@ impl ArchiveState {
     fn sees(&self, seen: &mut Seen) -> bool {
         let before = std::mem::replace(seen, Seen { is_known: true, gone: None });
         if !before.is_known {
-            let url = self.status.borrow().as_ref().map(|status| status.url.clone()).unwrap_or_default();
-            let note = self.note.clone();
+            let url = self.url().unwrap_or_default();
+            let note = note(&self.directory);
             // On another thread, as Raft's must not wait for a sync.
             tokio::task::spawn_blocking(move || {
                 if let Err(error) = replace_file(&note, format!("{url}\n").as_bytes()) {
@@ -382,7 +430,26 @@ mod tests {
     use super::*;
 
     fn archive() -> ArchiveState {
-        ArchiveState::new(1, Path::new("/nowhere"), Some("file:///archive"))
+        let archive = ArchiveState::new(1, Path::new("/nowhere"));
+        archive.reset(Some("file:///archive".into()));
+        archive
+    }
+
+    /// Every check was green while a leader without `--archive` uploaded nothing.
+    #[test]
+    fn a_commit_that_stays_out_of_the_record_is_a_fault_without_the_leaders_word() {
+        let archive = archive();
+        let audit = |archived: u64, last: u64, timeout| {
+            let missing = (archived < last).then(|| (4, (last, "app".to_owned()))).into_iter().collect();
+            archive.update(|status| status.audit(|_| archived, missing, timeout));
+            archive.fault()
+        };
+        assert_eq!(audit(10, 20, Duration::from_secs(600)), None);
+        // The record has reached what was missing, so the time starts again.
+        assert!(audit(20, 30, Duration::ZERO).unwrap().starts_with("it has lacked entry 30 of app since"));
+        assert!(audit(29, 40, Duration::from_secs(600)).unwrap().contains("entry 30"));
+        assert_eq!(audit(30, 40, Duration::from_secs(600)), None);
+        assert_eq!(audit(40, 40, Duration::ZERO), None);
     }
 
     /// It was well again between two attempts.

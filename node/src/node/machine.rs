@@ -19,6 +19,7 @@ use crate::core::head::Head;
 use crate::core::head_table::HeadTable;
 use crate::core::heads::Heads;
 use crate::core::lock::lock;
+use crate::core::settings::ClusterSettings;
 use crate::db::DbError;
 use crate::db::context::Context;
 use crate::db::entry::{Entry, Logged};
@@ -78,6 +79,8 @@ pub struct Machine {
     /// Permits one writer of the manifest at a time, while entries are still taken.
     storing: Mutex<()>,
     taken: watch::Sender<Option<u64>>,
+    /// Changed with the lock of `state`.
+    settings: watch::Sender<ClusterSettings>,
     calendar: Calendar,
     /// Raft, for transfers.
     consensus: OnceLock<Weak<dyn Consensus>>,
@@ -105,6 +108,7 @@ impl Machine {
             }
         }
         let (taken, removed) = (manifest.position, manifest.removed.clone());
+        let settings = watch::Sender::new(manifest.settings.clone());
         let state = State { taken, manifest, memberships: Vec::new(), removed, dropped };
         let taken = watch::Sender::new(state.taken.map(|p| p.index));
         let machine = Machine {
@@ -114,6 +118,7 @@ impl Machine {
             state: Mutex::new(state),
             storing: Mutex::default(),
             taken,
+            settings,
             calendar: Calendar::default(),
             consensus: OnceLock::new(),
             fetches: Mutex::default(),
@@ -185,6 +190,11 @@ impl Machine {
         self.taken.subscribe()
     }
 
+    /// The cluster's settings, as they change.
+    pub(crate) fn settings(&self) -> watch::Receiver<ClusterSettings> {
+        self.settings.subscribe()
+    }
+
     /// When transactions were committed.
     pub(crate) fn calendar(&self) -> &Calendar {
         &self.calendar
@@ -254,6 +264,9 @@ impl Machine {
                     // So that a manifest without it is stored.
                     let _ = self.context.checkpoints.send(database);
                 }
+                Ok(Command::Configure(change)) => {
+                    self.settings.send_modify(|settings| settings.apply(position.index, change));
+                }
                 Ok(Command::Barrier { .. }) => {}
                 Ok(Command::Verify { files, scrub, .. }) => {
                     self.registry.verify(position.index, files, scrub);
@@ -321,6 +334,7 @@ impl Machine {
             removed: state.removed.clone(),
             ahead: false,
             heads: Some(self.context.heads().table().clone()),
+            settings: self.settings.borrow().clone(),
         })
     }
 }

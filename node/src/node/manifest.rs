@@ -2,25 +2,27 @@
 //! themselves. Little-endian, replaced as a whole.
 //!
 //! ```text
-//!  0  "QUIREMAN", u32 version 4
+//!  0  "QUIREMAN", u32 version 5
 //! 12  u64 term, u64 leader, u64 index of the last entry whose effects are all on disk (all 1s: none)
 //! 36  u32 flags: 1 = ahead of the log, as a snapshot was installed
 //! 40  u32 length, membership in Raft's own encoding
 //!     u32 number of databases; for each: u64 id, u32 page size, u16 length, name
 //!     u32 number of drops; for each: u64 id, u64 index of the entry that drops it (all 1s: not known), u16 length, name
 //!     u32 number of ids of members that were removed; each u64, ascending
+//!     u32 length, the cluster's settings in JSON (`core/settings.rs`)
 //!     the heads of the databases (`core/head_table.rs`)
 //!     u32 crc32 of everything before
 //! ```
 //!
 //! Entries after that position are read again from the log at the next start.
 //!
-//! Version 3 has no heads, and at least one removed member. Version 2 has neither field. Both are still written
-//! for snapshots that go to nodes of earlier versions.
+//! Version 4 has no settings, and is written while the cluster has none. Version 3 has no heads either, and at least
+//! one removed member. Version 2 has none of these fields. Both are still written for snapshots that go to nodes of earlier versions.
 
 use crate::core::command::{DbId, Described};
 use crate::core::files::replace_file;
 use crate::core::head_table::HeadTable;
+use crate::core::settings::ClusterSettings;
 use quire_raft::{AppliedState, LogPosition, NodeId};
 use quire_vfs::format::{FormatError, PageSize, VersionError};
 use std::collections::BTreeSet;
@@ -28,8 +30,10 @@ use std::io;
 use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"QUIREMAN";
-const VERSION: u32 = 4;
-/// Without heads.
+const VERSION: u32 = 5;
+/// Without settings.
+const WITHOUT_SETTINGS: u32 = 4;
+/// Also without heads.
 const WITHOUT_HEADS: u32 = 3;
 /// Also without the ids of members that were removed.
 const WITHOUT_REMOVED: u32 = 2;
@@ -52,6 +56,8 @@ pub struct Manifest {
     pub ahead: bool,
     /// As of the position or a later entry; `None` in earlier versions.
     pub heads: Option<HeadTable>,
+    /// As of the position or a later entry. They are stored only together with heads.
+    pub settings: ClusterSettings,
 }
 
 /// A dropped database. If earlier entries are read again, they must find its name taken, as they did the
@@ -96,6 +102,7 @@ impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         let version = match self.heads {
+            Some(_) if self.settings.index == 0 => WITHOUT_SETTINGS,
             Some(_) => VERSION,
             None if self.removed.is_empty() => WITHOUT_REMOVED,
             None => WITHOUT_HEADS,
@@ -124,6 +131,11 @@ impl Manifest {
             out.extend_from_slice(&(self.removed.len() as u32).to_le_bytes());
             self.removed.iter().for_each(|id| out.extend_from_slice(&id.to_le_bytes()));
         }
+        if version == VERSION {
+            let settings = serde_json::to_vec(&self.settings).unwrap_or_default();
+            out.extend_from_slice(&(settings.len() as u32).to_le_bytes());
+            out.extend_from_slice(&settings);
+        }
         self.heads.iter().for_each(|heads| heads.encode(&mut out));
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
@@ -132,7 +144,7 @@ impl Manifest {
 
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let is_it = |version: &u32| bytes.get(8..12) == Some(&version.to_le_bytes());
-        let earlier = [WITHOUT_REMOVED, WITHOUT_HEADS].into_iter().find(is_it);
+        let earlier = [WITHOUT_REMOVED, WITHOUT_HEADS, WITHOUT_SETTINGS].into_iter().find(is_it);
         if earlier.is_none() {
             VersionError::check("manifest", bytes, MAGIC, VERSION)?;
         }
@@ -195,12 +207,24 @@ impl Manifest {
                 return Err(err(at, "no ids of removed members, but the version that has them"));
             }
         }
+        let mut settings = ClusterSettings::default();
+        if version == VERSION {
+            let len = u32(take(4)?) as usize;
+            let json = take(len)?;
+            let is_canonical =
+                |found: &ClusterSettings| serde_json::to_vec(found).is_ok_and(|again| again == json);
+            let found =
+                serde_json::from_slice(json).ok().filter(|found| is_canonical(found) && found.index > 0);
+            settings = found.ok_or_else(|| err(at, "malformed settings"))?;
+        }
         let heads = match version {
-            VERSION => Some(HeadTable::decode(&body[at..]).ok_or_else(|| err(at, "malformed heads"))?),
+            WITHOUT_SETTINGS | VERSION => {
+                Some(HeadTable::decode(&body[at..]).ok_or_else(|| err(at, "malformed heads"))?)
+            }
             _ if at != body.len() => return Err(err(at, "something follows")),
             _ => None,
         };
-        Ok(Manifest { position, membership, databases, dropped, removed, ahead, heads })
+        Ok(Manifest { position, membership, databases, dropped, removed, ahead, heads, settings })
     }
 
     /// Reads the manifest; the default if there is none.
@@ -245,13 +269,15 @@ mod tests {
             removed: BTreeSet::from([3, 8]),
             ahead: true,
             heads: Some(HeadTable::example()),
+            settings: ClusterSettings { index: 9, values: [("k".into(), None)].into(), epochs: Vec::new() },
         };
         manifest.store(&path).unwrap();
         assert_eq!(Manifest::load(&path).unwrap(), manifest);
-        let three = Manifest { heads: None, ..manifest.clone() };
+        let four = Manifest { settings: ClusterSettings::default(), ..manifest.clone() };
+        let three = Manifest { heads: None, ..four.clone() };
         let two = Manifest { removed: BTreeSet::new(), ..three.clone() };
-        let four = Manifest { removed: BTreeSet::new(), ..manifest.clone() };
-        for (version, other) in [(2, two), (3, three), (4, four)] {
+        let five = Manifest { removed: BTreeSet::new(), ..manifest.clone() };
+        for (version, other) in [(2, two), (3, three), (4, four), (5, five)] {
             assert_eq!(other.encode()[8], version);
             assert_eq!(Manifest::decode(&other.encode()).unwrap(), other);
         }

@@ -10,6 +10,7 @@ pub(crate) mod leader;
 pub mod limits;
 pub mod machine;
 pub mod manifest;
+pub(crate) mod settings;
 
 use crate::config::{Config, Limits};
 use crate::core::consensus::Consensus;
@@ -25,6 +26,7 @@ use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::machine::Machine;
+use crate::node::settings::NodeSettings;
 use nix::fcntl::Flock;
 use quire_raft::{NodeId, Peer, Raft, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
@@ -51,6 +53,7 @@ pub(crate) struct Parts {
     pub(crate) context: Arc<Context>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) machine: Arc<Machine>,
+    pub(crate) settings: NodeSettings,
     /// `None` in a simulated node.
     pub(crate) raft: Option<Raft>,
     pub(crate) consensus: Arc<dyn Consensus>,
@@ -70,6 +73,8 @@ pub struct Node {
     archive: ArchiveState,
     /// Whether everything that the log had at the start was applied.
     pub(crate) ready: watch::Sender<bool>,
+    /// What a new cluster's first node waits for or does, until it has restored its archive.
+    pub(crate) restoring: watch::Sender<Option<String>>,
     stopping: AtomicBool,
     started: SystemTime,
     started_at: Instant,
@@ -87,8 +92,9 @@ impl Node {
     /// Makes a node of these running parts.
     pub(crate) fn new(parts: Parts) -> Arc<Node> {
         let Config { raft_adv_addr, http_adv_addr, .. } = &parts.config;
-        let archive =
-            ArchiveState::new(parts.config.node_id, &parts.config.data_dir, parts.config.archive.as_deref());
+        parts.settings.refresh();
+        let archive = ArchiveState::new(parts.config.node_id, &parts.config.data_dir);
+        archive.reset(parts.settings.get(|shared| shared.archive.clone()));
         let life = parts.context.first_token();
         parts.machine.attach(Arc::downgrade(&parts.consensus));
         Arc::new(Node {
@@ -98,6 +104,7 @@ impl Node {
             claims: Claims::default(),
             archive,
             ready: watch::Sender::new(false),
+            restoring: watch::Sender::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),
@@ -129,6 +136,16 @@ impl Node {
     /// Bounds on transactions.
     pub fn limits(&self) -> Limits {
         self.parts.config.limits
+    }
+
+    /// The settings that all nodes share.
+    pub(crate) fn settings(&self) -> &NodeSettings {
+        &self.parts.settings
+    }
+
+    /// The largest transaction, in bytes of pages.
+    pub(crate) fn max_transaction(&self) -> u64 {
+        self.settings().get(|shared| shared.max_transaction).unwrap_or(u64::MAX)
     }
 
     /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait

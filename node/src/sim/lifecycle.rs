@@ -18,6 +18,7 @@ use crate::maintenance::checkpointer::checkpoint_all;
 use crate::maintenance::repair;
 use crate::node::access::Access;
 use crate::node::machine::Machine;
+use crate::node::settings::NodeSettings;
 use crate::node::{Node, Parts};
 use crate::start;
 use quire_raft::StateMachine;
@@ -106,6 +107,7 @@ impl World {
         let _ = context.flushed.set(flushed.subscribe());
         let consensus = Arc::new(Seat { world: self.this(), id, life: lives, watch: status.subscribe() });
         let node = Node::new(Parts {
+            settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
             config,
             access: Access::new(None).map_err(|e| text(&e))?,
             cluster_id: [0; 16],

@@ -143,12 +143,14 @@ pub(super) struct BatchRunner<'a> {
     writer: &'a Writer,
     /// Its connection, if it has one.
     pub(super) open: Option<WriteConnection>,
+    /// The largest transaction when that was opened. A connection learns it only then.
+    max_transaction: Option<u64>,
 }
 
 impl<'a> BatchRunner<'a> {
     /// Begins without a connection.
     pub(super) fn new(writer: &'a Writer) -> BatchRunner<'a> {
-        BatchRunner { writer, open: None }
+        BatchRunner { writer, open: None, max_transaction: None }
     }
 
     /// Runs requests until each has an answer.
@@ -172,7 +174,9 @@ impl<'a> BatchRunner<'a> {
     fn open(&mut self) -> Result<&WriteConnection, ConnectError> {
         let is_usable =
             |open: &mut WriteConnection| open.connection.is_autocommit() && is_current(&open.connection);
-        self.open.take_if(|open| !is_usable(open));
+        let limit = self.writer.place.node.upgrade().map(|node| node.max_transaction());
+        let is_outdated = std::mem::replace(&mut self.max_transaction, limit) != limit;
+        self.open.take_if(|open| is_outdated || !is_usable(open));
         match self.open {
             Some(ref open) => Ok(open),
             None => Ok(self.open.insert(WriteConnection::new(&self.writer.database, &self.writer.place)?)),

@@ -198,7 +198,7 @@ impl Service {
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
-            pasts: Pasts::new(node),
+            pasts: Pasts::default(),
             crew: Arc::new(Crew::new(runtime.clone())),
             threads,
         });

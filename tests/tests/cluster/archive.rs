@@ -669,14 +669,15 @@ fn a_file_that_could_not_be_written_comes_later() {
 fn an_archive_belongs_to_one_cluster_and_a_wrong_url_is_refused() {
     let archived = Archived::start(&[]);
     archived.await_entry(archived.write("CREATE TABLE t(n)"));
-    let other = Scene::start(&["--archive", &archived.url]);
+    let other = Scene::start(&[]);
+    quire_json(&["config", "set", "archive", &archived.url, "--http-addr", &other.test.node(1).http]);
     other.test.wait("the archive to be refused", || {
         let why = other.test.node(other.leader()).store()["archive"]["error"].take();
         why.as_str().is_some_and(|why| why.contains("it belongs to another cluster"))
     });
     for (url, why) in [
-        ("ftp://host/x", "give file:///DIR, s3://BUCKET/PREFIX"),
-        ("/var/archive", "give file:///DIR, s3://BUCKET/PREFIX"),
+        ("ftp://host/x", "file:///DIR, s3://BUCKET/PREFIX"),
+        ("var/archive", "file:///DIR, s3://BUCKET/PREFIX"),
         ("file:///proc/none", "/proc/none"),
     ] {
         let said = quire_fails(&["restore", "--from", url, "--list"]);

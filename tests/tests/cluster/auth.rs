@@ -49,6 +49,8 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("GET", "/leader", &["status or leader-ops"]),
     ("POST", "/leader", &["leader-ops"]),
     ("DELETE", "/remove", &["remove"]),
+    ("GET", "/config", &["status"]),
+    ("POST", "/config", &["all"]),
 ];
 
 /// Methods and paths of all `.route("PATH", get(…).post(…))` in the sources of the API.

@@ -4,6 +4,7 @@
 mod any_node;
 mod archive;
 mod archive_health;
+mod archive_history;
 mod auth;
 mod backup;
 mod behaviour;
@@ -37,6 +38,7 @@ mod recover;
 mod recovery;
 mod restart;
 mod run;
+mod settings;
 mod shell;
 mod single;
 mod storage;

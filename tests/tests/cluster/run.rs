@@ -450,3 +450,35 @@ fn an_interrupted_import_is_completed_or_undone() {
     node.signal(Signal::SIGTERM);
     node.end();
 }
+
+/// It advised to go back to the file of the first day.
+#[test]
+fn the_same_command_restores_the_database_after_a_lost_disk() {
+    if !Program::Python.is_here() {
+        return;
+    }
+    let machine = Machine::new();
+    let place = machine.place("app");
+    stock(&place.join("app.db"), "CREATE TABLE t(n)").unwrap();
+    let script = "import sqlite3; db = sqlite3.connect('app.db'); db.execute('INSERT INTO t VALUES (1)'); db.commit(); \
+                  print(db.execute('SELECT count(*) FROM t').fetchone()[0])";
+    let mut app = Command::new("/usr/bin/python3");
+    app.args(["-c", script]);
+    for rows in 1..=3 {
+        let flags = ["--archive", "./archive", "--archive-takeover", "--db", "app.db"];
+        assert_eq!(machine.run(&place, &flags, &app).trim(), rows.to_string());
+        std::fs::remove_dir_all(machine.data()).unwrap();
+    }
+}
+
+#[test]
+fn flags_for_a_node_that_already_runs_are_reported() {
+    let machine = Machine::new();
+    let _first = machine.start(&[], "echo up; exec sleep 600");
+    let output = machine
+        .quire(&machine.place("app"), &["run", "--archive", "./archive", "--", "true"])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && said.contains("these flags have no effect: --archive."), "{said}");
+}

@@ -91,7 +91,12 @@ impl S3 {
     }
 
     fn start_node(&mut self) {
-        let mut node = self.with_key(&programs().quire, "secret");
+        self.spawn_node("secret", &[]);
+        self.wait_writable();
+    }
+
+    fn spawn_node(&mut self, secret: &str, flags: &[&str]) {
+        let mut node = self.with_key(&programs().quire, secret);
         node.args([
             "node",
             "--data-dir",
@@ -103,8 +108,19 @@ impl S3 {
             "--http-addr",
             &self.http(),
         ]);
-        node.args(["--raft-addr", &format!("{}:4002", self.ip)]).stderr(Stdio::null());
+        node.args(["--raft-addr", &format!("{}:4002", self.ip)]).args(flags).stderr(Stdio::null());
         self.node = Some(Owned(node.spawn().unwrap()));
+    }
+
+    /// Waits until a node on an empty directory gives this reason for not starting.
+    fn wait_restoring(&self, why: &str) {
+        let says = || {
+            request(&self.http(), "GET", "/readyz", &[], b"").is_ok_and(|answer| answer.body.contains(why))
+        };
+        wait(why, says).unwrap();
+    }
+
+    fn wait_writable(&self) {
         let create = "CREATE TABLE IF NOT EXISTS t(n INTEGER PRIMARY KEY, x)";
         wait("the node to write", || self.quire(&["shell", &self.http(), create]).0).unwrap();
     }
@@ -271,12 +287,27 @@ fn a_store_without_conditions_takes_an_archive() {
     assert_rows(&store.restore(), 1);
     store.end_node(Signal::SIGTERM);
     std::fs::rename(store.dir.path().join("node"), store.dir.path().join("other")).unwrap();
+    store.spawn_node("secret", &[]);
+    store.wait_restoring("may still be writing it");
+}
+
+#[test]
+fn a_new_disk_continues_an_archive_in_a_store() {
+    let mut store = S3::start(&json!({}));
     store.start_node();
-    let is_refused = || {
-        let why = store.status("store.archive.error");
-        why.as_str().is_some_and(|why| why.contains("it belongs to another cluster"))
-    };
-    wait("another cluster to be refused", is_refused).unwrap();
+    store.write(&rows(20));
+    store.await_archive();
+    store.end_node(Signal::SIGKILL);
+    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.spawn_node("wrong", &["--archive-takeover"]);
+    store.wait_restoring("SignatureDoesNotMatch");
+    store.end_node(Signal::SIGKILL);
+    store.spawn_node("secret", &["--archive-takeover"]);
+    store.wait_writable();
+    assert_rows(&store.restore(), 20);
+    store.write(&rows(1));
+    store.await_archive();
+    assert_rows(&store.restore(), 21);
 }
 
 /// By `aws s3 sync` or rclone, which keep the names of files: stores have other folders than directories.

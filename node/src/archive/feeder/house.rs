@@ -5,7 +5,8 @@ use super::{Feeder, LOOK, RECORD, look_at};
 use crate::archive::ArchiveError;
 use crate::archive::compact;
 use crate::archive::expire::Limit;
-use crate::archive::store::{ArchiveHead, Archived, VERSION};
+use crate::archive::lineage;
+use crate::archive::store::{ArchiveHead, ArchiveWriter, Archived, REFRESH};
 use crate::archive::survey::{Survey, survey};
 use crate::core::command::DbId;
 use crate::node::archived::{ArchiveStatus, Ending};
@@ -14,9 +15,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// The record is rewritten after this time even without commits, as it has the time up to which everything is
-/// archived.
-const REFRESH: Duration = Duration::from_secs(30);
 /// Pause between two surveys: of a directory, and of a store, which may charge for them.
 const SURVEY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// A survey takes at most this fraction of the time.
@@ -87,15 +85,14 @@ impl Feeder<'_> {
             return Err(ArchiveError::Changed);
         }
         let head = self.head();
-        let is_same = self
-            .written
-            .as_ref()
-            .is_some_and(|written| ArchiveHead { time: written.time, ..head.clone() } == *written);
+        let is_same =
+            self.written.as_ref().is_some_and(|written| written.without_times() == head.without_times());
         let archive = self.node.archive();
         let is_due = archive.ending() == Ending::Now
             || archive.status().is_some_and(|status| status.has_failed())
             || self.refreshed.elapsed() >= REFRESH;
         if is_same && !is_due {
+            look_at(self.node, self.written.as_ref())?;
             return Ok(());
         }
         self.archive.set_head(&head, false).await?;
@@ -124,7 +121,7 @@ impl Feeder<'_> {
         let open =
             self.delayed.iter().map(|(id, delayed)| (id.0, delayed.name.clone())).chain(unbased).collect();
         let status = self.node.archive().status().unwrap_or_default();
-        ArchiveHead {
+        let mut head = ArchiveHead {
             cluster: self.node.cluster_id(),
             size: status.size,
             oldest: status.oldest,
@@ -134,8 +131,12 @@ impl Feeder<'_> {
             time: Some(time.saturating_sub(1)),
             open,
             interval: self.interval.as_millis() as u64,
-            version: VERSION,
-        }
+            ..ArchiveHead::default()
+        };
+        let stopped = self.node.archive().ending() == Ending::Now;
+        let epochs = self.node.settings().cluster().borrow().epochs.clone();
+        head.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
+        head
     }
 
     /// Merges and removes files, one database after the other.
@@ -165,7 +166,7 @@ impl Feeder<'_> {
 
     /// How long states are kept; `None`: for ever.
     fn limit(&self) -> Option<Limit> {
-        let keep = self.node.config().archive_keep?;
+        let keep = self.node.settings().get(|shared| shared.archive_keep)?;
         // A clock that jumps ahead must not make everything old.
         let latest = self.began.1 + self.began.0.elapsed().as_millis() as u64 + JUMP;
         Some(Limit::new(keep, self.node.machine().calendar().clock().min(latest)))
@@ -205,6 +206,15 @@ impl Feeder<'_> {
     }
 
     async fn take_survey(&mut self, found: Survey) -> Result<(), ArchiveError> {
+        // A writer that has lost the archive may still have had uploads in flight.
+        match lineage::check_files(self.node, self.archive, found.ahead).await {
+            Err(ArchiveError::History(_)) => return Err(ArchiveError::Changed),
+            checked => checked?,
+        }
+        // If that was an upload of all pages, only a newer one keeps Litestream from starting with it.
+        let cluster = self.node.settings().cluster().borrow().clone();
+        let restored =
+            cluster.epochs.iter().rfind(|epoch| epoch.is_restored()).map_or(0, |epoch| epoch.first);
         let holes = found.databases.values().map(|found| found.holes).sum();
         self.node.archive().update(|status| {
             (status.size, status.oldest, status.holes) = (found.size, found.oldest, holes);
@@ -225,7 +235,8 @@ impl Feeder<'_> {
                     "a file with pages is missing in the archive: all are uploaded again"
                 );
             }
-            let needs_whole = found.needs_whole || found.is_whole && !found.has_pages;
+            let needs_whole =
+                found.needs_whole || found.is_whole && (!found.has_pages || found.base < restored);
             chain.needs_whole = needs_whole && self.surveyed >= chain.whole_from;
             if !found.is_whole {
                 broken.push(*id);

@@ -189,7 +189,10 @@ impl Feeder<'_> {
     pub(super) async fn end_unknown(&mut self, names: Vec<String>) {
         // First: a database that is created from now on begins later.
         let index = self.node.taken();
-        let (Some(_), false) = (self.node.config().archive_keep, names.is_empty()) else { return };
+        let (Some(_), false) = (self.node.settings().get(|shared| shared.archive_keep), names.is_empty())
+        else {
+            return;
+        };
         let known = self.node.registry().known();
         let is_known = |name: &str| {
             known.iter().any(|known| known.database.name == name)

@@ -209,14 +209,17 @@ impl Keeper {
         let Node::Ours(child, states) = &mut self.node else { return Ok(()) };
         let mut deadline = None;
         let mut hint = Some(Instant::now() + QUIET);
-        let mut state = [0; 256];
+        let mut state = [0; 2048];
         loop {
             tokio::select! {
                 received = states.recv(&mut state) => match &state[..received?] {
                     b"READY=1" if needs_leader => {}
                     b"READY=1" => deadline = Some(Instant::now() + LEADER),
                     super::super::node::HAS_LEADER => return Ok(()),
-                    _ => {}
+                    other => if let Some(line) = other.strip_prefix(super::super::node::STATUS.as_bytes()) {
+                        hint = None;
+                        note!("{}", String::from_utf8_lossy(line));
+                    },
                 },
                 status = child.wait() => bail!("the node has ended ({}); its last line says why", status?),
                 () = sleep_until(hint.unwrap_or_else(Instant::now)), if hint.is_some() => {
@@ -287,6 +290,17 @@ impl Keeper {
             let _ = child.kill().await;
         }
     }
+}
+
+/// The node's flags on the command line, except for its directory.
+pub(super) fn node_flags() -> Vec<String> {
+    let matches = Cli::command().get_matches();
+    let Some((_, given)) = matches.subcommand() else { return Vec::new() };
+    let node = NodeArgs::augment_args(clap::Command::new("node"));
+    let is_given =
+        |arg: &&clap::Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let flags = node.get_arguments().filter(is_given).filter_map(clap::Arg::get_long);
+    flags.filter(|flag| !["data-dir", "config"].contains(flag)).map(|flag| format!("--{flag}")).collect()
 }
 
 /// The node's settings as environment variables, since all users can read the flags of a process.

@@ -157,6 +157,15 @@ async fn prepare(
     keeper: &mut Keeper,
 ) -> anyhow::Result<()> {
     keeper.start(args.undo).await?;
+    let flags = keeper::node_flags();
+    if keeper.pid().is_none() && !flags.is_empty() {
+        note!(
+            "a node already runs in {}, so these flags have no effect: {}. `quire config` shows and changes the \
+             cluster's settings",
+            config.data_dir.display(),
+            flags.join(", ")
+        );
+    }
     let stop = Stop::after(IMPORT);
     // A signal drops this future, and with it the import.
     let _asker = stop.asker();

@@ -127,6 +127,34 @@ pub struct TxArgs {
     pub client: ClientArgs,
 }
 
+/// Subcommands of `quire config`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum ConfigAction {
+    /// Show all settings, or the value of one.
+    Get {
+        /// The setting.
+        key: Option<String>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Change a setting on all nodes.
+    Set {
+        /// The setting, named like its flag of `quire node`.
+        key: String,
+        /// Its value.
+        value: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Return a setting to its default on all nodes, whatever their flags say.
+    Unset {
+        /// The setting.
+        key: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
 /// Flags of `quire verify`.
 #[derive(Clone, Debug, Args)]
 pub struct VerifyArgs {
@@ -138,6 +166,10 @@ pub struct VerifyArgs {
     /// Also have every node read all its pages, and repair what is damaged.
     #[arg(long)]
     pub scrub: bool,
+    /// Also restore each database from the archive into a temporary file, and compare its checksum. Needs the
+    /// archive's credentials.
+    #[arg(long)]
+    pub archive: bool,
     /// Seconds to wait for a quorum, and then as long for the nodes.
     #[arg(long, default_value_t = 30, value_name = "S")]
     pub timeout: u64,

@@ -132,10 +132,16 @@ pub struct NodeArgs {
     /// Enforce foreign keys for SQL over HTTP.
     #[arg(long, env = "QUIRE_FOREIGN_KEYS")]
     pub foreign_keys: bool,
-    /// Keep every transaction in this archive: file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
-    /// Give all nodes the same one.
+    /// Keep every transaction in this archive: /DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+    /// A new cluster first restores what the archive has.
     #[arg(long, env = "QUIRE_ARCHIVE", value_name = "URL")]
     pub archive: Option<String>,
+    /// Take the archive over at once, although another node has written it within the last minute.
+    #[arg(long, env = "QUIRE_ARCHIVE_TAKEOVER")]
+    pub archive_takeover: bool,
+    /// Start a new cluster as a copy of this archive's newest state, and never write to it.
+    #[arg(long, env = "QUIRE_RESTORE_FROM", value_name = "URL")]
+    pub restore_from: Option<String>,
     /// Seconds between uploads to the archive, 1 to 3600. Each upload to a store costs money [default: 1; in
     /// a directory, half a second].
     #[arg(long, env = "QUIRE_ARCHIVE_INTERVAL", value_name = "SECONDS")]
@@ -152,7 +158,7 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_ARCHIVE_STOP_S", value_name = "S")]
     pub archive_stop_s: Option<u32>,
     /// Keep a feed of all row changes of these databases, for GET /db/changes and `quire changes --follow`;
-    /// "*" for all. Give all nodes the same value.
+    /// "*" for all.
     #[arg(long, env = "QUIRE_CHANGES", value_name = "NAMES", value_delimiter = ',')]
     pub changes: Vec<String>,
     /// Keep so much of it on this node; the oldest changes go first [default: 1024].
@@ -175,6 +181,7 @@ impl NodeArgs {
                     non_voter: self.non_voter || file.non_voter,
                     http_allow_origin: either(self.http_allow_origin, file.http_allow_origin),
                     foreign_keys: self.foreign_keys || file.foreign_keys,
+                    archive_takeover: self.archive_takeover || file.archive_takeover,
                     changes: either(self.changes, file.changes),
                     $($flag: self.$flag.or(file.$flag)),*
                 }
@@ -186,7 +193,7 @@ impl NodeArgs {
             part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
-            changes_mib catch_up_ms
+            restore_from changes_mib catch_up_ms
         }
     }
 }

@@ -20,15 +20,19 @@ use crate::core::blocking;
 use crate::core::clock;
 use crate::core::command::{DbId, Described};
 use crate::core::consensus::Consensus;
+use crate::core::head::Head;
+use crate::core::head_table::HeadTable;
 use crate::core::lock::lock;
+use crate::core::settings::{ClusterSettings, Epoch};
 use crate::db::DbError;
+use crate::db::creation::RestoredFile;
 use crate::db::database::{Database, database_path};
 use crate::db::install::InstallError;
 use crate::db::lag;
 use crate::node::manifest::Manifest;
 use crate::transfer::{self, TransferError};
 use bytes::Bytes;
-use quire_raft::{AppliedState, NodeId};
+use quire_raft::{AppliedState, LogPosition, NodeId};
 use quire_vfs::fault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -247,6 +251,31 @@ impl Machine {
         self.registry.ids().into_iter().filter(gone).try_for_each(|id| self.drop_early(id))
     }
 
+    /// Opens databases whose files were restored as of `position`, in place of a fetch. Returns the snapshot that
+    /// names them. Blocks.
+    pub(crate) fn open_restored(
+        &self,
+        position: LogPosition,
+        databases: &[(Described, RestoredFile)],
+        epochs: Vec<Epoch>,
+    ) -> Bytes {
+        let LogPosition { term, index, .. } = position;
+        let mut table = HeadTable { term, decided: index, since: index, ..HeadTable::default() };
+        for (database, file) in databases {
+            self.registry.start(database);
+            lock(&self.fetches).done.insert(database.id, index);
+            table.heads.insert(database.id, Head::created(index, file.checksum));
+        }
+        let manifest = Manifest {
+            position: Some(position),
+            databases: databases.iter().map(|(database, _)| database.clone()).collect(),
+            heads: Some(table),
+            settings: ClusterSettings { index, epochs, ..ClusterSettings::default() },
+            ..Manifest::default()
+        };
+        manifest.encode().into()
+    }
+
     /// Installs the fetched state.
     pub(super) async fn install_all(
         self: &Arc<Self>,
@@ -283,6 +312,9 @@ impl Machine {
             removed,
             ahead: true,
             heads: Some(of.heads.unwrap_or_else(|| self.seeds(applied.position))),
+            settings: std::cmp::max_by_key(of.settings, self.settings.borrow().clone(), |settings| {
+                settings.index
+            }),
         };
         manifest.store(&self.manifest_path)?;
         self.registry.manifest_names(&manifest.ids());
@@ -292,6 +324,7 @@ impl Machine {
         state.memberships.clear();
         state.dropped.clone_from(&manifest.dropped);
         state.removed.clone_from(&manifest.removed);
+        self.settings.send_replace(manifest.settings.clone());
         state.manifest = manifest;
         self.restore_heads(&state);
         self.taken.send_replace(state.taken.map(|p| p.index));

@@ -1,0 +1,264 @@
+//! Proves that an archive has this cluster's history, before the uploader appends to it.
+//!
+//! | evidence | rules out |
+//! |---|---|
+//! | the archive's epoch is one of the cluster's ([`crate::core::settings`]) | another cluster, and one that has taken the archive over |
+//! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
+//! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
+//! | no other process writes it under this lone node's id | a clone |
+
+use super::ArchiveError;
+use super::chain::{ArchiveFiles, File, JOURNAL, header, records};
+use super::moment::{now, rfc3339};
+use super::store::{Archive, ArchiveHead, ArchiveWriter, Folder};
+use crate::core::command::Command;
+use crate::core::settings::{ClusterSettings, Epoch};
+use crate::node::Node;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quire_raft::{Payload, ServerState};
+use quire_vfs::format::checksum::DbChecksum;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+/// Timeout for a new leader to apply what earlier ones have committed.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Databases that are compared at once.
+const CONCURRENCY: usize = 16;
+const NEW_URL: &str = "keep it, and give the cluster a new one with `quire config set archive URL`";
+
+/// Describes this process as the archive's writer.
+pub(super) fn writer(node: &Node) -> ArchiveWriter {
+    let read = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+    // Only one process in a boot can hold this file's lock.
+    let (device, inode) =
+        node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
+    ArchiveWriter {
+        node: node.id(),
+        host: read("hostname").trim().to_owned(),
+        instance: format!("{}/{device}/{inode}", read("random/boot_id").trim()),
+        voters: node.raft_status().voters.len(),
+        time: now(),
+        stopped: false,
+    }
+}
+
+/// Fails unless this node may continue the archive.
+pub(super) async fn prove(node: &Node, archive: &Archive, head: &ArchiveHead) -> Result<(), ArchiveError> {
+    let mut head = head.clone();
+    // A restore that was given up before it appended anything has only claimed the archive.
+    let (index, is_abandoned) = (head.index, now() >= head.lease_end());
+    head.epochs.pop_if(|last| is_abandoned && last.is_restored() && index < last.first);
+    let head = &head;
+    match check(node, archive, head).await {
+        Err(ArchiveError::History(_)) if is_leader(node) => {
+            // A new leader may not have applied all that is committed.
+            let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
+            let unconfirmed =
+                |why| ArchiveError::Node(format!("it can't be compared with the log now: {why}"));
+            node.wait_taken(index.map_err(unconfirmed)?).await;
+            check(node, archive, head).await
+        }
+        checked => checked,
+    }
+}
+
+/// The same for an archive without a record.
+pub(super) async fn prove_files(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
+    let term = node.raft().term_at(0).unwrap_or_default();
+    prove(node, archive, &ArchiveHead { cluster: node.cluster_id(), term, ..ArchiveHead::default() }).await
+}
+
+/// Notes in an archive of this cluster that another one, or none, has replaced it. Otherwise a node with an outdated
+/// flag and a new disk would restore an outdated state.
+pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
+    let is_ours = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
+    match archive.head().await? {
+        Some(head) if head.successor.is_none() && head.epochs.last().is_some_and(is_ours) => {
+            archive
+                .set_head(&ArchiveHead { successor: Some(successor.to_owned()), ..head.clone() }, false)
+                .await
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_leader(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader
+}
+
+async fn check(node: &Node, archive: &Archive, head: &ArchiveHead) -> Result<(), ArchiveError> {
+    let settings = node.settings().cluster().borrow().clone();
+    if head.epochs.is_empty() && head.cluster != node.cluster_id() {
+        return Err(another_cluster());
+    }
+    let limit = branch_point(&settings, head)?;
+    if head.index > limit.min(node.taken()) || has_other_term(node, head) {
+        return Err(lost(head.index));
+    }
+    if head.epochs == settings.epochs {
+        check_writer(node, head)?;
+    }
+    let mut newest = Vec::new();
+    archive.list_all(|name, files| newest.extend(newest_file(&files).map(|file| (name, file)))).await?;
+    if let Some((_, file)) = newest.iter().find(|(_, file)| file.max > limit) {
+        return Err(lost(file.max));
+    }
+    check_files(node, archive, newest).await
+}
+
+/// What a node that doesn't upload can tell from the archive's record alone, although its log may lag.
+pub(super) fn check_record(node: &Node, head: &ArchiveHead) -> Result<(), ArchiveError> {
+    let settings = node.settings().cluster().borrow().clone();
+    let (Some(ours), Some(theirs), Some(last)) =
+        (settings.epochs.first(), head.epochs.first(), head.epochs.last())
+    else {
+        return Ok(());
+    };
+    if ours != theirs || last.is_restored() {
+        branch_point(&settings, head)?;
+    }
+    if head.index <= node.taken() && has_other_term(node, head) { Err(lost(head.index)) } else { Ok(()) }
+}
+
+fn has_other_term(node: &Node, head: &ArchiveHead) -> bool {
+    node.raft().term_at(head.index).is_some_and(|term| term != head.term)
+}
+
+/// The last entry of the archive's epoch that the cluster has kept. Fails if it never had that epoch.
+fn branch_point(settings: &ClusterSettings, head: &ArchiveHead) -> Result<u64, ArchiveError> {
+    let Some(theirs) = head.epochs.last() else { return Ok(u64::MAX) };
+    if let Some(at) = settings.epochs.iter().position(|epoch| epoch == theirs) {
+        return Ok(settings.epochs.get(at + 1).map_or(u64::MAX, |next| next.branch));
+    }
+    let is_shared = |epoch: &Epoch| head.epochs.contains(epoch);
+    if !settings.epochs.iter().any(is_shared) {
+        return Err(another_cluster());
+    }
+    let by = head.writer.as_ref().map(|writer| format!(", by {writer}")).unwrap_or_default();
+    Err(ArchiveError::History(format!(
+        "a restored or recovered copy of this cluster has taken it over{by}. If that copy replaces this cluster, stop \
+         this one; otherwise {NEW_URL}"
+    )))
+}
+
+/// Fails while another process with the id of this lone node may be running.
+fn check_writer(node: &Node, head: &ArchiveHead) -> Result<(), ArchiveError> {
+    let is_alone = node.raft_status().voters == [node.id()].into();
+    let is_other = |other: &&ArchiveWriter| {
+        other.node == node.id() && !other.stopped && other.instance != writer(node).instance
+    };
+    match head.writer.as_ref().filter(is_other) {
+        Some(other) if is_alone && now() < head.lease_end() && !node.config().archive_takeover => {
+            Err(ArchiveError::Node(format!(
+                "{other} has written it from another directory or before a reboot. Uploads resume at {}, unless it is \
+                 written again: then this node is a clone, and needs an archive of its own",
+                rfc3339(head.lease_end())
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The file with a database's newest state. Pages are preferred, as their header has the checksum.
+pub(super) fn newest_file(files: &ArchiveFiles) -> Option<File> {
+    files.all().max_by_key(|file| (file.max, file.level != JOURNAL)).copied()
+}
+
+/// Fails if one of these files of databases ends with a state that the cluster never had.
+pub(super) async fn check_files(
+    node: &Node,
+    archive: &Archive,
+    newest: Vec<(String, File)>,
+) -> Result<(), ArchiveError> {
+    let checks = newest.into_iter().map(|(name, file)| check_file(node, archive.of(&name), file));
+    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
+    if file.max > node.taken() {
+        // A follower that stops may not know of the last commits.
+        return if is_leader(node) { Err(lost(file.max)) } else { Ok(()) };
+    }
+    let state = match file.level {
+        JOURNAL => {
+            records(&folder, &file).await.map(|all| all.last().map(|last| (last.index, last.checksum)))
+        }
+        _ => header(&folder, &file).await.map(|header| Some((header.max, header.checksum))),
+    };
+    match state {
+        Ok(Some((index, checksum))) if !may_have_had(node, &folder.database, index, checksum).await? => {
+            Err(lost(index))
+        }
+        // The survey handles files that are missing, and a restore refuses corrupt ones.
+        Ok(_)
+        | Err(ArchiveError::Damaged { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the database's head and the log are consistent with this state. The log is purged only up to what the
+/// archive had at an earlier proof, unless it has outgrown its limit.
+async fn may_have_had(
+    node: &Node,
+    name: &str,
+    index: u64,
+    checksum: DbChecksum,
+) -> Result<bool, ArchiveError> {
+    let id = node.registry().id_of(name).filter(|id| id.0 <= index);
+    let head = id.and_then(|id| node.context().heads().get(id)).filter(|head| head.is_verified());
+    match head {
+        Some(head) if head.last < index => return Ok(false),
+        Some(head) if head.last == index => return Ok(head.checksum.is_none_or(|ours| ours == checksum)),
+        _ => {}
+    }
+    if node.raft_status().purged_index >= Some(index) {
+        return Ok(true);
+    }
+    let entries =
+        node.raft().entries(index, index + 1).await.map_err(|error| ArchiveError::Node(error.to_string()))?;
+    let Some(entry) = entries.first().filter(|entry| entry.position.index == index) else { return Ok(true) };
+    let Payload::Command(bytes) = &entry.payload else { return Ok(false) };
+    Ok(match Command::decode(bytes) {
+        Ok(Command::Transaction { head, .. }) => head.checksum == checksum,
+        Ok(Command::CreateDatabase { name: created, .. }) => created == name,
+        _ => false,
+    })
+}
+
+fn another_cluster() -> ArchiveError {
+    ArchiveError::History(format!("it belongs to another cluster: {NEW_URL}"))
+}
+
+fn lost(index: u64) -> ArchiveError {
+    ArchiveError::History(format!(
+        "it has transactions that this cluster has lost, up to entry {index}: {NEW_URL}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_is_continued_only_from_one_of_the_clusters_epochs() {
+        let epochs = |ids: &[u64]| {
+            ids.iter().map(|id| Epoch { id: id.to_string(), branch: 10 * id - 1, first: 10 * id }).collect()
+        };
+        let compare = |ours: &[u64], theirs: &[u64]| {
+            let settings = ClusterSettings { epochs: epochs(ours), ..ClusterSettings::default() };
+            let head = ArchiveHead { epochs: epochs(theirs), ..ArchiveHead::default() };
+            branch_point(&settings, &head).map_err(|why| why.to_string())
+        };
+        assert_eq!(compare(&[1, 2], &[]), Ok(u64::MAX));
+        assert_eq!(compare(&[1, 2], &[1, 2]), Ok(u64::MAX));
+        assert_eq!(compare(&[1, 2, 3], &[1]), Ok(19));
+        for (ours, theirs) in [(&[1][..], &[1, 2]), (&[1, 3], &[1, 2])] {
+            assert!(compare(ours, theirs).unwrap_err().contains("has taken it over"));
+        }
+        for ours in [&[][..], &[5]] {
+            assert!(compare(ours, &[1]).unwrap_err().contains("another cluster"));
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! `quire config`: shows and changes the cluster's settings.
+
+use super::client::{Client, list, text};
+use super::shell::visible;
+use crate::config::args::ConfigAction;
+use crate::config::shared::{archive_url, check_key};
+use serde_json::json;
+use std::process::ExitCode;
+
+/// Prints the settings, after a change if one is asked for. Fails if the one that is asked for has no value.
+pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
+    let (ConfigAction::Get { client: flags, .. }
+    | ConfigAction::Set { client: flags, .. }
+    | ConfigAction::Unset { client: flags, .. }) = args;
+    let client = Client::with(flags)?;
+    let answer = match args {
+        ConfigAction::Get { key, .. } => {
+            key.as_deref().map(check_key).transpose()?;
+            client.get("/config")?
+        }
+        ConfigAction::Set { key, value, .. } => {
+            let value = if key == "archive" { archive_url(value) } else { value.clone() };
+            client.post_json("/config", &json!({ "key": key, "value": value }))?
+        }
+        ConfigAction::Unset { key, .. } => {
+            client.post_json("/config", &json!({ "key": key, "value": null }))?
+        }
+    };
+    if flags.json {
+        println!("{answer}");
+    } else if let ConfigAction::Get { key: Some(key), .. } = args {
+        let Some(value) = answer["settings"][key].as_str() else { anyhow::bail!("{key} is not set") };
+        println!("{}", visible(value));
+    } else {
+        for (key, value) in answer["settings"].as_object().into_iter().flatten() {
+            println!("{key:<20} {}", visible(value.as_str().unwrap_or("(not set)")));
+        }
+        list(&answer["ignored_flags"]).for_each(|line| println!("{}", visible(text(line))));
+    }
+    Ok(ExitCode::SUCCESS)
+}

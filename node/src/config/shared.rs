@@ -1,0 +1,136 @@
+//! The settings that all nodes of a cluster share: their keys, and what their values mean. The log has them as
+//! text ([`crate::core::settings`]), and each has a flag of the same name.
+
+use super::{ConfigError, bad, within};
+use object_store::ObjectStoreScheme;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use url::Url;
+
+/// The keys.
+pub const KEYS: [&str; 6] = [
+    "archive",
+    "archive-interval",
+    "archive-keep-days",
+    "changes",
+    "lease-timeout-ms",
+    "max-transaction-mib",
+];
+
+/// The forms of an archive's URL.
+pub const URL_HELP: &str =
+    "give /DIR, file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
+
+/// Values by key.
+pub type SettingValues = BTreeMap<String, String>;
+
+/// The parsed values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SharedSettings {
+    pub archive: Option<String>,
+    /// Time between uploads; by default, that depends on the kind of archive.
+    pub archive_interval: Option<Duration>,
+    /// How long the archive keeps states; by default, for ever.
+    pub archive_keep: Option<Duration>,
+    /// The databases with a change feed.
+    pub changes: Vec<String>,
+    pub lease_timeout: Option<Duration>,
+    /// The largest transaction, in bytes of pages.
+    pub max_transaction: Option<u64>,
+}
+
+impl SharedSettings {
+    /// Parses values. Skips those that only a later version knows.
+    pub fn of(values: &SettingValues) -> SharedSettings {
+        let mut settings = SharedSettings::default();
+        for (key, value) in values {
+            let _ = settings.set(key, value);
+        }
+        settings
+    }
+
+    /// Checks a value and sets it.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
+        let number = |flag, range| {
+            let number = value.parse().map_err(|_| bad(flag, format!("{value:?} is not a number")))?;
+            within(range, flag, number)
+        };
+        match key {
+            "archive" => self.archive = Some(check_url("--archive", value)?.to_owned()),
+            "archive-interval" => {
+                self.archive_interval = Some(Duration::from_secs(number("--archive-interval", 1..=3600)?));
+            }
+            "archive-keep-days" => {
+                let days = number("--archive-keep-days", 0..=u32::MAX.into())?;
+                self.archive_keep = Some(Duration::from_secs(86_400 * days));
+            }
+            "changes" => {
+                for name in value.split(',').filter(|name| *name != "*") {
+                    crate::core::name::check(name)
+                        .map_err(|why| bad("--changes", format!("{name:?}: {why}")))?;
+                }
+                self.changes = value.split(',').map(str::to_owned).collect();
+            }
+            "lease-timeout-ms" => {
+                self.lease_timeout =
+                    Some(Duration::from_millis(number("--lease-timeout-ms", 100..=3_600_000)?));
+            }
+            "max-transaction-mib" => {
+                let mib = number("--max-transaction-mib", 0..=u64::MAX)?;
+                self.max_transaction = (mib > 0).then(|| mib.saturating_mul(1 << 20));
+            }
+            _ => check_key(key)?,
+        }
+        Ok(())
+    }
+}
+
+/// Fails unless a setting has this key.
+pub fn check_key(key: &str) -> Result<(), ConfigError> {
+    if KEYS.contains(&key) { Ok(()) } else { Err(ConfigError::Key(key.to_owned())) }
+}
+
+/// The URL of an archive that is named by a URL, or by a path that begins with `/` or `.`.
+pub fn archive_url(text: &str) -> String {
+    let path = text.starts_with(['/', '.']).then(|| std::path::absolute(text).ok()).flatten();
+    path.and_then(|path| Url::from_file_path(path).ok()).map_or_else(|| text.to_owned(), String::from)
+}
+
+pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str, ConfigError> {
+    let refuse = |reason| ConfigError::Url { flag, url: text.to_owned(), reason };
+    let url = Url::parse(text).map_err(|error| refuse(format!("{error}; {URL_HELP}")))?;
+    match ObjectStoreScheme::parse(&url) {
+        Ok((ObjectStoreScheme::Http | ObjectStoreScheme::Memory, _)) | Err(_) => {
+            Err(refuse(URL_HELP.to_owned()))
+        }
+        Ok(_) => Ok(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_has_an_effect_and_refuses_bad_values() {
+        let values = ["file:///a", "5", "30", "app,*", "100", "1"];
+        for (key, value) in KEYS.into_iter().zip(values) {
+            let mut settings = SharedSettings::default();
+            let why = settings.set(key, "no value").unwrap_err().to_string();
+            assert!(why.starts_with(&format!("--{key}")), "{why}");
+            settings.set(key, value).unwrap();
+            assert_ne!(settings, SharedSettings::default(), "{key}");
+        }
+        let why = SharedSettings::default().set("archiv", "x").unwrap_err().to_string();
+        assert!(why.contains("archive-keep-days"), "{why}");
+    }
+
+    #[test]
+    fn a_path_names_a_directory() {
+        assert_eq!(archive_url("/var/my archive"), "file:///var/my%20archive");
+        assert!(archive_url("./a").starts_with("file:///"));
+        for unchanged in ["s3://bucket/prefix", "bucket/prefix"] {
+            assert_eq!(archive_url(unchanged), unchanged);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The replicated settings of a cluster, and the identity of its history. Log entries change both, and the
+//! manifest stores them, as JSON.
+//!
+//! A history is a list of *epochs*. An index and a term don't identify a state, as another cluster, or the same
+//! one after a recovery, uses the same numbers. An epoch's random id does. The first epoch begins when the cluster
+//! first has an archive, and each recovery and each restore from an archive adds one.
+//!
+//! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So its entries never have the index
+//! of one that was lost, and a plain index, such as a session token or a feed position, tells its epoch.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// More entries than a cluster commits without reaching its archive. JavaScript numbers are exact for 9,000 spans.
+pub const EPOCH_SPAN: u64 = 1_000_000_000_000;
+
+/// A part of a history without a recovery or restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Epoch {
+    /// 128 random bits, in hexadecimal.
+    pub id: String,
+    /// The last entry of the previous epoch that this one is known to contain.
+    pub branch: u64,
+    /// Its first entry.
+    pub first: u64,
+}
+
+impl Epoch {
+    /// Whether it began with a restore from an archive.
+    pub fn is_restored(&self) -> bool {
+        self.first.saturating_sub(self.branch) > 1
+    }
+}
+
+/// The replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterSettings {
+    /// The last entry that has been applied to them; 0: the log has never had such an entry.
+    pub index: u64,
+    /// `None`: the setting was unset, so no flag provides it.
+    pub values: BTreeMap<String, Option<String>>,
+    /// Oldest first.
+    pub epochs: Vec<Epoch>,
+}
+
+/// The content of a log entry that changes them. Each one may be applied twice.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SettingChange {
+    Set {
+        key: String,
+        value: Option<String>,
+    },
+    /// Sets a value unless the setting was ever set or unset.
+    Default {
+        key: String,
+        value: String,
+    },
+    /// Begins an epoch, if [`ClusterSettings::needs_epoch`].
+    Epoch {
+        id: String,
+        /// The entry of the last recovery; 0: none.
+        recovered: u64,
+    },
+}
+
+impl ClusterSettings {
+    /// Applies the entry at `index`. Ignores entries that a restart replays.
+    pub fn apply(&mut self, index: u64, change: SettingChange) {
+        if index <= self.index {
+            return;
+        }
+        self.index = index;
+        match change {
+            SettingChange::Set { key, value } => _ = self.values.insert(key, value),
+            SettingChange::Default { key, value } => _ = self.values.entry(key).or_insert(Some(value)),
+            SettingChange::Epoch { id, recovered } if self.needs_epoch(recovered) => {
+                let first = if self.epochs.is_empty() { index } else { recovered };
+                self.epochs.push(Epoch { id, branch: first - 1, first });
+            }
+            SettingChange::Epoch { .. } => {}
+        }
+    }
+
+    /// Whether the history has no epoch, or none since the recovery at this entry.
+    pub fn needs_epoch(&self, recovered: u64) -> bool {
+        self.epochs.last().is_none_or(|last| last.first < recovered)
+    }
+
+    /// Why a position can't be used, if a restore may have lost its entry.
+    pub fn lost(&self, index: u64) -> Option<String> {
+        // The entry just before an epoch only serves to name that epoch's first transaction.
+        let Epoch { branch, first, .. } =
+            self.epochs.iter().find(|epoch| epoch.branch < index && index < epoch.first - 1)?;
+        Some(format!(
+            "entry {index} may be lost: the cluster was restored from an archive that was complete up to entry \
+             {branch}, and continued at entry {first}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_default_overrides_neither_a_value_nor_its_removal() {
+        let default = |value: &str| SettingChange::Default { key: "k".into(), value: value.into() };
+        let mut settings = ClusterSettings::default();
+        settings.apply(1, default("a"));
+        settings.apply(2, default("b"));
+        assert_eq!(settings.values["k"].as_deref(), Some("a"));
+        settings.apply(3, SettingChange::Set { key: "k".into(), value: None });
+        settings.apply(4, default("b"));
+        // A restart replays it.
+        settings.apply(2, SettingChange::Set { key: "k".into(), value: Some("old".into()) });
+        assert_eq!((settings.index, &settings.values["k"]), (4, &None));
+    }
+
+    #[test]
+    fn each_recovery_begins_one_epoch() {
+        let mut settings = ClusterSettings::default();
+        // The recovery at entry 3 is older than the first epoch.
+        for (index, recovered) in [(5, 0), (6, 0), (7, 3), (22, 20), (23, 20)] {
+            settings.apply(index, SettingChange::Epoch { id: index.to_string(), recovered });
+        }
+        let epochs: Vec<_> = settings.epochs.iter().map(|epoch| (epoch.id.as_str(), epoch.first)).collect();
+        assert_eq!(epochs, [("5", 5), ("22", 20)]);
+        assert!(
+            !settings.epochs.iter().any(Epoch::is_restored) && (0..30).all(|at| settings.lost(at).is_none())
+        );
+    }
+
+    #[test]
+    fn positions_between_the_archive_and_the_restore_are_lost() {
+        let epochs = vec![Epoch { id: "a".into(), branch: 50, first: EPOCH_SPAN }];
+        let settings = ClusterSettings { epochs, ..ClusterSettings::default() };
+        let lost = [50, 51, EPOCH_SPAN - 2, EPOCH_SPAN].map(|index| settings.lost(index).is_some());
+        assert_eq!(lost, [false, true, true, false]);
+    }
+}

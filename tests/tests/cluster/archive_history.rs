@@ -1,0 +1,442 @@
+//! An empty directory restores its archive and continues it; any other history is kept out of it.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use nix::sys::signal::Signal;
+use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::hosts::{Host, Program, stock};
+use quire_tests::http::{get, post};
+use quire_tests::released::released;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const ROWS: &str = "SELECT coalesce(group_concat(n), '') FROM t";
+const TAKEOVER: &str = "--archive-takeover";
+
+/// An archive in a directory, named by its path.
+pub(crate) struct Site(tempfile::TempDir);
+
+impl Site {
+    pub(crate) fn new() -> Site {
+        Site(tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap())
+    }
+
+    pub(crate) fn path(&self) -> String {
+        self.0.path().join("archive").display().to_string()
+    }
+
+    fn record_path(&self) -> PathBuf {
+        Path::new(&self.path()).join("quire.json")
+    }
+
+    pub(crate) fn record(&self) -> Value {
+        std::fs::read(self.record_path()).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
+    }
+
+    /// A lone node with this archive, whose record has the rows 1 and 2.
+    fn start(&self, flags: &[&str]) -> TestCluster {
+        let test = TestCluster::start(1, &[&["--archive", &self.path()], flags].concat());
+        write(&test, "main", 1);
+        self.wait_recorded(&test, write(&test, "main", 2));
+        test
+    }
+
+    pub(crate) fn wait_recorded(&self, test: &TestCluster, entry: u64) {
+        test.wait("the archive's record to have the entry", || {
+            let record = self.record();
+            record["index"].as_u64() >= Some(entry) && record["version"] == 2 && record["open"] == json!({})
+        });
+    }
+
+    /// Makes the record as old as if its writer had been gone for an hour.
+    fn expire_lease(&self) {
+        let mut record = self.record();
+        record["writer"]["time"] = (record["writer"]["time"].as_u64().unwrap() - 3_600_000).into();
+        std::fs::write(self.record_path(), record.to_string()).unwrap();
+    }
+
+    /// The rows of a restored state.
+    pub(crate) fn rows(&self, flags: &[&str]) -> String {
+        let out = self.0.path().join("out.db");
+        quire_json(&[&["restore", "--from", &self.path(), "--force", out.to_str().unwrap()], flags].concat());
+        stock(&out, ROWS).unwrap()
+    }
+
+    /// The names and contents of all files.
+    fn files(&self) -> Vec<u8> {
+        let script = "find . -type f -exec sha256sum {} + | sort";
+        Command::new("sh").args(["-c", script]).current_dir(self.path()).output().unwrap().stdout
+    }
+}
+
+/// Inserts a row, and returns its entry.
+pub(crate) fn write(test: &TestCluster, database: &str, row: u64) -> u64 {
+    let address = &test.node(test.leader()).http;
+    if database != "main" {
+        post(address, &format!("/db/create?db={database}"), "");
+    }
+    let sql = json!(["CREATE TABLE IF NOT EXISTS t(n)", format!("INSERT INTO t VALUES ({row})")]);
+    let answer =
+        post(address, &format!("/db/execute?db={database}&transaction&raft_index"), &sql.to_string());
+    assert!(answer.is_done(), "{answer:?}\n{}", test.cluster.logs(20));
+    answer.json()["raft_index"].as_u64().unwrap()
+}
+
+fn read(test: &TestCluster, node: u64, database: &str) -> Value {
+    let address = &test.node(node).http;
+    test.wait("the node to be ready", || {
+        test.node(node).answers() && get(address, "/readyz?sync").status == 200
+    });
+    let answer = post(address, &format!("/db/query?db={database}&level=none"), &json!([ROWS]).to_string());
+    answer.json()["results"][0]["values"][0][0].take()
+}
+
+/// Kills the node, and replaces its disk.
+fn lose_disk(test: &mut TestCluster, node: u64) {
+    test.kill(node);
+    // Renamed, so that the new directory gets other inodes, as on another machine.
+    let lost = tempfile::tempdir_in(test.dir.path()).unwrap().keep();
+    std::fs::rename(&test.node(node).dir, lost.join("disk")).unwrap();
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-aT").arg(from).arg(to).status().unwrap().success());
+}
+
+/// Waits until a text in the node's status contains these words.
+fn wait_says(test: &TestCluster, node: u64, pointer: &str, words: &str) {
+    let says = |found: &Value| found.as_str().is_some_and(|text| text.contains(words));
+    test.wait(words, || test.node(node).store().pointer(pointer).is_some_and(says));
+}
+
+/// The node served an empty database, and later mixed its history into the archive.
+#[test]
+fn a_new_disk_restores_the_archive_and_continues_it() {
+    let site = Site::new();
+    let mut test = site.start(&["--changes", "main"]);
+    let early = write(&test, "shop", 7);
+    write(&test, "gone", 1);
+    assert!(post(&test.node(1).http, "/db/drop?db=gone", "").is_done());
+    let last = write(&test, "main", 3);
+    site.wait_recorded(&test, last);
+    let before =
+        quire_json(&["restore", "--from", &site.path(), "--list"])["archive"][1]["newest"]["time"].take();
+    lose_disk(&mut test, 1);
+
+    test.start_node(1);
+    wait_says(&test, 1, "/restoring", "may still be writing it");
+    let address = test.node(1).http.clone();
+    assert_eq!(get(&address, "/readyz?noleader").status, 503);
+    site.expire_lease();
+    assert_eq!((read(&test, 1, "main"), read(&test, 1, "shop")), (json!("1,2,3"), json!("7")));
+    assert!(!get(&address, "/db/list").body.contains("gone"));
+
+    site.wait_recorded(&test, write(&test, "main", 4));
+    assert_eq!(site.rows(&[]), "1,2,3,4");
+    assert_eq!(site.rows(&["--at", &early.to_string()]), "1,2");
+    assert_eq!(site.rows(&["--at", before.as_str().unwrap()]), "1,2,3");
+    let list = quire_json(&["restore", "--from", &site.path(), "--list"]);
+    assert!(
+        list["archive"].as_array().unwrap().iter().all(|database| database["gaps"] == json!([])),
+        "{list}"
+    );
+    assert_eq!(quire_json(&["verify", "--archive", "--files", "--http-addr", &address])["identical"], true);
+    assert_eq!(site.record()["epochs"].as_array().unwrap().len(), 2);
+
+    // A position that the archive lacked, and one that the cluster hasn't reached.
+    let reached = test.node(1).store()["fsm_index"].as_u64().unwrap();
+    for (from, why) in [(last + 100, "may be lost"), (reached + 100, "another history")] {
+        let answer = get(&address, &format!("/db/changes?from={from}"));
+        assert!(answer.status == 410 && answer.body.contains(why), "{answer:?}");
+    }
+    let older = get(&address, &format!("/db/changes?from={}&to=now", last + 100));
+    assert!(older.status != 200 && older.body.contains("may be lost"), "{older:?}");
+    if Program::Cli.is_here() {
+        let mut app = Host::open(Program::Cli, &test.node(1).database("main"));
+        app.sql(&format!("PRAGMA quire_session = {last}")).unwrap();
+        assert_eq!(app.sql(ROWS).unwrap(), ["1,2,3,4"]);
+        let mut app = Host::open(Program::Cli, &test.node(1).database("main"));
+        app.sql(&format!("PRAGMA quire_session = {}", last + 100)).unwrap();
+        assert!(app.sql(ROWS).is_err() && app.log().contains("may be lost"), "{}", app.log());
+    }
+
+    test.kill(1);
+    test.start_node(1);
+    site.wait_recorded(&test, write(&test, "main", 5));
+    assert_eq!(site.rows(&[]), "1,2,3,4,5");
+}
+
+#[test]
+fn a_restore_that_is_killed_is_repeated() {
+    let site = Site::new();
+    let mut test = site.start(&[TAKEOVER]);
+    lose_disk(&mut test, 1);
+    for point in ["restore.claimed", "restore.appended", "restore.recorded", "install.stored"] {
+        test.start_with(1, Some(point));
+        test.dies(1);
+        assert_eq!(site.rows(&[]), "1,2", "{point}");
+    }
+    test.start_with(1, None);
+    assert_eq!(read(&test, 1, "main"), "1,2");
+    site.wait_recorded(&test, write(&test, "main", 3));
+    assert_eq!(site.rows(&[]), "1,2,3");
+    let files = std::fs::read_dir(test.node(1).dir.join("db")).unwrap().map(|file| file.unwrap().file_name());
+    assert_eq!(files.filter(|name| name.to_string_lossy().contains("aside")).count(), 0);
+}
+
+#[test]
+fn a_cluster_of_empty_nodes_restores_its_archive() {
+    let site = Site::new();
+    site.start(&[]).kill(1);
+    site.expire_lease();
+    let mut test = TestCluster::prepare(3, &[]);
+    let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
+    for id in 1..=3 {
+        let others = if id == 1 { all.join(",") } else { all[1..].join(",") };
+        // Not the node that starts the cluster.
+        let archive = if id == 2 { format!("--archive {}", site.path()) } else { String::new() };
+        test.node_mut(id).set_flags(&[format!("{archive} --bootstrap-expect 3 --join {others}").trim()]);
+        test.start_node(id);
+    }
+    (1..=3).for_each(|id| assert_eq!(read(&test, id, "main"), "1,2"));
+    test.make_leader(3);
+    site.wait_recorded(&test, write(&test, "main", 3));
+    test.assert_identical("main", &[ROWS]);
+    assert_eq!(site.rows(&[]), "1,2,3");
+}
+
+#[test]
+fn a_takeover_stops_the_previous_writer() {
+    let site = Site::new();
+    let old = site.start(&[]);
+    let new = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    assert_eq!(read(&new, 1, "main"), "1,2");
+    write(&old, "main", 8);
+    wait_says(&old, 1, "/archive/error", "has taken it over");
+    assert_eq!(site.rows(&[]), "1,2");
+    site.wait_recorded(&new, write(&new, "main", 3));
+    assert_eq!(site.rows(&[]), "1,2,3");
+}
+
+#[test]
+fn a_staging_copy_never_writes_to_the_archive() {
+    let site = Site::new();
+    site.start(&[]).stop(1);
+    let before = site.files();
+    let mut staging = TestCluster::start(1, &["--restore-from", &site.path()]);
+    write(&staging, "main", 9);
+    staging.stop(1);
+    staging.start_node(1);
+    assert_eq!(read(&staging, 1, "main"), "1,2,9");
+    staging.stop(1);
+    assert_eq!(site.files(), before);
+    let both = ["node", "--data-dir", "/nowhere", "--archive", &site.path(), "--restore-from", &site.path()];
+    assert!(quire_fails(&both).contains("a copy must not write to it"));
+}
+
+#[test]
+fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
+    let site = Site::new();
+    let mut test = site.start(&[TAKEOVER]);
+    lose_disk(&mut test, 1);
+    let (archive, away) = (PathBuf::from(site.path()), site.0.path().join("away"));
+    std::fs::rename(&archive, &away).unwrap();
+    std::fs::write(&archive, "").unwrap();
+    test.start_node(1);
+    wait_says(&test, 1, "/restoring", "waiting for the archive");
+    assert!(!quire(&["status", "--http-addr", &test.node(1).http]).status.success());
+    test.stop(1);
+
+    std::fs::remove_file(&archive).unwrap();
+    copy(&away, &archive);
+    std::fs::remove_dir_all(archive.join("main")).unwrap();
+    test.start_node(1);
+    assert!(!test.wait_exit(1).success());
+    assert!(test.node(1).log().contains("can't be restored"), "{}", test.node(1).log());
+
+    copy(&away, &archive);
+    test.start_node(1);
+    assert_eq!(read(&test, 1, "main"), "1,2");
+}
+
+/// `restore --all` went by the record alone, which is written up to two seconds after the files.
+#[test]
+fn databases_that_the_record_lacks_are_restored() {
+    let site = Site::new();
+    let mut test = site.start(&[TAKEOVER]);
+    site.wait_recorded(&test, write(&test, "gone", 1));
+    let record = site.record();
+    assert!(post(&test.node(1).http, "/db/drop?db=gone", "").is_done());
+    site.wait_recorded(&test, write(&test, "late", 7));
+    lose_disk(&mut test, 1);
+    std::fs::write(site.record_path(), record.to_string()).unwrap();
+    let all = quire_json(&[
+        "restore",
+        "--from",
+        &site.path(),
+        "--all",
+        site.0.path().join("all").to_str().unwrap(),
+    ]);
+    let names: Vec<_> = all["restored"].as_array().unwrap().iter().map(|one| &one["database"]).collect();
+    assert_eq!(names, ["late", "main"]);
+    test.start_node(1);
+    assert_eq!(read(&test, 1, "late"), "7");
+    site.wait_recorded(&test, write(&test, "late", 8));
+    assert_eq!(site.rows(&["--db", "late"]), "7,8");
+}
+
+/// Only the record was compared with the log, so the lost rows stayed the newest state under "archive ok".
+#[test]
+fn a_recovery_that_loses_archived_commits_is_reported() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.wait_applied("main");
+    let (record, survivor) = (site.record(), test.followers()[0]);
+    test.kill(survivor);
+    site.wait_recorded(&test, write(&test, "main", 8));
+    (1..=3).filter(|id| *id != survivor).for_each(|id| test.kill(id));
+    std::fs::write(site.record_path(), record.to_string()).unwrap();
+    let dir = test.node(survivor).dir.display().to_string();
+    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    test.start_node(survivor);
+    (2..=4).for_each(|row| _ = write(&test, "main", row));
+    wait_says(&test, survivor, "/archive/error", "that this cluster has lost");
+    let address = &test.node(survivor).http;
+    assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
+
+    let new = Site::new();
+    quire_json(&["config", "set", "archive", &new.path(), "--http-addr", address]);
+    new.wait_recorded(&test, write(&test, "main", 5));
+    assert_eq!((new.rows(&[]), site.rows(&[])), ("1,2,3,4,5".to_owned(), "1,8".to_owned()));
+    assert_eq!(new.record()["epochs"].as_array().unwrap().len(), 2);
+}
+
+/// Index, term and epoch are all the same, so only the checksum tells the two histories apart.
+#[test]
+fn a_lone_node_on_an_older_disk_does_not_continue_the_archive() {
+    let site = Site::new();
+    let mut test = site.start(&[]);
+    let (dir, older) = (test.node(1).dir.clone(), test.dir.path().join("older"));
+    test.stop(1);
+    copy(&dir, &older);
+    test.start_node(1);
+    let entry = write(&test, "main", 8);
+    site.wait_recorded(&test, entry);
+    test.stop(1);
+    std::fs::remove_dir_all(&dir).unwrap();
+    copy(&older, &dir);
+    let (archive, away) = (site.path(), site.0.path().join("away"));
+    std::fs::rename(&archive, &away).unwrap();
+    std::fs::write(&archive, "").unwrap();
+    test.start_node(1);
+    assert_eq!(write(&test, "main", 3), entry);
+    write(&test, "main", 4);
+    std::fs::remove_file(&archive).unwrap();
+    std::fs::rename(&away, &archive).unwrap();
+    wait_says(&test, 1, "/archive/error", "that this cluster has lost");
+    assert_eq!(site.rows(&[]), "1,2,8");
+}
+
+/// The clone uploaded first, and the original was refused.
+#[test]
+fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
+    let site = Site::new();
+    let original = site.start(&[]);
+    let mut clone = TestCluster::prepare(1, &["--archive", &site.path()]);
+    original.node(1).signal(Signal::SIGSTOP).unwrap();
+    copy(&original.node(1).dir, &clone.node(1).dir);
+    copy(&original.dir.path().join("cluster.key"), &clone.dir.path().join("cluster.key"));
+    // The lease outlasts a slow machine.
+    let mut record = site.record();
+    record["interval"] = 3_600_000.into();
+    std::fs::write(site.record_path(), record.to_string()).unwrap();
+    clone.start_node(1);
+    write(&clone, "main", 8);
+    wait_says(&clone, 1, "/archive/error", "this node is a clone");
+    original.node(1).signal(Signal::SIGCONT).unwrap();
+    site.wait_recorded(&original, write(&original, "main", 3));
+    assert_eq!(site.rows(&[]), "1,2,3");
+}
+
+/// It restored the archive, and the two others then ran beside it as a second cluster.
+#[test]
+fn one_of_three_voters_does_not_restore_alone() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    (2..=3).for_each(|id| test.kill(id));
+    lose_disk(&mut test, 1);
+    site.expire_lease();
+    test.start_node(1);
+    wait_says(&test, 1, "/restoring", "its cluster has 3 voters");
+    test.stop(1);
+    test.node_mut(1).flags.push(TAKEOVER.into());
+    test.start_node(1);
+    assert_eq!(read(&test, 1, "main"), "1");
+}
+
+#[test]
+fn an_archive_that_the_cluster_has_left_is_not_restored() {
+    let (site, next) = (Site::new(), Site::new());
+    let mut test = site.start(&[TAKEOVER]);
+    quire_json(&["config", "set", "archive", &next.path(), "--http-addr", &test.node(1).http]);
+    next.wait_recorded(&test, write(&test, "main", 3));
+    test.wait("the former archive to be marked", || site.record()["successor"].is_string());
+    lose_disk(&mut test, 1);
+    test.start_node(1);
+    assert!(!test.wait_exit(1).success());
+    let said = format!("continued in file://{}", next.path());
+    assert!(test.node(1).log().contains(&said), "{}", test.node(1).log());
+}
+
+#[test]
+fn files_of_another_cluster_are_not_continued_without_their_record() {
+    let site = Site::new();
+    site.start(&[]).stop(1);
+    std::fs::remove_file(site.record_path()).unwrap();
+    let before = site.files();
+    let other = TestCluster::start(1, &[]);
+    (100..120).for_each(|row| _ = write(&other, "main", row));
+    quire_json(&["config", "set", "archive", &site.path(), "--http-addr", &other.node(1).http]);
+    wait_says(&other, 1, "/archive/error", "that this cluster has lost");
+    assert_eq!(site.files(), before);
+}
+
+#[test]
+fn the_original_reclaims_its_archive_from_a_restore_that_died() {
+    let site = Site::new();
+    let mut original = site.start(&[]);
+    original.stop(1);
+    let mut other = TestCluster::prepare(1, &["--archive", &site.path(), TAKEOVER]);
+    other.start_with(1, Some("restore.claimed"));
+    other.dies(1);
+    site.expire_lease();
+    original.start_node(1);
+    site.wait_recorded(&original, write(&original, "main", 3));
+    assert_eq!(site.rows(&[]), "1,2,3");
+}
+
+#[test]
+fn archives_of_released_versions_are_restored_and_continued() {
+    for commit in ["67ea524", "ed28026"] {
+        let Some(old) = released(commit) else { return };
+        let site = Site::new();
+        let mut test = TestCluster::prepare(1, &["--archive", &format!("file://{}", site.path())]);
+        let new = std::mem::replace(&mut test.node_mut(1).program, old.quire);
+        test.cluster.start().unwrap();
+        let entry = write(&test, "main", 1);
+        test.wait("the archive's record", || site.record()["index"].as_u64() >= Some(entry));
+        lose_disk(&mut test, 1);
+        test.node_mut(1).program = new;
+        test.node_mut(1).flags.push(TAKEOVER.into());
+        test.start_node(1);
+        assert_eq!(read(&test, 1, "main"), "1", "{commit}");
+        site.wait_recorded(&test, write(&test, "main", 2));
+        assert_eq!(
+            (site.rows(&[]), site.rows(&["--at", &entry.to_string()])),
+            ("1,2".to_owned(), "1".to_owned())
+        );
+    }
+}
