@@ -2,6 +2,7 @@
 
 use super::client::{Client, list, text};
 use crate::config::args::VerifyArgs;
+use crate::db::found::IS_COMPARED;
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -9,6 +10,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Result of a verification.
 #[derive(Debug, Serialize)]
@@ -58,7 +61,19 @@ pub fn verify(address: &str, files: bool, scrub: bool, timeout: Duration) -> any
     verify_with(&Client::new(address), files, scrub, timeout)
 }
 
+/// Repeats the verification while a replica is being compared with the log, as after a crash: it has no result yet.
 fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let report = verify_once(client, files, scrub, timeout)?;
+        if !report.faults.iter().any(|fault| fault.contains(IS_COMPARED)) || Instant::now() >= deadline {
+            return Ok(report);
+        }
+        sleep(RETRY_BACKOFF);
+    }
+}
+
+fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
     let nodes = client.get("/nodes?nonvoters&ver=2")?;
     let path = match (files, scrub) {
         (false, false) => "/verify",
