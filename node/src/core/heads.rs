@@ -153,8 +153,13 @@ impl Heads {
         if decision != Decision::Accepted && at.index > self.restored {
             self.table.exceptions.insert(at.index, decision);
         }
+        let last = self.get(head.database).map(|after| after.last);
         let Some(recent) = self.recent.get_mut(&head.database) else { return decision };
         recent.written = at.index;
+        if last == Some(head.base) && before.is_some_and(|before| before.last < head.base) {
+            // The entry has moved a stale seed past commits that this node never saw.
+            recent.reach = head.base;
+        }
         if part.is_some() {
             return decision;
         }

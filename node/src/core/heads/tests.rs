@@ -159,6 +159,22 @@ fn replicas_verify_a_seed_only_if_nothing_was_written_meanwhile() {
     assert_eq!((heads.unverified(), heads.reaches(DB, 5), heads.reaches(DB, 7)), (vec![], false, true));
 }
 
+/// The commit that the stale seed lacked was reported as never in the log.
+#[test]
+fn a_part_that_corrects_a_seed_hides_no_commit() {
+    let table = HeadTable {
+        term: 1,
+        decided: 8,
+        since: 8,
+        heads: [(DB, Head::seeded(5))].into(),
+        ..HeadTable::default()
+    };
+    let mut heads = Heads::new(1, table, 8);
+    Written { piece: Piece::Part { sequence: 0 }, ..Written::on(7, 9) }.decide(&mut heads);
+    assert!(heads.agree(DB, 9, 7, DbChecksum(7)));
+    assert_eq!((heads.reaches(DB, 5), heads.reaches(DB, 7)), (false, true));
+}
+
 /// After a restart, a commit to a dropped database was reported as never in the log.
 #[test]
 fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
