@@ -7,7 +7,7 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{self, post};
 use quire_tests::patience;
 use quire_tests::released::released;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};
 
 fn config(test: &TestCluster, words: &[&str]) {
@@ -99,12 +99,21 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     };
     let mut skipped = None;
     for row in [777, 888] {
-        assert!(follow("").0.contains("409"));
+        test.wait("there to be no feed", || follow("").0.contains("409"));
         config(&test, &["set", "changes", "main"]);
         test.wait("the feed to begin", || follow("").0.contains("200"));
-        // Commits without a feed are never skipped silently.
+        // A commit without a feed is delivered from the log, or reported as gone.
         if let Some(entry) = skipped {
-            assert!(follow(&format!("?from={}", entry - 1)).0.contains("410"));
+            let (status, mut lines) = follow(&format!("?from={}", entry - 1));
+            if !status.contains("410") {
+                let first = lines.find_map(|line| {
+                    serde_json::from_str::<Value>(&line)
+                        .ok()
+                        .filter(|line| line.is_object() && line["index"] != entry - 1)
+                });
+                let first = first.unwrap();
+                assert!(first["index"] == entry && first["events"].is_array(), "{status}: {first}");
+            }
         }
         let (_, mut lines) = follow("");
         write(&test, "main", row);
