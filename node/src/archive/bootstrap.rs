@@ -31,6 +31,8 @@ use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::{TxnId, encode_head};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -269,7 +271,11 @@ async fn restore_all(
     position: LogPosition,
 ) -> Result<Vec<(Described, RestoredFile)>, ArchiveError> {
     let (names, staging) = (archive.existing().await?, staging(node));
-    std::fs::create_dir_all(&staging).map_err(|error| ArchiveError::Io { path: staging.clone(), error })?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&staging)
+        .map_err(|error| ArchiveError::Io { path: staging.clone(), error })?;
     let mut restored = Vec::new();
     for (done, name) in names.iter().enumerate() {
         let what = format!("restoring {name} from the archive, database {} of {}", done + 1, names.len());

@@ -194,7 +194,7 @@ fn damaged_files_are_named_with_the_place() {
         ("manifest: a flipped bit", "manifest", |b| b[20] ^= 1, &["at byte"]),
         ("manifest: cut", "manifest", |b| b.truncate(30), &["at byte"]),
         ("manifest: emptied", "manifest", Vec::clear, &["at byte"]),
-        ("manifest: another version", "manifest", |b| b[8] = 1, &["version 1", "version 4"]),
+        ("manifest: another version", "manifest", |b| b[8] = 1, &["version 1", "version 5"]),
         ("identity: a flipped bit", "identity", |b| b[40] ^= 1, &[]),
         ("identity: cut", "identity", |b| b.truncate(40), &[]),
         ("identity: no text", "identity", |b| b[3] = 0xff, &[]),
