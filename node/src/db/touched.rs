@@ -214,12 +214,6 @@ impl Database {
         if !durable.stamp.is_clean() {
             return Ok(());
         }
-        if durable.is_exact()
-            && self.holder.file_size()? > u64::from(durable.pages) * u64::from(self.page_size.get())
-        {
-            // Bytes after the last page don't belong to any page.
-            self.holder.cut_and_sync(durable.pages, self.page_size)?;
-        }
         self.record(Durable { stamp: self.stamp()?, ..durable })
     }
 
@@ -233,7 +227,16 @@ impl Database {
         if !(is_complete && self.fenced().is_none() || durable.stamp.is_corrupt()) {
             self.placement.is_doubtful.store(true, Ordering::SeqCst);
         }
+        let is_sound = !self.placement.is_doubtful.load(Ordering::SeqCst) && durable.stamp.is_clean();
         self.placement.is_read.store(false, Ordering::SeqCst);
+        if is_sound
+            && durable.is_exact()
+            && self.holder.file_size()? > u64::from(durable.pages) * u64::from(self.page_size.get())
+        {
+            // Bytes after the last page don't belong to any page. The cut changes the stamp, so another read follows.
+            self.placement.is_doubtful.store(true, Ordering::SeqCst);
+            self.holder.cut_and_sync(durable.pages, self.page_size)?;
+        }
         self.put_on_record(|durable| durable)
     }
 }
@@ -265,7 +268,35 @@ mod tests {
                 assert_eq!(database.placement.is_doubtful.load(Ordering::SeqCst), is_written);
                 assert_eq!(stored().is_of(database.path()), !is_written);
                 assert_eq!(database.summary().durable.stamp.is_blank(), is_written);
+                if is_written {
+                    let pages = database.summary().durable.pages;
+                    database.holder.cut_and_sync(pages, database.page_size).unwrap();
+                }
             }
+        };
+        tokio::task::spawn_blocking(reads).await.unwrap();
+    }
+
+    /// A larger file that was copied over the database was truncated before any of it had been read.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_touched_file_is_truncated_only_after_a_complete_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let reads = move || {
+            let size = database.holder.file_size().unwrap();
+            let mut file = std::fs::File::options().append(true).open(database.path()).unwrap();
+            let mut read = |appended: &[u8], is_complete| {
+                database.placement.is_read.store(true, Ordering::SeqCst);
+                database.begin_reading().unwrap();
+                file.write_all(appended).unwrap();
+                database.end_reading(is_complete).unwrap();
+                let is_stamped = database.summary().durable.stamp.is_of(database.path());
+                (database.holder.file_size().unwrap() - size, is_stamped)
+            };
+            assert_eq!(read(b"more", true), (4, false));
+            assert_eq!(read(b"", false), (4, false));
+            assert_eq!(read(b"", true), (0, false));
+            assert_eq!(read(b"", true), (0, true));
         };
         tokio::task::spawn_blocking(reads).await.unwrap();
     }
