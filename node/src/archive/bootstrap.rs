@@ -13,7 +13,7 @@
 
 use super::ArchiveError;
 use super::journal::JournalRecord;
-use super::lineage::{newest_file, writer};
+use super::lineage::writer;
 use super::locate::History;
 use super::moment::{Moment, now, rfc3339};
 use super::restore::{RestoreProgress, restore};
@@ -145,7 +145,7 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     let found = archive.head().await?;
     // The listing also tells a missing bucket from a missing record.
     let mut last = found.as_ref().map(|head| head.index);
-    archive.list_all(|_, files| last = last.max(newest_file(&files).map(|file| file.max))).await?;
+    archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
     let Some(last) = last else { return Ok(None) };
     let old = found.clone().unwrap_or_default();
     if takes_over {

@@ -174,6 +174,11 @@ impl ArchiveFiles {
         self.ltx.iter().chain(&self.journals)
     }
 
+    /// The file with the highest entry, also after a gap. Pages are preferred, as their header has the checksum.
+    pub(crate) fn last_file(&self) -> Option<File> {
+        self.all().max_by_key(|file| (file.max, file.level != JOURNAL)).copied()
+    }
+
     /// The others.
     pub(crate) fn without(&self, gone: &HashSet<File>) -> ArchiveFiles {
         let mut files = self.clone();

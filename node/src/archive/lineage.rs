@@ -8,7 +8,7 @@
 //! | no other process writes it under this lone node's id | a clone |
 
 use super::ArchiveError;
-use super::chain::{ArchiveFiles, File, JOURNAL, header, records};
+use super::chain::{File, JOURNAL, header, records};
 use super::moment::{now, rfc3339};
 use super::store::{Archive, ArchiveHead, ArchiveWriter, Folder};
 use crate::core::command::Command;
@@ -99,7 +99,7 @@ async fn check(node: &Node, archive: &Archive, head: &ArchiveHead) -> Result<(),
         check_writer(node, head)?;
     }
     let mut newest = Vec::new();
-    archive.list_all(|name, files| newest.extend(newest_file(&files).map(|file| (name, file)))).await?;
+    archive.list_all(|name, files| newest.extend(files.last_file().map(|file| (name, file)))).await?;
     if let Some((_, file)) = newest.iter().find(|(_, file)| file.max > limit) {
         return Err(lost(file.max));
     }
@@ -157,11 +157,6 @@ fn check_writer(node: &Node, head: &ArchiveHead) -> Result<(), ArchiveError> {
         }
         _ => Ok(()),
     }
-}
-
-/// The file with a database's newest state. Pages are preferred, as their header has the checksum.
-pub(super) fn newest_file(files: &ArchiveFiles) -> Option<File> {
-    files.all().max_by_key(|file| (file.max, file.level != JOURNAL)).copied()
 }
 
 /// Fails if one of these files of databases ends with a state that the cluster never had.

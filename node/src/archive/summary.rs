@@ -2,7 +2,6 @@
 
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File, cover, header, records};
-use super::lineage::newest_file;
 use super::locate::{ArchivedState, History, attempt, next_state};
 use super::moment::{Moment, now};
 use super::store::{Archive, Folder};
@@ -89,7 +88,7 @@ pub async fn existed(folder: &Folder, moment: Moment) -> Result<bool, ArchiveErr
     if moment == Moment::Newest {
         // Read first: the files may be newer than the record, and have a database's creation or its end.
         let head = folder.archive.head().await?.unwrap_or_default();
-        let last = newest_file(&folder.list().await?).filter(|file| file.max > head.index);
+        let last = folder.list().await?.last_file().filter(|file| file.max > head.index);
         return Ok(last.map_or(head.last_of(&folder.database) > 0, |file| !file.is_end()));
     }
     match History::look_up(folder, moment, false).await {

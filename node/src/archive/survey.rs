@@ -5,7 +5,6 @@ use super::ArchiveError;
 use super::chain::{ArchiveFiles, File};
 use super::compact;
 use super::expire::{Limit, needs_whole};
-use super::lineage::newest_file;
 use super::locate::next_state;
 use super::store::Archive;
 use super::summary::holes;
@@ -66,7 +65,7 @@ pub(super) async fn survey(
     let take = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
             *found = Surveyed::of(&files, last, limit);
-            ahead.extend(newest_file(&files).filter(|file| file.max > last).map(|file| (name.clone(), file)));
+            ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_end()) {
             unknown.push(name.clone());
         }
