@@ -220,16 +220,21 @@ fn what_was_purged_comes_as_a_snapshot() {
     let last = test.node(new).raft()["last_log_index"].as_u64();
     test.kill(new);
     outrun(&test, &writer, last);
-    test.start_node(new);
-    for _ in 0..40 {
-        writer.execute("INSERT INTO t(b) VALUES (randomblob(10))", []).unwrap();
+    // The read would block a second snapshot, so no later purge may pass the node.
+    for node in test.cluster.nodes.iter().filter(|node| node.is_running()) {
+        test.wait("a complete purge", || {
+            snapshot(&node.http, "");
+            let raft = node.raft();
+            raft["purged_index"].as_u64() >= test.node(leader).database_status(NAME)["index"].as_u64()
+        });
     }
+    test.start_node(new);
     test.wait_applied(NAME);
     assert!(repairs(&test, new)["installs"].as_u64() > Some(0), "{}", log(&test, new));
-    for _ in 0..40 {
+    for _ in 0..80 {
         writer.execute("INSERT INTO t(b) VALUES (randomblob(10))", []).unwrap();
+        test.wait_applied(NAME);
     }
-    test.wait_applied(NAME);
     assert_eq!(repairs(&test, new)["fences"], 0, "{}", log(&test, new));
     test.kill(new);
     test.start_node(new);
