@@ -63,6 +63,9 @@ async fn begin(api: Arc<Api>, params: &Params) -> Result<Body, Refused> {
         Some(_) => (Moment::Newest, common::moment(params, "to")?),
         None => common::moments(params)?,
     };
+    if let Moment::Entry(from) = moments.0 {
+        super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
+    }
     let form = Form { counts: params.flag("counts"), says_begin: last.is_some() };
     let wanted = common::wanted(params);
     let grace = params.duration("timeout")?.unwrap_or(sink::GRACE).min(sink::MAX_GRACE);

@@ -2,6 +2,7 @@
 //! the database (`--changes`).
 //!
 //! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the answer begins with what changes from now on.
+//! The header `x-quire-epoch` names the history; a reader gives it back as `epoch` ([`super::position`]).
 //!
 //! The lines are those of [`super::changes`]. A line with `index` alone says that there is nothing more up to
 //! that entry. It comes when a reader has caught up after changes of other tables, and every ten seconds.
@@ -15,14 +16,14 @@
 use super::Params;
 use super::common::{self, Api};
 use super::older::{ArchivedChanges, Older};
+use super::position;
 use super::refused::Refused;
-use crate::cluster::{catalog, read_index};
+use crate::cluster::catalog;
 use crate::core::command::DbId;
 use crate::feed::event;
 use crate::feed::keep::{Feeds, Over};
 use crate::feed::segment::FeedRecord;
 use crate::feed::tail::{Tail, TailItem};
-use crate::node::{Node, confirmed};
 use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -54,6 +55,10 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
     let form = if accepts.contains("text/event-stream") { Form::Events } else { Form::Lines };
     let (name, feeds, id, mut tail) = match begin(&api, params, headers).await {
         Ok(begun) => begun,
+        Err(refused) => return refused.into_response(),
+    };
+    let epoch = match position::epoch(&api.node) {
+        Ok(epoch) => epoch.map(|id| [("x-quire-epoch", id)]),
         Err(refused) => return refused.into_response(),
     };
     let (from, mut older) = (tail.index(), None);
@@ -92,30 +97,11 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
         Form::Events => "text/event-stream",
     };
     let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-store")];
-    (headers, Body::from_stream(body)).into_response()
+    (headers, epoch, Body::from_stream(body)).into_response()
 }
-
-/// Timeout for the leader to confirm a position that this node has yet to reach.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn gone(oldest: u64) -> String {
     format!("changes are kept after entry {oldest}: read all rows, and go on from there")
-}
-
-/// Refuses a position of another history: its reader would skip commits, or keep lost ones.
-async fn check_position(node: &Arc<Node>, from: u64) -> Result<(), Refused> {
-    let gone = |why| Refused(StatusCode::GONE, format!("{why}: read all rows, and go on from there"));
-    if from > node.taken() {
-        let newest = confirmed::newest(node, read_index, tokio::time::Instant::now() + CONFIRM_TIMEOUT).await;
-        let newest = newest
-            .map_err(|why| Refused::unavailable(format!("this node doesn't have entry {from}: {why}")))?;
-        if from > newest {
-            return Err(gone(format!(
-                "entry {from} is of another history, as this cluster's log ends at entry {newest}"
-            )));
-        }
-    }
-    node.settings().cluster().borrow().lost(from).map_or(Ok(()), |why| Err(gone(why)))
 }
 
 async fn begin(
@@ -145,7 +131,7 @@ async fn begin(
     let from = params.get("from").map(index).transpose()?;
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).and_then(|id| id.parse().ok());
     if let Some(from) = from.max(last) {
-        check_position(&node, from).await?;
+        position::check(&node, from, params.get("epoch")).await?;
     }
     let now = node.taken();
     let missing = || format!("there is no database {name}");

@@ -44,6 +44,7 @@ pub mod metrics;
 mod older;
 mod origin;
 pub mod outcome;
+mod position;
 mod refused;
 mod revert;
 mod rows;

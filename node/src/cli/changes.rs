@@ -87,7 +87,6 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let mut live = live(args)?;
     let mut position = Position::find(live.nodes.clone(), &args.name, &url)?;
     let webhook = Webhook::new(url, args.secret_file.as_deref(), &args.name, &live.nodes.id())?;
-    live.last = position.at;
     live.way_out = format!(
         "to begin anew with all rows, give --snapshot after this: quire shell --db {} \"DELETE FROM webhook WHERE database = '{}' AND \
          target = '{}'\"",
@@ -95,6 +94,14 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
         args.name,
         position.target()
     );
+    // After a recovery, the stored position may be older than what the receiver has.
+    let stored = position.epoch()?;
+    (live.epoch, live.keeps_epoch) = (stored.clone(), true);
+    live.now()?;
+    if let Some(epoch) = live.epoch.as_deref().filter(|_| stored.is_none()) {
+        position.store_epoch(epoch)?;
+    }
+    live.last = position.at;
     let is_new = position.at.is_none();
     let (sender, lines) = sync_channel(WAITING);
     let args = args.clone();
@@ -135,7 +142,14 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
 
 fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
     let way_out = "begin anew with all rows (--snapshot)".into();
-    Ok(Live { nodes: FeedNodes::named(&args.client)?, what: what(args), last: None, way_out })
+    Ok(Live {
+        nodes: FeedNodes::named(&args.client)?,
+        what: what(args),
+        last: None,
+        epoch: None,
+        keeps_epoch: false,
+        way_out,
+    })
 }
 
 fn what(args: &ChangesArgs) -> String {

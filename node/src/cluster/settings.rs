@@ -134,9 +134,9 @@ pub(crate) async fn propose_own(node: Arc<Node>) {
 
 fn next_change(node: &Node) -> Option<SettingChange> {
     let (settings, recovered) = (node.settings(), node.raft().recovered_at());
-    let has_archive = settings.values().contains_key("archive");
+    let has_positions = settings.values().keys().any(|key| ["archive", "changes"].contains(&key.as_ref()));
     let cluster = settings.cluster().borrow().clone();
-    if (has_archive || !cluster.epochs.is_empty()) && cluster.needs_epoch(recovered) {
+    if (has_positions || !cluster.epochs.is_empty()) && cluster.needs_epoch(recovered) {
         let id = epoch_id().inspect_err(|why| warn!("the history gets no epoch: {why}")).ok()?;
         return Some(SettingChange::Epoch { id, recovered });
     }

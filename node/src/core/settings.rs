@@ -3,7 +3,7 @@
 //!
 //! A history is a list of *epochs*. An index and a term don't identify a state, as another cluster, or the same
 //! one after a recovery, uses the same numbers. An epoch's random id does. The first epoch begins when the cluster
-//! first has an archive, and each recovery and each restore from an archive adds one.
+//! first has an archive or a change feed, and each recovery and each restore from an archive adds one.
 //!
 //! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So its entries never have the index
 //! of one that was lost, and a plain index, such as a session token or a feed position, tells its epoch.
@@ -29,6 +29,12 @@ impl Epoch {
     /// Whether it began with a restore from an archive.
     pub fn is_restored(&self) -> bool {
         self.first.saturating_sub(self.branch) > 1
+    }
+
+    /// Whether the restore that began it may have lost this entry.
+    pub fn may_have_lost(&self, index: u64) -> bool {
+        // The entry just before an epoch only serves to name that epoch's first transaction.
+        self.branch < index && index < self.first.saturating_sub(1)
     }
 }
 
@@ -87,11 +93,18 @@ impl ClusterSettings {
         self.epochs.last().is_none_or(|last| last.first < recovered)
     }
 
+    /// Why a position that was read in this epoch is not one of this history, if it isn't.
+    pub fn foreign(&self, epoch: &str, index: u64) -> Option<String> {
+        let Some(at) = self.epochs.iter().position(|known| known.id == epoch) else {
+            return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));
+        };
+        let branch = self.epochs.get(at + 1).map(|next| next.branch).filter(|branch| *branch < index)?;
+        Some(format!("entry {index} may be lost: the cluster was recovered or restored as of entry {branch}"))
+    }
+
     /// Why a position can't be used, if a restore may have lost its entry.
     pub fn lost(&self, index: u64) -> Option<String> {
-        // The entry just before an epoch only serves to name that epoch's first transaction.
-        let Epoch { branch, first, .. } =
-            self.epochs.iter().find(|epoch| epoch.branch < index && index < epoch.first - 1)?;
+        let Epoch { branch, first, .. } = self.epochs.iter().find(|epoch| epoch.may_have_lost(index))?;
         Some(format!(
             "entry {index} may be lost: the cluster was restored from an archive that was complete up to entry \
              {branch}, and continued at entry {first}"
@@ -128,6 +141,18 @@ mod tests {
         assert_eq!(epochs, [("5", 5), ("22", 20)]);
         assert!(
             !settings.epochs.iter().any(Epoch::is_restored) && (0..30).all(|at| settings.lost(at).is_none())
+        );
+    }
+
+    #[test]
+    fn a_position_counts_only_up_to_the_end_of_its_epoch() {
+        let epoch = |id: &str, first| Epoch { id: id.into(), branch: first - 1, first };
+        let settings =
+            ClusterSettings { epochs: vec![epoch("a", 3), epoch("b", 20)], ..ClusterSettings::default() };
+        let foreign = [("a", 19), ("a", 20), ("b", 1), ("b", 99), ("c", 1)];
+        assert_eq!(
+            foreign.map(|(id, at)| settings.foreign(id, at).is_some()),
+            [false, true, false, false, true]
         );
     }
 

@@ -70,10 +70,16 @@ impl Tail {
         if database.has_come() {
             return Err("the database has just come from another node".into());
         }
-        let feeds = feeds.clone();
+        let (feeds, fenced) = (feeds.clone(), database.fenced());
         let kept = spawn_blocking(move || feeds.of(id, &database.stored()));
         let kept = kept.await.map_err(|error| error.to_string())?;
-        Ok(Some(Tail::new(kept.map_err(|why| format!("the feed begins anew: {why}"))?, index)))
+        let kept = kept.map_err(|why| format!("the feed begins anew: {why}"))?;
+        // A feed begins with the replica's state. If that lacks commits, the log may lack them, too.
+        let is_behind = node.context().heads().get(id).is_some_and(|head| kept.end().index < head.last);
+        if let Some(why) = fenced.filter(|_| is_behind) {
+            return Err(format!("this node's replica is fenced, and its feed lacks commits: {why}"));
+        }
+        Ok(Some(Tail::new(kept, index)))
     }
 
     /// Checks that it can begin; otherwise returns the entry after which all changes are stored.

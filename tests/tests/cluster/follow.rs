@@ -2,11 +2,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
-use quire_tests::admin::quire_fails;
+use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::http::{get, ok, post};
+use quire_tests::feed::Lines;
+use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::receiver::Receiver;
 use quire_tests::{Owned, programs, retry, wait};
+use quire_vfs::gate::lock::GateLock;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -299,6 +301,84 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
     shop.test.kill(first);
     shop.write("INSERT INTO item VALUES (2, 'coffee')");
     came(2);
+}
+
+/// A recovery reuses indexes, so readers skipped new commits once the log had grown past their positions.
+#[test]
+fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
+    let mut shop = Shop::start(3, &[]);
+    let receiver = Receiver::start(|_| Some(200));
+    let hook = shop.follow(1, &["--to", &receiver.url]);
+    shop.test.wait("a position", || shop.position().is_some());
+    let epoch = |shop: &Shop| {
+        let stored = get(shop.address(1), "/db/query?db=changes&q=SELECT+epoch+FROM+webhook_epoch").json();
+        stored["results"][0]["values"][0][0].as_str().unwrap().to_owned()
+    };
+    let (old, kept) = (epoch(&shop), shop.write("INSERT INTO item VALUES (1, 'tea')"));
+    shop.test.make_leader(2);
+    shop.test.wait_applied(DATABASE);
+    drop(hook);
+    shop.test.kill(1);
+    let lost = (0..10).map(|_| shop.write("INSERT INTO item DEFAULT VALUES")).max().unwrap();
+    (2..=3).for_each(|node| shop.test.kill(node));
+    let dir = shop.test.node(1).dir.display().to_string();
+    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    shop.test.start_node(1);
+    while shop.write("INSERT INTO item DEFAULT VALUES") <= lost {}
+
+    let status = |from: u64| {
+        let answer = retry(|| {
+            let answer =
+                Lines::open(shop.address(1), &format!("db={DATABASE}&from={from}&epoch={old}"), &[])?;
+            let status = answer.err().map_or(200, |(status, _)| status);
+            ensure!(status != 503, "the recovery is not complete");
+            Ok(status)
+        });
+        answer.unwrap()
+    };
+    assert_eq!((status(kept), status(lost)), (200, 410));
+    assert_eq!(
+        get(shop.address(1), &format!("/db/changes?db={DATABASE}&from={lost}&epoch={old}&to=now")).status,
+        410
+    );
+    assert!(!shop.command(1, &["--to", &receiver.url]).output().unwrap().status.success());
+    assert!(shop.said().contains("was recovered or restored"), "{}", shop.said());
+
+    ok(shop.address(1), "/db/execute?db=changes", r#"["DELETE FROM webhook"]"#);
+    let _hook = shop.follow(1, &["--to", &receiver.url, "--snapshot"]);
+    shop.test.wait("a new position", || shop.position() > Some(lost));
+    assert_ne!(epoch(&shop), old);
+}
+
+/// After a restart, the feed reported no changes for the commits that its replica lacked.
+#[test]
+fn a_replica_that_a_snapshot_left_behind_serves_no_feed() {
+    let mut shop = Shop::start(3, &[]);
+    let (leader, followers) = shop.test.roles();
+    let (node, from) = (followers[0], shop.write("INSERT INTO item VALUES (1, 'tea')"));
+    shop.test.wait_applied(DATABASE);
+    // As a stalled app does. While the database is open, a restarted node can't write to the file directly.
+    let app = shop.test.open(node, DATABASE);
+    app.execute_batch("SELECT * FROM item").unwrap();
+    shop.test.stop(node);
+    let lock = GateLock::open(&shop.test.node(node).database(DATABASE), false).unwrap();
+    let missed = shop.write("INSERT INTO item VALUES (2, 'coffee')");
+    shop.test.wait("a purge", || {
+        snapshot(shop.address(leader), "");
+        shop.test.node(leader).raft()["purged_index"].as_u64() >= Some(missed)
+    });
+    assert!(lock.try_lock().unwrap());
+    shop.test.start_node(node);
+    shop.test.wait("the snapshot", || shop.test.node(node).raft()["purged_index"].as_u64() >= Some(missed));
+    shop.test.kill(node);
+    shop.test.start_node(node);
+    shop.test.wait("the fence", || shop.test.node(node).database_status(DATABASE)["fenced"].is_string());
+
+    let open = || Lines::open(shop.address(node), &format!("db={DATABASE}&from={from}"), &[]).unwrap();
+    assert_eq!(open().err().map(|(status, _)| status), Some(503));
+    lock.unlock().unwrap();
+    let mut lines = retry(|| open().map_err(|refused| anyhow::anyhow!("{refused:?}"))).unwrap();
+    assert_eq!(lines.next_line().unwrap()["index"], missed);
 }
 
 #[test]

@@ -23,6 +23,8 @@ const SILENCE: Duration = Duration::from_secs(35);
 const ARCHIVE: Duration = Duration::from_secs(6 * 3600);
 /// Status if the node has deleted the transactions that were asked for.
 const GONE: u16 = 410;
+const NEW_EPOCH: &str =
+    "the cluster was recovered or restored, so the receiver may have commits that it has lost";
 
 /// The reader of one database.
 pub(super) struct Live {
@@ -31,6 +33,10 @@ pub(super) struct Live {
     pub(super) what: String,
     /// The last entry that was passed on. `None`: begin with the next transaction.
     pub(super) last: Option<u64>,
+    /// The epoch of the history in which `last` was read, once it is known.
+    pub(super) epoch: Option<String>,
+    /// Whether the reader stops when another epoch begins, even one that has its position.
+    pub(super) keeps_epoch: bool,
     /// Advice for the user if neither the nodes nor the archive have what follows the last entry.
     pub(super) way_out: String,
 }
@@ -90,7 +96,7 @@ impl Live {
     pub(super) fn read_archive(&mut self, from: &str, take: TakeLine<'_>) -> anyhow::Result<()> {
         let mut from = escape(from);
         loop {
-            let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.what);
+            let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.query());
             let answer = self.nodes.ask(|client| answered(client, client.stream(&path, ARCHIVE, ARCHIVE)))?;
             let stream = answer.into_body().into_reader();
             match self.read(stream, take, |_, head| head.is_mark().then_some(End::Done))? {
@@ -102,10 +108,21 @@ impl Live {
         }
     }
 
+    fn query(&self) -> String {
+        let epoch = self.epoch.as_deref().map(|epoch| format!("&epoch={}", escape(epoch)));
+        format!("{}{}", self.what, epoch.unwrap_or_default())
+    }
+
     fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
-        let path = format!("/db/changes?{}{from}", self.what);
+        let path = format!("/db/changes?{}{from}", self.query());
         let answer = self.nodes.ask(|client| answered(client, client.stream(&path, BEGIN, SILENCE)))?;
+        if let Some(epoch) = answer.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
+            if self.keeps_epoch && self.epoch.as_deref().is_some_and(|ours| ours != epoch) {
+                return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.way_out) });
+            }
+            self.epoch = Some(epoch.to_owned());
+        }
         Ok(answer.into_body().into_reader())
     }
 

@@ -1,5 +1,6 @@
 //! The position of a webhook, in a replicated table, so that the command can continue on any node:
-//! `webhook(database, target, position)` in the database `changes`.
+//! `webhook(database, target, position)` in the database `changes`. `webhook_epoch(database, target, epoch)` has the
+//! history that it belongs to; it is a table of its own, as earlier versions insert without naming columns.
 //!
 //! A URL may contain a secret, and users with the permission to query can read the table. So `target` has the
 //! URL's host and a hash of the whole URL. An update succeeds only if the stored position is the one that the
@@ -19,6 +20,10 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS webhook(database TEXT, target T
 const FIND: &str = "SELECT position FROM webhook WHERE database = ? AND target = ?";
 const BEGIN: &str = "INSERT INTO webhook VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
 const MOVE: &str = "UPDATE webhook SET position = ?3 WHERE database = ?1 AND target = ?2 AND position = ?4";
+const CREATE_EPOCHS: &str = "CREATE TABLE IF NOT EXISTS webhook_epoch(database TEXT, target TEXT, epoch TEXT NOT NULL, \
+                             PRIMARY KEY (database, target)) WITHOUT ROWID";
+const FIND_EPOCH: &str = "SELECT epoch FROM webhook_epoch WHERE database = ? AND target = ?";
+const SET_EPOCH: &str = "REPLACE INTO webhook_epoch VALUES (?, ?, ?)";
 /// Status if the database exists.
 const CONFLICT: u16 = 409;
 
@@ -39,6 +44,7 @@ impl Position {
         }
         let mut position = Position { nodes, of: [database.to_owned(), target(url)], at: None };
         position.execute(&json!([CREATE]))?;
+        position.execute(&json!([CREATE_EPOCHS]))?;
         position.at = position.read()?;
         Ok(position)
     }
@@ -46,6 +52,16 @@ impl Position {
     /// Its name in the table.
     pub(super) fn target(&self) -> &str {
         &self.of[1]
+    }
+
+    /// The epoch of the stored position, if that is known.
+    pub(super) fn epoch(&mut self) -> Result<Option<String>, FeedError> {
+        Ok(self.query(FIND_EPOCH)?.as_str().filter(|_| self.at.is_some()).map(str::to_owned))
+    }
+
+    pub(super) fn store_epoch(&mut self, epoch: &str) -> Result<(), FeedError> {
+        let [database, target] = &self.of;
+        self.execute(&json!([[SET_EPOCH, database, target, epoch]])).map(drop)
     }
 
     /// Stores that all up to an entry was received.
@@ -73,10 +89,14 @@ impl Position {
     }
 
     fn read(&mut self) -> Result<Option<u64>, FeedError> {
+        Ok(self.query(FIND)?.as_u64())
+    }
+
+    fn query(&mut self, sql: &str) -> Result<Value, FeedError> {
         let [database, target] = &self.of;
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
-        let found = self.nodes.post(&path, &json!([[FIND, database, target]]))?;
-        Ok(found["results"][0]["values"][0][0].as_u64())
+        let found = self.nodes.post(&path, &json!([[sql, database, target]]))?;
+        Ok(found["results"][0]["values"][0][0].clone())
     }
 }
 
