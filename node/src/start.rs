@@ -20,7 +20,7 @@ use crate::api::auth::Auth;
 use crate::api::door::Door;
 use crate::api::server::Tls;
 use crate::archive::store::{Archive, abort_unfinished};
-use crate::archive::{ArchiveError, bootstrap, ending, feeder};
+use crate::archive::{ArchiveError, bootstrap, ending, task as archive_task};
 use crate::cluster::{announce, clocks, join, parting, settings};
 use crate::config::Config;
 use crate::db::context::Context;
@@ -267,7 +267,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(full_disk::watch(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));
     tokio::spawn(settings::follow(node.clone()));
-    tokio::spawn(feeder::run(node.clone()));
+    tokio::spawn(archive_task::run(node.clone()));
     Ok((node, handler))
 }
 

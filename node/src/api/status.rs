@@ -84,8 +84,9 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line("disk", Some(why));
     }
     // The node still serves, so a load balancer must not remove it, and all others with the same problem.
-    if node.archive().url().is_some() {
-        let fault = node.archive().fault();
+    if let Some(archive) = node.archive().status() {
+        let unverified = archive.complete_until.is_none().then(|| "is not verified yet".to_owned());
+        let fault = node.archive().fault().or(unverified);
         lines.push(fault.map_or("[+]archive ok".to_owned(), |why| format!("[!]archive {why}")));
     }
     let code = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

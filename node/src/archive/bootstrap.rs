@@ -17,7 +17,7 @@ use super::lineage::writer;
 use super::locate::History;
 use super::moment::{Moment, now, rfc3339};
 use super::restore::{RestoreProgress, restore};
-use super::store::{Archive, ArchiveHead, ArchiveWriter, Archived, REFRESH};
+use super::store::{Archive, ArchiveHead, ArchiveWriter, Archived, REFRESH, UncertainPeriod, Uncertainty};
 use super::upload::Batch;
 use crate::cluster::settings::epoch_id;
 use crate::core::command::{DbId, Described};
@@ -192,7 +192,10 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     fault::point("restore.appended");
     let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
     let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(now()));
+    let mut uncertain = old.uncertain;
+    uncertain.extend(old.time.map(|from| UncertainPeriod { from, to: now(), cause: Uncertainty::Restore }));
     let head = ArchiveHead {
+        uncertain,
         cluster,
         index: first,
         term: position.term,

@@ -6,8 +6,9 @@
 use super::chain::{ArchiveFiles, Chain, File, cover, header, records};
 use super::moment::{Moment, rfc3339};
 use super::reader::first_record;
-use super::store::Folder;
+use super::store::{Folder, UncertainPeriod, Uncertainty};
 use super::{ArchiveError, journal};
+use crate::core::settings::Epoch;
 
 /// How many times files may be missing that were just listed.
 const ATTEMPTS: u32 = 5;
@@ -19,6 +20,8 @@ pub(crate) struct History<'a> {
     folder: &'a Folder,
     pub(crate) files: ArchiveFiles,
     end: End,
+    epochs: Vec<Epoch>,
+    uncertain: Vec<UncertainPeriod>,
 }
 
 /// The archive's progress, as far as known.
@@ -104,11 +107,12 @@ impl<'a> History<'a> {
         let head = folder.archive.head().await?;
         let files = folder.list().await?;
         let mut end = End::default();
-        if let Some(head) = head {
+        if let Some(head) = &head {
             end.last = head.last_of(&folder.database);
             (end.index, end.time) = if is_awaited { (None, None) } else { (Some(head.index), head.time) };
         }
-        Ok(History { folder, files, end })
+        let (epochs, uncertain) = head.map(|head| (head.epochs, head.uncertain)).unwrap_or_default();
+        Ok(History { folder, files, end, epochs, uncertain })
     }
 
     /// The files that lead to the state of a moment.
@@ -118,9 +122,60 @@ impl<'a> History<'a> {
         }
         match moment {
             Moment::Newest | Moment::Ago(_) => self.at_entry(u64::MAX, Moment::Newest).await,
-            Moment::Entry(index) => self.at_entry(index, moment).await,
-            Moment::Time(time) => self.at_time(time).await,
+            Moment::Entry(index) => {
+                let chain = self.at_entry(index, moment).await?;
+                self.check_not_lost(index).await.map(|()| chain)
+            }
+            Moment::Time(time) => {
+                let chain = self.at_time(time).await?;
+                self.check_unambiguous(time, &chain).await.map(|()| chain)
+            }
         }
+    }
+
+    /// Fails for an entry that may have been committed, but not archived, before a cluster was restored.
+    async fn check_not_lost(&self, index: u64) -> Result<(), ArchiveError> {
+        let Some(epoch) = self.epochs.iter().find(|epoch| epoch.may_have_lost(index)) else { return Ok(()) };
+        // The files may be newer than the record was.
+        match self.last(&self.chain(epoch.first - 1).await?.0).await? {
+            Some(last) if last.0 < index => Err(ArchiveError::Gap(format!(
+                "entry {index} may be lost, as the cluster was restored from an archive that didn't have it: it \
+                 continued with the state of {} at {}",
+                self.folder.database,
+                say(last)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the state of `chain` is the only one that the database had at this time.
+    async fn check_unambiguous(&self, time: u64, chain: &Chain) -> Result<(), ArchiveError> {
+        let (database, first) = (&self.folder.database, chain.through);
+        for period in self.uncertain.iter().filter(|period| period.from < time && time < period.to) {
+            let (at, from, to) = (rfc3339(time), rfc3339(period.from), rfc3339(period.to));
+            let why = match period.cause {
+                Uncertainty::Restore => format!(
+                    "commits before {at} may be lost: the archive was complete until {from}, and the cluster was \
+                     restored from it at {to}. Its state of {database} at that time is that of entry {first}"
+                ),
+                Uncertainty::Clock => {
+                    let second = match self.at_time(period.to).await {
+                        Err(ArchiveError::Late(_)) => self.at_entry(u64::MAX, Moment::Newest).await?,
+                        found => found?,
+                    };
+                    let second = self.last(&second).await?.map_or(first, |(index, _)| index);
+                    if second <= first {
+                        continue;
+                    }
+                    format!(
+                        "{at} is ambiguous, as the clock was set back from {to} to about {from}: {database} was at \
+                         entry {first} the first time, and at entry {second} or an earlier one the second time"
+                    )
+                }
+            };
+            return Err(ArchiveError::Gap(format!("{why}. Give an entry instead of the time")));
+        }
+        Ok(())
     }
 
     async fn at_entry(&self, through: u64, moment: Moment) -> Result<Chain, ArchiveError> {

@@ -17,6 +17,7 @@
 //! | `download` | files on their way from there |
 //! | `ltx`, `journal`, `reader` | the two kinds of files |
 //! | `cursor` | follows a database's commits through the log |
+//! | `task`, `monitor` | run on every node: choose between uploading and reading, and compare the archive with the log |
 //! | `feeder`, `upload` | have the leader upload what is new |
 //! | `lineage` | proves that the archive has this cluster's history |
 //! | `bootstrap` | starts a new cluster from the archive |
@@ -43,7 +44,7 @@ mod directory;
 mod download;
 pub(crate) mod ending;
 mod expire;
-pub(crate) mod feeder;
+mod feeder;
 pub(crate) mod images;
 pub mod journal;
 mod last;
@@ -54,6 +55,7 @@ pub(crate) mod log;
 pub mod ltx;
 mod merge;
 pub mod moment;
+mod monitor;
 mod outbox;
 pub mod paired;
 pub mod past;
@@ -65,6 +67,7 @@ pub mod restore;
 pub mod store;
 pub mod summary;
 mod survey;
+pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 mod unfinished;

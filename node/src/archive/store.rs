@@ -88,6 +88,26 @@ pub(crate) struct ArchiveHead {
     /// Set once the cluster has left it: the URL of the next archive, or "" if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) successor: Option<String>,
+    /// Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) uncertain: Vec<UncertainPeriod>,
+}
+
+/// Times that don't identify a state: those between `from` and `to`, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UncertainPeriod {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    pub(crate) cause: Uncertainty,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Uncertainty {
+    /// The clock was set back from `to` to `from`. Commits got the time `to` until it was reached again.
+    Clock,
+    /// The archive was complete until `from`, and a cluster was restored from it at `to`.
+    Restore,
 }
 
 /// The process that last wrote the record.

@@ -174,6 +174,8 @@ fn archive_state(archive: &Value) -> Option<String> {
     let is_failing = archive["error"].is_string();
     let state = match delay {
         0..BEHIND if is_failing => "not up to date".into(),
+        // Earlier versions lack the key.
+        0..BEHIND if archive.get("complete_until") == Some(&Value::Null) => "not verified yet".into(),
         0..BEHIND => "up to date".into(),
         _ => format!("{} s behind", delay / 1000),
     };

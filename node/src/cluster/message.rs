@@ -80,6 +80,8 @@ pub enum PeerRequest {
     AwaitArchive { index: u64 },
     /// Asks for the state of uploads to the archive. For the leader; answered by [`PeerResponse::Report`].
     Archive,
+    /// Asks a follower how many milliseconds ago it has read the archive's record.
+    ReadsArchive,
     /// Asks for the state of a node's databases. For any node; answered by [`PeerResponse::Report`].
     Report {
         /// Asks for the results of this verification, too.
@@ -166,7 +168,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::Configure(_) | PeerRequest::KnowsSettings => 4,
+            PeerRequest::Configure(_) | PeerRequest::KnowsSettings | PeerRequest::ReadsArchive => 4,
             PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
             PeerRequest::MayJoin { .. }
             | PeerRequest::Claim { .. }

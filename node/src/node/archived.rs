@@ -8,7 +8,7 @@ use crate::core::lock::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::warn;
@@ -60,6 +60,9 @@ pub(crate) struct ArchiveStatus {
     /// A database that can't be read, with the reason.
     #[serde(skip)]
     pub delayed: Option<String>,
+    /// When this node, as a follower, began its last successful read of the record.
+    #[serde(skip)]
+    pub read_at: Option<Instant>,
     /// The leader's report.
     #[serde(skip)]
     told: Option<(u64, String)>,
@@ -88,6 +91,8 @@ struct Fault {
     until: u64,
     /// Whether something was written to the archive since.
     is_over: bool,
+    /// When attempts began to fail.
+    since: Instant,
 }
 
 /// The part of the leader's [`ArchiveStatus`] that the other nodes get.
@@ -170,6 +175,11 @@ impl ArchiveStatus {
         self.fault.is_some()
     }
 
+    /// Since when all attempts have failed.
+    pub(crate) fn failing_since(&self) -> Option<Instant> {
+        self.fault.as_ref().filter(|fault| !fault.is_over).map(|fault| fault.since)
+    }
+
     /// The fault, and the node that has found it; `node` is this one.
     fn fault(&self, node: u64) -> Option<(u64, String)> {
         let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
@@ -216,6 +226,8 @@ pub(crate) struct ArchiveState {
     /// The last entry that a client has waited for.
     awaited: watch::Sender<u64>,
     seen: Mutex<Seen>,
+    /// The last entry of each database in the archive's record, by its id.
+    recorded: Mutex<Arc<BTreeMap<u64, u64>>>,
     ending: watch::Sender<Ending>,
 }
 
@@ -252,7 +264,16 @@ impl ArchiveState {
     pub(crate) fn reset(&self, url: Option<String>) {
         let is_known = url.as_ref().is_some_and(|url| is_known(&self.directory, url));
         *lock(&self.seen) = Seen { is_known, gone: None };
+        self.set_recorded(BTreeMap::new());
         self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
+    }
+
+    pub(crate) fn recorded(&self) -> Arc<BTreeMap<u64, u64>> {
+        lock(&self.recorded).clone()
+    }
+
+    pub(crate) fn set_recorded(&self, databases: BTreeMap<u64, u64>) {
+        *lock(&self.recorded) = Arc::new(databases);
     }
 
     /// The archive's URL, if there is one.
@@ -294,7 +315,8 @@ impl ArchiveState {
         self.update(|status| {
             status.failures += 1;
             status.waits_since = status.waits_since.or(waits);
-            status.fault = Some(Fault { why, until: taken, is_over: false });
+            let since = status.failing_since().unwrap_or_else(Instant::now);
+            status.fault = Some(Fault { why, until: taken, is_over: false, since });
         });
     }
 
@@ -304,7 +326,12 @@ impl ArchiveState {
             status.moved = Some(Instant::now());
             if let Some((node, why)) = status.told.take() {
                 let why = format!("node {node}: {why}");
-                status.fault.get_or_insert(Fault { why, until: taken, is_over: false });
+                status.fault.get_or_insert(Fault {
+                    why,
+                    until: taken,
+                    is_over: false,
+                    since: Instant::now(),
+                });
             }
         });
     }

@@ -2,12 +2,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
+use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::http::{get, post};
+use quire_tests::programs;
 use quire_tests::released::released;
 use serde_json::{Value, json};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -165,6 +169,113 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     test.start_node(1);
     site.wait_recorded(&test, write(&test, "main", 5));
     assert_eq!(site.rows(&[]), "1,2,3,4,5");
+}
+
+/// The last archived state was returned as that of a later commit.
+#[test]
+fn moments_that_a_restore_may_have_lost_are_refused() {
+    let site = Site::new();
+    let mut test = site.start(&[TAKEOVER]);
+    let (archive, away) = (site.path(), site.0.path().join("away"));
+    std::fs::rename(&archive, &away).unwrap();
+    std::fs::write(&archive, "").unwrap();
+    wait_says(&test, 1, "/archive/error", "");
+    let (lost, time) = (write(&test, "main", 8), rfc3339(now()));
+    lose_disk(&mut test, 1);
+    std::fs::remove_file(&archive).unwrap();
+    std::fs::rename(&away, &archive).unwrap();
+    test.start_node(1);
+    assert_eq!(read(&test, 1, "main"), "1,2");
+    site.wait_recorded(&test, write(&test, "main", 3));
+    let out = site.0.path().join("lost.db");
+    for at in [lost.to_string(), time] {
+        let said = quire_fails(&["restore", "--from", &archive, "--at", &at, out.to_str().unwrap()]);
+        assert!(said.contains("may be lost") && said.contains(&format!("entry {}", lost - 1)), "{said}");
+    }
+    assert_eq!(site.rows(&["--at", &(lost - 1).to_string()]), "1,2");
+}
+
+/// The state of the first time was returned, without commits that were acknowledged before the second.
+#[test]
+fn a_time_that_the_clock_passed_twice_is_refused() {
+    let site = Site::new();
+    let mut test = TestCluster::prepare(1, &["--archive", &site.path()]);
+    let clock = Disk::create(site.0.path().join("control")).unwrap();
+    test.node_mut(1).env = clock.environment(&disk::build(site.0.path()).unwrap(), &test.node(1).dir);
+    // Both passes are in the past.
+    clock.clock(-7200).unwrap();
+    test.cluster.start().unwrap();
+    let first = write(&test, "main", 1);
+    let set_clock = |seconds: i64| {
+        clock.clock(seconds).unwrap();
+        test.wait("the node to follow its clock", || {
+            site.wait_recorded(&test, write(&test, "other", 0));
+            site.record()["time"].as_u64() > Some(now().saturating_add_signed(1000 * seconds - 600_000))
+        });
+    };
+    set_clock(-3600);
+    write(&test, "other", 0);
+    clock.clock(-7200).unwrap();
+    test.wait("the step to be recorded", || site.record()["uncertain"][0]["cause"] == "clock");
+    let second = write(&test, "main", 2);
+    set_clock(0);
+
+    let (at, out) = (rfc3339(now() - 5_400_000), site.0.path().join("twice.db"));
+    let said =
+        quire_fails(&["restore", "--from", &site.path(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
+    assert!([first, second].iter().all(|entry| said.contains(&format!("at entry {entry} "))), "{said}");
+    assert_eq!(site.rows(&["--db", "main", "--at", &rfc3339(now() - 1_800_000)]), "1,2");
+}
+
+#[test]
+fn a_leader_that_cannot_reach_the_archive_hands_over() {
+    let site = Site::new();
+    let mut test = TestCluster::prepare(3, &["--archive /proc/self/cwd/archive"]);
+    // Each node resolves the URL in its own working directory, as it would a mount point.
+    let mount = |id: u64| site.0.path().join(format!("mount{id}"));
+    for id in 1..=3 {
+        std::fs::create_dir_all(site.path()).and_then(|()| std::fs::create_dir(mount(id))).unwrap();
+        symlink(site.path(), mount(id).join("archive")).unwrap();
+        let script = format!(
+            "#!/bin/sh\ncd '{}' && exec '{}' \"$@\"\n",
+            mount(id).display(),
+            programs().quire.display()
+        );
+        // Written by another process: a thread that forks meanwhile would keep the file busy.
+        let write = ["-c", r#"printf %s "$1" >"$0" && chmod +x "$0""#];
+        test.node_mut(id).program = mount(id).join("quire");
+        assert!(
+            Command::new("sh")
+                .args(write)
+                .arg(&test.node(id).program)
+                .arg(script)
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    test.cluster.start().unwrap();
+    site.wait_recorded(&test, write(&test, "main", 1));
+    let leader = test.leader();
+    let link = mount(leader).join("archive");
+    std::fs::remove_file(&link).and_then(|()| std::fs::write(&link, "")).unwrap();
+    // The node has the directory open, and notices when it takes the lead again.
+    test.stop(leader);
+    test.start_node(leader);
+    wait_says(&test, leader, "/archive/error", "");
+    let term = || test.node(leader).raft()["term"].as_u64();
+    let before = term();
+    test.wait("a transfer to the node", || {
+        post(
+            &test.node(test.leader()).http,
+            "/leader?wait",
+            &json!({ "id": leader.to_string() }).to_string(),
+        );
+        term() > before
+    });
+    test.wait("the handover", || test.leader() != leader);
+    site.wait_recorded(&test, write(&test, "main", 2));
+    assert_eq!(site.rows(&[]), "1,2");
 }
 
 #[test]

@@ -33,6 +33,7 @@ const BEHIND = 5000;
  * @property {number | null} [failed_on] the node that has found that
  * @property {number} [holes] between how many states others are missing
  * @property {number | null} [waits_since] when the oldest transaction was committed that is yet to come there
+ * @property {number | null} [complete_until] the time before which it has every commit; null until that is verified
  * @property {number} delay_ms
  * @property {number} size in bytes
  * @property {number | null} oldest its first moment, in milliseconds since 1970
@@ -235,13 +236,15 @@ function describeArchive(members) {
   // Without one that waits, it is how long the last one had waited.
   const delay = archive.waits_since === null ? 0 : archive.delay_ms;
   const behind = `${count(Math.round(delay / 1000), 'second')} behind`;
-  const state = delay >= BEHIND ? behind : faults.length > 0 ? 'Not up to date' : 'Up to date';
+  const isVerified = archive.complete_until !== null;
+  const current = isVerified ? 'Up to date' : 'Not verified yet';
+  const state = delay >= BEHIND ? behind : faults.length > 0 ? 'Not up to date' : current;
   // A new one is yet to be looked at.
   const since = oldest === null ? '' : `, back to ${new Date(oldest).toLocaleString()}, ${size(bytes)}`;
   const gaps = holes > 0 ? `, with ${count(holes, 'gap')}` : '';
   const text = `${state}${since}${gaps}`;
   if (faults.length > 0) return { mood: 'bad', text, why: faults.join(' ') };
-  return { mood: delay < BEHIND ? 'good' : 'busy', text };
+  return { mood: delay < BEHIND && isVerified ? 'good' : 'busy', text };
 }
 
 /**

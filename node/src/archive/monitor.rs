@@ -1,0 +1,105 @@
+//! Compares the archive's record with this node's own log, and moves the lead to a node that can reach the archive.
+//!
+//! It runs beside the requests to the store, so that a request that never returns raises the alarm, too.
+
+use super::ArchiveError;
+use super::feeder::{INTERVAL, RECORD, feeds};
+use super::store::{Archive, ArchiveHead, REFRESH};
+use crate::cluster::{PeerRequest, PeerResponse, ask};
+use crate::node::Node;
+use crate::node::archived::Ending;
+use futures_util::future::join_all;
+use quire_raft::{NodeId, ServerState};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+/// Timeout for the leader's last attempt to read the record before it hands over.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Never returns.
+pub(super) async fn run(node: &Arc<Node>) {
+    node.wait_ready().await;
+    let audits = async {
+        loop {
+            sleep(RECORD).await;
+            audit(node);
+        }
+    };
+    let handovers = async {
+        loop {
+            sleep(RECORD).await;
+            hand_over_if_cut_off(node).await;
+        }
+    };
+    tokio::join!(audits, handovers);
+}
+
+/// Notes a failure, and since when transactions wait.
+pub(super) fn fail(node: &Node, why: &str) {
+    let (archive, taken) = (node.archive(), node.taken());
+    let there = archive.status().and_then(|status| status.index).unwrap_or_default();
+    let waits = (feeds(node) && taken > there).then(|| node.machine().calendar().time(there + 1));
+    archive.failed(why.to_owned(), taken, waits);
+}
+
+/// Takes the archive's record, as it was just read or written. Fails if it existed before and is missing now.
+pub(super) fn observe(node: &Node, record: Option<&ArchiveHead>) -> Result<(), ArchiveError> {
+    let databases = record.iter().flat_map(|record| &record.databases);
+    node.archive().set_recorded(databases.map(|(id, archived)| (*id, archived.last)).collect());
+    let complete_until = record.and_then(|record| record.time.filter(|_| record.open.is_empty()));
+    node.archive().update(|status| status.complete_until = complete_until);
+    audit(node);
+    if node.archive().found(record.map(|record| record.index)) { Ok(()) } else { Err(ArchiveError::Gone) }
+}
+
+/// Compares the last record with the heads of the databases.
+fn audit(node: &Node) {
+    let recorded = node.archive().recorded();
+    let archived = |id: u64| recorded.get(&id).copied().unwrap_or_default().max(id);
+    let lasts: Vec<_> =
+        node.context().heads().table().heads.iter().map(|(id, head)| (*id, head.last)).collect();
+    let missing = lasts.into_iter().filter(|(id, last)| *last > archived(id.0));
+    let missing =
+        missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
+    let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(INTERVAL.1);
+    // A commit waits for its upload, for the record, and for this node's next read.
+    node.archive().update(|status| status.audit(archived, missing, 2 * REFRESH + 3 * interval));
+}
+
+/// Hands the lead over if this node can't read the record, both before and after another voter could. So an outage
+/// of the store causes no leader change.
+async fn hand_over_if_cut_off(node: &Arc<Node>) {
+    let Some(status) = node.archive().status() else { return };
+    let is_leading = node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No;
+    let Some(since) = status.failing_since().filter(|_| is_leading) else { return };
+    let Some(successor) = recent_reader(node, since.elapsed()).await else { return };
+    let mut probe = Box::pin(async {
+        let archive = spawn_blocking(move || Archive::open(&status.url, false)).await??;
+        archive.head().await
+    });
+    let probed = timeout(PROBE_TIMEOUT, &mut probe).await;
+    if matches!(probed, Ok(Ok(Some(_)))) {
+        return;
+    }
+    warn!("this node can't read the archive, and node {successor} can: transferring the leadership");
+    if let Err(why) = node.raft().transfer_leader(successor).await {
+        warn!("the leadership was not transferred: {why}");
+    }
+    if probed.is_err() {
+        // A hung file system blocks a thread for each probe.
+        let _ = probe.await;
+    }
+}
+
+/// Another voter that has read the archive's record within this time.
+async fn recent_reader(node: &Arc<Node>, within: Duration) -> Option<NodeId> {
+    let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
+    let answers = others.map(async |id| (id, ask(node, id, &PeerRequest::ReadsArchive, RECORD).await));
+    join_all(answers).await.into_iter().find_map(|(id, answer)| match answer {
+        PeerResponse::Index(age) if Duration::from_millis(age) < within => Some(id),
+        _ => None,
+    })
+}
