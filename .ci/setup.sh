@@ -16,7 +16,9 @@ languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_
 languages+=' | test(a_file_that_could_not_be_written_comes_later)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(judges|testfixture|versions)::/)'
-merge_tests="not ($languages | $browser | $sqlite_suites)"
+# Only for its duration.
+wipes='test(lost_disks_are_restored)'
+merge_tests="not ($languages | $browser | $sqlite_suites | $wipes)"
 
 # Installs missing packages. Each line of the input has a package, and a command that shows that it is there.
 install_packages() {

@@ -1,9 +1,9 @@
-//! `cargo run --release -p quire-tests --bin chaos -- [--single] [--seed S] [--minutes M] [--nodes N]`: faults for
+//! `cargo run --release -p quire-tests --bin chaos -- [--single | --wipes] [--seed S] [--minutes M] [--nodes N]`: faults for
 //! a long time; see docs/testing.md. Exits with 1 if anything is not as it must be.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test support")]
 
 use quire_tests::chaos::run::{Config, run};
-use quire_tests::chaos::single;
+use quire_tests::chaos::{single, wipes};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ fn main() -> ExitCode {
     let mut config = Config { seed: clock, lasts: Duration::from_secs(600), nodes: 3 };
     let mut args = std::env::args().skip(1).peekable();
     let is_single = args.next_if_eq("--single").is_some();
+    let has_wipes = !is_single && args.next_if_eq("--wipes").is_some();
     while let Some(flag) = args.next() {
         let value = args.next().and_then(|value| value.parse::<u64>().ok());
         match (flag.as_str(), value) {
@@ -19,13 +20,15 @@ fn main() -> ExitCode {
             ("--minutes", Some(minutes)) => config.lasts = Duration::from_secs(60 * minutes),
             ("--nodes", Some(nodes @ 1..=9)) => config.nodes = nodes,
             _ => {
-                eprintln!("usage: chaos [--single] [--seed S] [--minutes M] [--nodes N]");
+                eprintln!("usage: chaos [--single | --wipes] [--seed S] [--minutes M] [--nodes N]");
                 return ExitCode::from(2);
             }
         }
     }
     let report = if is_single {
         single::run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
+    } else if has_wipes {
+        wipes::run(&config).map(|report| (format!("{report:#?}\n"), true))
     } else {
         run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
     };

@@ -9,7 +9,7 @@
 //!
 //! [`archive`] restores states of the past in the end, from a [`store`] that failed at times. [`feed`] has copied a database from its changes.
 //!
-//! [`single`] is a run of its own, for an app that runs on one node at a time.
+//! [`single`] is a run of its own, for an app that runs on one node at a time. So is [`wipes`], which loses disks.
 //!
 //! How to run it for long: docs/testing.md.
 
@@ -32,4 +32,5 @@ pub mod store;
 pub mod tally;
 pub mod tun;
 pub mod web;
+pub mod wipes;
 pub mod work;

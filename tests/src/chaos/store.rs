@@ -29,6 +29,11 @@ impl Store {
         if seed.is_multiple_of(2) {
             return Ok(Store::Directory(dir.join("archive")));
         }
+        Store::server(network)
+    }
+
+    /// The server, in this network or on loopback.
+    pub fn server(network: Option<&mut Network>) -> anyhow::Result<Store> {
         let mut command = Command::new("/usr/bin/python3");
         command.arg(crate::package_file("src/s3.py")).stdout(Stdio::piped()).stderr(Stdio::null());
         let (at, server) = match network {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::chaos::run::{Config, run};
-use quire_tests::chaos::single;
+use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
 use std::time::Duration;
 
@@ -33,4 +33,12 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     let report = single::run(&Config { seed, lasts: Duration::from_secs(30), nodes: 3 }).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
+}
+
+#[test]
+fn lost_disks_are_restored_from_the_archive() {
+    let report =
+        wipes::run(&Config { seed: quire_raft::rng::seed(), lasts: Duration::ZERO, nodes: 3 }).unwrap();
+    println!("{report:#?}");
+    assert!(report.right_restores > 20 && report.green_checks > 0);
 }
