@@ -72,6 +72,13 @@ impl Fault {
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
     }
 
+    /// Faults that make a pair of states likely.
+    pub(super) fn leading_to((a, b): (State, State)) -> Vec<Fault> {
+        let leads = |fault: &Fault| fault.states().iter().any(|state| [a, b].contains(state));
+        let rare = Fault::RARE.into_iter().filter(leads).flat_map(|fault| [fault; 2]);
+        rare.chain([Fault::Checkpoint, Fault::Election]).collect()
+    }
+
     /// The rare states that it leads to.
     fn states(self) -> &'static [State] {
         match self {

@@ -17,6 +17,8 @@ use tracing_subscriber::prelude::*;
 const SIDE_BY_SIDE: usize = 2;
 /// Seeds of the short form.
 const FEW: u64 = 20;
+/// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
+const UNGUIDED: u64 = 300;
 /// How long the long form goes on.
 const LONG: Duration = Duration::from_secs(600);
 
@@ -88,13 +90,13 @@ fn tell_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]
 }
 
 /// Says what became of a failed seed, with the smallest number of accidents that still shows a failure.
-fn explain(seed: u64) -> String {
-    let told = tell(seed, None, true);
+fn explain(seed: u64, faults: &[Fault]) -> String {
+    let told = tell_with(seed, None, (&[], faults), true);
     let (mut low, mut high, mut worst) = (0, told.steps, told);
     // Fewer accidents are the first of the same, so that the search may halve.
     while low < high {
         let middle = (low + high) / 2;
-        let again = tell(seed, Some(middle), true);
+        let again = tell_with(seed, Some(middle), (&[], faults), true);
         if again.failure.is_some() {
             (high, worst) = (middle, again);
         } else {
@@ -103,7 +105,7 @@ fn explain(seed: u64) -> String {
     }
     let (text, why) = (worst.text, worst.failure.unwrap_or_default());
     let replay = "cargo test -p quire-node --lib sim::tests::seeds -- --nocapture";
-    format!("{text}\n{why}\n\nreplay: SEED={seed} STEPS={high} {replay}")
+    format!("{text}\n{why}\n\nreplay: SEED={seed} STEPS={high} SIM_FAULTS={} {replay}", names(faults))
 }
 
 /// This process's own seed.
@@ -154,16 +156,24 @@ fn seeds() {
     let (first, goes_on) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
-    let all = Mutex::new(Vec::new());
+    let (all, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let uncovered = Mutex::new(Coverage::of([].into_iter()).unexpected());
     let work = || {
         while !ends.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if patience.map_or(seed >= first + FEW, |patience| began.elapsed() >= patience) {
                 return;
             }
-            let told = tell(seed, None, false);
+            let pairs = uncovered.lock().unwrap().clone();
+            let is_guided = seed >= first + UNGUIDED && seed.is_multiple_of(3);
+            let target = pairs.get((seed / 3) as usize % pairs.len().max(1)).filter(|_| is_guided);
+            let faults = target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default();
+            let told = tell_with(seed, None, (&[], &faults), false);
+            let missed = Coverage::of([&told.combinations[..]].into_iter()).unexpected();
+            uncovered.lock().unwrap().retain(|pair| missed.contains(pair));
             if let Some(why) = &told.failure {
-                println!("SEED={seed}: {why}");
+                println!("SEED={seed} SIM_FAULTS={}: {why}", names(&faults));
+                failed.lock().unwrap().push((seed, faults));
                 ends.fetch_or(!goes_on, Ordering::Relaxed);
             }
             all.lock().unwrap().push((seed, told));
@@ -188,10 +198,10 @@ fn seeds() {
     println!("come by: {visits:?}");
     let coverage = Coverage::of(all.iter().map(|(_, told)| &told.combinations[..]));
     println!("{coverage}");
-    let failed: Vec<_> = all.into_iter().filter(|(_, told)| told.failure.is_some()).collect();
-    if let Some((seed, _)) = failed.first() {
+    let failed = failed.into_inner().unwrap();
+    if let Some((seed, faults)) = failed.first() {
         let seeds: Vec<_> = failed.iter().map(|(seed, _)| *seed).collect();
-        panic!("{seeds:?} failed. The first:\n{}", explain(*seed));
+        panic!("{seeds:?} failed. The first:\n{}", explain(*seed, faults));
     }
     assert!(committed > n, "hardly anything was written");
     // The rarest are in about one seed of a thousand.
