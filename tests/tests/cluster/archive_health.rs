@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
 use quire_tests::admin::{quire, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::stock;
@@ -173,6 +175,28 @@ fn every_node_says_that_the_archive_fails_until_it_has_what_waited() {
     assert!(archived.status(followers[0])["index"].as_u64() >= Some(last));
     assert!((1..=3).all(|node| code(node) == Some(0)));
     assert_eq!(archived.restored(), 11);
+}
+
+/// The record was compared with the log only after each read, so a read that never returned left every check green.
+#[test]
+fn an_archive_that_hangs_is_reported() {
+    let archived = Archived::start(1, &[]);
+    let (test, last) = (&archived.test, archived.write(1));
+    let ready = || get(&test.node(1).http, "/readyz").body;
+    test.wait("the archive to be verified", || {
+        archived.status(1)["recorded"].as_u64() >= Some(last) && ready().contains("[+]archive ok")
+    });
+    // Opening a pipe blocks, as on a file system that hangs.
+    let (pipe, record) = (archived.dir.path().join("pipe"), archived.folder().join("quire.json"));
+    test.wait("the alarm", || {
+        // A write of the record that was under way replaces the pipe.
+        if record.is_file() {
+            mkfifo(&pipe, Mode::S_IRWXU).unwrap();
+            std::fs::rename(&pipe, &record).unwrap();
+            archived.write(1);
+        }
+        ready().contains("[!]archive it has lacked entry")
+    });
 }
 
 /// All nodes start while the mount point is empty: they began a new archive there, and went on in it.
