@@ -189,7 +189,7 @@ impl Server {
                 Ok(())
             }
             StreamKind::Snapshot | StreamKind::SnapshotWithHistory => {
-                snapshot::receive(self, peer, kind, send, recv).await
+                snapshot::receive(self, (peer, addr), kind, send, recv).await
             }
         }
     }

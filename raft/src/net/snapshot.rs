@@ -2,6 +2,7 @@
 //! what it needs of that state itself ([`crate::StateMachine::fetch`]), and then installs it. Meanwhile it tells the
 //! leader once a second that it is still at work.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -132,7 +133,7 @@ pub(crate) async fn send(
 /// Takes a snapshot that the leader offers: gets what it describes, and installs it. One at a time.
 pub(crate) async fn receive(
     server: &Arc<Server>,
-    peer: NodeId,
+    (peer, addr): (NodeId, SocketAddr),
     kind: StreamKind,
     mut send: SendStream,
     mut recv: FrameReader,
@@ -154,10 +155,9 @@ pub(crate) async fn receive(
         // The higher vote tells the sender that it no longer leads.
         return finish(send, &SnapshotAnswer::Installed(ours)).await;
     }
-    // A new member knows nobody yet.
-    if let Some(at) = snapshot.meta.last_membership.membership().get_node(&peer) {
-        server.links.offered(peer, &at.raft_addr);
-    }
+    // A new member knows nobody yet, and the snapshot may be older than the leader's membership.
+    let known = snapshot.meta.last_membership.membership().get_node(&peer);
+    server.links.offered(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
     let ours = server.clone();
     // On a task of its own: what is fetched and under installation is not given up with the stream.
     let mut work = tokio::spawn(async move {

@@ -165,6 +165,24 @@ fn a_purge_on_request_spares_what_follows_a_transfer() {
     spared.unwrap();
 }
 
+/// The new member found no address for the leader in the snapshot, and waited up to a minute for a newer one.
+#[test]
+fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
+    let mut test = TestCluster::start(1, &[]);
+    create(&open(&test, 1));
+    let address = test.node(1).http.clone();
+    test.wait("a purge", || snapshot(&address, "").status == 204);
+    for voters in [&[1, 2][..], &[1, 2, 3]] {
+        let new = test.cluster.add().unwrap();
+        test.node_mut(new).set_flags(&[]);
+        test.start_node(new);
+        test.wait_voters(voters);
+        test.make_leader(new);
+    }
+    assert!(!log(&test, 3).contains("is not a member"), "{}", log(&test, 3));
+    test.assert_identical(NAME, QUERIES);
+}
+
 #[test]
 fn what_was_purged_comes_as_a_snapshot() {
     // A dead member's connections end after four times the shortest election timeout; much here waits for that.
