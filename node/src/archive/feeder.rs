@@ -11,7 +11,7 @@ mod whole;
 use super::chain::header;
 use super::compact;
 use super::cursor::{Cursor, Effect};
-use super::monitor::observe;
+use super::monitor::{hand_over_to_longer_log, observe};
 use super::store::{Archive, ArchiveHead, UncertainPeriod};
 use super::survey::Survey;
 use super::upload::{Batch, upload_end};
@@ -295,6 +295,9 @@ impl<'a> Feeder<'a> {
             // The log returns at least one entry, unless all of them were purged.
             let first = entries.first().map_or(taken + 1, |entry| entry.position.index);
             if first > self.next {
+                if hand_over_to_longer_log(self.node, self.next).await {
+                    return Ok(());
+                }
                 warn!(
                     from = self.next,
                     to = first - 1,

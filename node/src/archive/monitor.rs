@@ -1,4 +1,4 @@
-//! Compares the archive's record with this node's own log, and moves the lead to a node that can reach the archive.
+//! Compares the archive's record with this node's own log, and moves the lead to a node that can continue the archive.
 //!
 //! It runs beside the requests to the store, so that a request that never returns raises the alarm, too.
 
@@ -13,11 +13,13 @@ use quire_raft::{NodeId, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 /// Timeout for the leader's last attempt to read the record before it hands over.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a voter that has missing entries to reach the archive. After an outage, it may be in its longest backoff.
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Never returns.
 pub(super) async fn run(node: &Arc<Node>) {
@@ -73,9 +75,11 @@ fn audit(node: &Node) {
 /// of the store causes no leader change.
 async fn hand_over_if_cut_off(node: &Arc<Node>) {
     let Some(status) = node.archive().status() else { return };
-    let is_leading = node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No;
-    let Some(since) = status.failing_since().filter(|_| is_leading) else { return };
-    let Some(successor) = recent_reader(node, since.elapsed()).await else { return };
+    let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
+    let (within, readers) = (since.elapsed(), readers(node, u64::MAX).await);
+    let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < within)) else {
+        return;
+    };
     let mut probe = Box::pin(async {
         let archive = spawn_blocking(move || Archive::open(&status.url, false)).await??;
         archive.head().await
@@ -84,22 +88,50 @@ async fn hand_over_if_cut_off(node: &Arc<Node>) {
     if matches!(probed, Ok(Ok(Some(_)))) {
         return;
     }
-    warn!("this node can't read the archive, and node {successor} can: transferring the leadership");
-    if let Err(why) = node.raft().transfer_leader(successor).await {
-        warn!("the leadership was not transferred: {why}");
-    }
+    transfer(node, successor, "can read the archive").await;
     if probed.is_err() {
         // A hung file system blocks a thread for each probe.
         let _ = probe.await;
     }
 }
 
-/// Another voter that has read the archive's record within this time.
-async fn recent_reader(node: &Arc<Node>, within: Duration) -> Option<NodeId> {
+/// Hands the lead to a voter whose log has the entry `next`, which the archive needs and this node lacks: it has joined
+/// or caught up by a snapshot. False: there is no such voter, so the archive gets a gap.
+pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool {
+    let deadline = Instant::now() + READER_TIMEOUT;
+    while is_leading(node) && Instant::now() < deadline {
+        let readers = readers(node, next).await;
+        match readers.iter().find(|(_, age)| age.is_some()) {
+            Some(&(successor, _))
+                if transfer(node, successor, "has entries that the archive needs").await =>
+            {
+                return true;
+            }
+            _ if readers.is_empty() => return false,
+            _ => sleep(RECORD).await,
+        }
+    }
+    !feeds(node)
+}
+
+fn is_leading(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No
+}
+
+async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
+    warn!("transferring the leadership: unlike this node, node {to} {why}");
+    let done = node.raft().transfer_leader(to).await;
+    done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
+}
+
+/// The other voters that could upload from this entry on, and how long ago each one has read the archive's record;
+/// `None` if it can't now.
+async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
     let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
-    let answers = others.map(async |id| (id, ask(node, id, &PeerRequest::ReadsArchive, RECORD).await));
-    join_all(answers).await.into_iter().find_map(|(id, answer)| match answer {
-        PeerResponse::Index(age) if Duration::from_millis(age) < within => Some(id),
-        _ => None,
-    })
+    let answers =
+        others.map(async |id| match ask(node, id, &PeerRequest::ReadsArchive { from }, RECORD).await {
+            PeerResponse::Index(age) => Some((id, (age < u64::MAX).then(|| Duration::from_millis(age)))),
+            _ => None,
+        });
+    join_all(answers).await.into_iter().flatten().collect()
 }

@@ -80,8 +80,9 @@ pub enum PeerRequest {
     AwaitArchive { index: u64 },
     /// Asks for the state of uploads to the archive. For the leader; answered by [`PeerResponse::Report`].
     Archive,
-    /// Asks a follower how many milliseconds ago it has read the archive's record.
-    ReadsArchive,
+    /// Asks a follower whether it could take over the uploads at the entry `from`. Answered by the milliseconds since it
+    /// has read the archive's record; all 1s if it can't read it now.
+    ReadsArchive { from: u64 },
     /// Asks for the state of a node's databases. For any node; answered by [`PeerResponse::Report`].
     Report {
         /// Asks for the results of this verification, too.
@@ -168,7 +169,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::Configure(_) | PeerRequest::KnowsSettings | PeerRequest::ReadsArchive => 4,
+            PeerRequest::Configure(_) | PeerRequest::KnowsSettings | PeerRequest::ReadsArchive { .. } => 4,
             PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
             PeerRequest::MayJoin { .. }
             | PeerRequest::Claim { .. }

@@ -101,12 +101,13 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Archive => {
             return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
         }
-        PeerRequest::ReadsArchive => {
+        PeerRequest::ReadsArchive { from } => {
+            if node.why_not_lead().is_some() || node.raft_status().purged_index >= Some(from) {
+                return Err(PeerResponse::Unavailable("this node can't take over the uploads".into()));
+            }
             let status = node.archive().status().filter(|status| !status.has_failed());
-            return match status.and_then(|status| status.read_at).filter(|_| node.why_not_lead().is_none()) {
-                Some(at) => Ok(PeerResponse::Index(at.elapsed().as_millis() as u64)),
-                None => Err(PeerResponse::Unavailable("this node can't take over the uploads".into())),
-            };
+            let age = status.and_then(|status| status.read_at).map(|at| at.elapsed().as_millis() as u64);
+            return Ok(PeerResponse::Index(age.unwrap_or(u64::MAX)));
         }
         PeerRequest::Report { verification } => {
             return Ok(PeerResponse::Report(match verification {

@@ -368,7 +368,10 @@ impl Run<'_> {
                 .with_context(|| format!("the newest {name}"))?;
             self.report.right_restores += 1;
         }
-        self.site.command(&["verify", "--archive"])
+        let list = self.site.command(&["restore", "--from", &era.url, "--list", "--json"])?;
+        let databases = serde_json::from_str::<Value>(&list)?["archive"].take();
+        ensure!((0..DATABASES.len()).all(|at| databases[at]["gaps"] == json!([])), "{list}");
+        self.site.command(&["verify", "--archive"]).map(drop)
     }
 
     /// Restores a random moment of any era, often one of its last.

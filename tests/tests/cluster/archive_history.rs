@@ -7,7 +7,7 @@ use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
-use quire_tests::http::{get, post};
+use quire_tests::http::{get, post, snapshot};
 use quire_tests::programs;
 use quire_tests::released::released;
 use serde_json::{Value, json};
@@ -276,6 +276,33 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
     test.wait("the handover", || test.leader() != leader);
     site.wait_recorded(&test, write(&test, "main", 2));
     assert_eq!(site.rows(&[]), "1,2");
+}
+
+/// Its log began after the archive's end, so it skipped states that the previous leader still had.
+#[test]
+fn a_new_member_that_leads_at_once_leaves_no_gap() {
+    let site = Site::new();
+    let mut test = site.start(&[]);
+    let address = test.node(1).http.clone();
+    test.wait("a purge", || snapshot(&address, "").status == 204);
+    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &address]);
+    let skipped = write(&test, "main", 3);
+    write(&test, "main", 4);
+    snapshot(&address, "");
+
+    let new = test.cluster.add().unwrap();
+    test.node_mut(new).set_flags(&[]);
+    test.start_node(new);
+    test.wait_voters(&[1, new]);
+    assert!(test.node(new).raft()["purged_index"].as_u64() > Some(skipped));
+    let term = || test.node(new).raft()["term"].as_u64();
+    let before = term();
+    test.wait("a transfer to the new member", || {
+        post(&address, "/leader?wait", &json!({ "id": new.to_string() }).to_string());
+        term() > before
+    });
+    test.wait("the archive", || quire(&["verify", "--archive", "--http-addr", &address]).status.success());
+    assert_eq!(site.rows(&["--at", &skipped.to_string()]), "1,2,3");
 }
 
 #[test]

@@ -88,13 +88,13 @@ impl<'a> Site<'a> {
         self.test.start_node(survivor);
     }
 
-    /// Runs a command against the leader.
-    pub(super) fn command(&self, args: &[&str]) -> anyhow::Result<()> {
+    /// Runs a command against the leader, and returns its output.
+    pub(super) fn command(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(&programs().quire);
         command.args(args).args(["--http-addr", &self.test.node(self.test.leader()).http]);
         let done = command.envs(self.store.environment()).output()?;
-        let said = [done.stdout, done.stderr].concat();
+        let said = [&done.stdout[..], &done.stderr].concat();
         ensure!(done.status.success(), "quire {args:?}: {}", String::from_utf8_lossy(&said));
-        Ok(())
+        Ok(String::from_utf8(done.stdout)?)
     }
 }
