@@ -198,10 +198,7 @@ impl Database {
                 state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
             }
         }
-        if found.is_some() || unproven.is_some() {
-            (state.applied.found, state.applied.unproven) = (found, unproven);
-            let _ = context.changed.send(id);
-        }
+        (state.applied.found, state.applied.unproven) = (found, unproven);
         if let Some(fence) = &state.fenced {
             context.repair_stats.record_fence(id, &fence.why);
         }

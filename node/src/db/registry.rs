@@ -311,6 +311,7 @@ impl Registry {
             database.ask_repair();
         }
         database.sync_head();
+        database.request_file_check();
         let used = if slots.for_scrub == Some(id) { self.began } else { clock::now() };
         slots.put(id, Slot::Open(Open { database, used }));
     }
@@ -357,6 +358,7 @@ impl Registry {
                     let open = Arc::new(open);
                     lock(&self.slots)
                         .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
+                    open.request_file_check();
                     if open.fenced().is_some() {
                         open.ask_repair();
                     }

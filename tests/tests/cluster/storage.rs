@@ -183,6 +183,22 @@ fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
     test.assert_identical(NAME, QUERIES);
 }
 
+/// Its file awaited a verification that was requested before the database was the node's, and so never began.
+#[test]
+fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
+    let mut test = TestCluster::start(1, &["--election-timeout-ms 2500"]);
+    create(&open(&test, 1));
+    test.wait("a purge", || snapshot(&test.node(1).http, "").status == 204);
+    let new = test.cluster.add().unwrap();
+    test.node_mut(new).flags = test.node(1).flags.clone();
+    test.start_with(new, Some("checkpoint.begun"));
+    test.dies(new);
+    test.start_with(new, None);
+    test.wait_voters(&[1, new]);
+    test.assert_identical(NAME, QUERIES);
+    fill(&open(&test, new), 1);
+}
+
 #[test]
 fn what_was_purged_comes_as_a_snapshot() {
     // A dead member's connections end after four times the shortest election timeout; much here waits for that.

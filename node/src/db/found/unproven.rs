@@ -21,6 +21,15 @@ use tracing::{debug, info, warn};
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 impl Database {
+    /// Has the file checked if it was or may have been changed. Called as the database enters the registry: the task
+    /// that does the check finds it only there.
+    pub(in crate::db) fn request_file_check(&self) {
+        let applied = &self.state().applied;
+        if applied.found.is_some() || applied.unproven.is_some() {
+            let _ = self.context.changed.send(self.id);
+        }
+    }
+
     /// Whether the replica waits for its verification.
     pub(crate) fn is_unproven(&self) -> bool {
         let state = self.state();

@@ -174,6 +174,7 @@ impl Slots {
         if let Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) = self.get(id) {
             let database = database.clone();
             database.sync_head();
+            database.request_file_check();
             self.put(id, Slot::Open(Open { database, used: clock::now() }));
         }
     }
