@@ -88,19 +88,16 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let mut position = Position::find(live.nodes.clone(), &args.name, &url)?;
     let webhook = Webhook::new(url, args.secret_file.as_deref(), &args.name, &live.nodes.id())?;
     live.way_out = format!(
-        "to begin anew with all rows, give --snapshot after this: quire shell --db {} \"DELETE FROM webhook WHERE database = '{}' AND \
+        "to begin again with all rows, add --snapshot to this command, then run: quire shell --db {} \"DELETE FROM webhook WHERE database = '{}' AND \
          target = '{}'\"",
         position::DATABASE,
         args.name,
         position.target()
     );
-    // After a recovery, the stored position may be older than what the receiver has.
-    let stored = position.epoch()?;
-    (live.epoch, live.keeps_epoch) = (stored.clone(), true);
+    // Also without a position: a supervisor may restart the command as soon as that was deleted.
+    let begins_over = position.at.is_none() && (args.snapshot || args.from.is_some());
+    (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !begins_over), Some(position.clone()));
     live.now()?;
-    if let Some(epoch) = live.epoch.as_deref().filter(|_| stored.is_none()) {
-        position.store_epoch(epoch)?;
-    }
     live.last = position.at;
     let is_new = position.at.is_none();
     let (sender, lines) = sync_channel(WAITING);
@@ -147,7 +144,7 @@ fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
         what: what(args),
         last: None,
         epoch: None,
-        keeps_epoch: false,
+        webhook: None,
         way_out,
     })
 }

@@ -98,8 +98,11 @@ impl ClusterSettings {
         let Some(at) = self.epochs.iter().position(|known| known.id == epoch) else {
             return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));
         };
-        let branch = self.epochs.get(at + 1).map(|next| next.branch).filter(|branch| *branch < index)?;
-        Some(format!("entry {index} may be lost: the cluster was recovered or restored as of entry {branch}"))
+        // A recovery also commits entries of its survivor that a lost majority may have replaced.
+        let is_unsafe = |later: &Epoch| !later.is_restored() || later.branch < index;
+        self.epochs[at + 1..].iter().any(is_unsafe).then(|| {
+            format!("entry {index} may be lost, as the cluster was recovered or restored since it was read")
+        })
     }
 
     /// Why a position can't be used, if a restore may have lost its entry.
@@ -145,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn a_position_counts_only_up_to_the_end_of_its_epoch() {
-        let epoch = |id: &str, first| Epoch { id: id.into(), branch: first - 1, first };
-        let settings =
-            ClusterSettings { epochs: vec![epoch("a", 3), epoch("b", 20)], ..ClusterSettings::default() };
-        let foreign = [("a", 19), ("a", 20), ("b", 1), ("b", 99), ("c", 1)];
+    fn a_position_survives_no_recovery_and_only_a_restore_that_has_it() {
+        let epoch = |id: &str, branch, first| Epoch { id: id.into(), branch, first };
+        let epochs = vec![epoch("a", 2, 3), epoch("b", 19, 20), epoch("c", 50, EPOCH_SPAN)];
+        let settings = ClusterSettings { epochs, ..ClusterSettings::default() };
+        let foreign = [("a", 19), ("b", 50), ("b", 51), ("c", 1), ("d", 1)];
         assert_eq!(
             foreign.map(|(id, at)| settings.foreign(id, at).is_some()),
-            [false, true, false, false, true]
+            [true, false, true, false, true]
         );
     }
 

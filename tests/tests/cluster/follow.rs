@@ -336,7 +336,7 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
         });
         answer.unwrap()
     };
-    assert_eq!((status(kept), status(lost)), (200, 410));
+    assert_eq!((status(kept), status(lost)), (410, 410));
     assert_eq!(
         get(shop.address(1), &format!("/db/changes?db={DATABASE}&from={lost}&epoch={old}&to=now")).status,
         410
@@ -345,9 +345,14 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     assert!(shop.said().contains("was recovered or restored"), "{}", shop.said());
 
     ok(shop.address(1), "/db/execute?db=changes", r#"["DELETE FROM webhook"]"#);
+    assert!(!shop.command(1, &["--to", &receiver.url]).output().unwrap().status.success());
     let _hook = shop.follow(1, &["--to", &receiver.url, "--snapshot"]);
     shop.test.wait("a new position", || shop.position() > Some(lost));
-    assert_ne!(epoch(&shop), old);
+    assert!(
+        Lines::open(shop.address(1), &format!("db={DATABASE}&from={lost}&epoch={}", epoch(&shop)), &[])
+            .unwrap()
+            .is_ok()
+    );
 }
 
 /// After a restart, the feed reported no changes for the commits that its replica lacked.

@@ -7,10 +7,11 @@
 
 use super::lines::{LineHead, Lines, TakeLine};
 use super::nodes::{FeedError, FeedNodes, answered};
+use super::position::Position;
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
 use std::io::{Read, Seek as _, Write as _};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::SpooledTempFile;
 
 /// A transaction beyond this size goes to a file.
@@ -21,6 +22,8 @@ const BEGIN: Duration = Duration::from_secs(15);
 const SILENCE: Duration = Duration::from_secs(35);
 /// Timeout of the first transaction from the archive.
 const ARCHIVE: Duration = Duration::from_secs(6 * 3600);
+/// How often the reader asks for an epoch. A cluster has none until all of its nodes are upgraded.
+const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Status if the node has deleted the transactions that were asked for.
 const GONE: u16 = 410;
 const NEW_EPOCH: &str =
@@ -35,8 +38,9 @@ pub(super) struct Live {
     pub(super) last: Option<u64>,
     /// The epoch of the history in which `last` was read, once it is known.
     pub(super) epoch: Option<String>,
-    /// Whether the reader stops when another epoch begins, even one that has its position.
-    pub(super) keeps_epoch: bool,
+    /// A webhook's position. It gets the first epoch, and the reader stops at any other one: after a recovery, the
+    /// stored position may be older than what the receiver has.
+    pub(super) webhook: Option<Position>,
     /// Advice for the user if neither the nodes nor the archive have what follows the last entry.
     pub(super) way_out: String,
 }
@@ -45,6 +49,8 @@ pub(super) struct Live {
 enum End {
     /// It had all transactions.
     Done,
+    /// The cluster had no epoch, and may have one by now.
+    Reopen,
     /// The node or the connection is gone.
     Lost(String),
     /// The node reported an error.
@@ -56,8 +62,13 @@ impl Live {
     pub(super) fn follow(&mut self, take: TakeLine<'_>) -> anyhow::Result<()> {
         loop {
             let before = self.last;
-            let end = match (self.open(), before) {
+            let opened = self.open();
+            let reopen_at = self.epoch.is_none().then(|| Instant::now() + EPOCH_POLL_INTERVAL);
+            let end = match (opened, before) {
                 (Ok(stream), _) => self.read(stream, take, |nodes, head| {
+                    if !head.dropped && reopen_at.is_some_and(|at| Instant::now() >= at) {
+                        return Some(End::Reopen);
+                    }
                     let is_cut_off = head.is_mark() && nodes.is_cut_off();
                     let lost = || End::Lost(format!("{} knows no leader", nodes.address()));
                     if head.dropped { Some(End::Done) } else { is_cut_off.then(lost) }
@@ -69,7 +80,11 @@ impl Live {
                 }
                 (Err(refused), _) => return Err(refused.into()),
             };
-            let (End::Lost(why) | End::Failed(why)) = end else { return Ok(()) };
+            let why = match end {
+                End::Done => return Ok(()),
+                End::Reopen => continue,
+                End::Lost(why) | End::Failed(why) => why,
+            };
             self.nodes.turn();
             if self.last == before {
                 self.nodes.wait(&why);
@@ -101,6 +116,7 @@ impl Live {
             let stream = answer.into_body().into_reader();
             match self.read(stream, take, |_, head| head.is_mark().then_some(End::Done))? {
                 End::Done => return Ok(()),
+                End::Reopen => {}
                 End::Lost(why) => self.nodes.wait(&why),
                 End::Failed(why) => bail!(why),
             }
@@ -118,8 +134,12 @@ impl Live {
         let path = format!("/db/changes?{}{from}", self.query());
         let answer = self.nodes.ask(|client| answered(client, client.stream(&path, BEGIN, SILENCE)))?;
         if let Some(epoch) = answer.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
-            if self.keeps_epoch && self.epoch.as_deref().is_some_and(|ours| ours != epoch) {
-                return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.way_out) });
+            match (&mut self.webhook, &self.epoch) {
+                (Some(position), None) => position.store_epoch(epoch)?,
+                (Some(_), Some(ours)) if ours != epoch => {
+                    return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.way_out) });
+                }
+                _ => {}
             }
             self.epoch = Some(epoch.to_owned());
         }

@@ -28,6 +28,7 @@ const SET_EPOCH: &str = "REPLACE INTO webhook_epoch VALUES (?, ?, ?)";
 const CONFLICT: u16 = 409;
 
 /// Position of a webhook in the changes of a database.
+#[derive(Clone)]
 pub(super) struct Position {
     nodes: FeedNodes,
     of: [String; 2],
@@ -54,9 +55,9 @@ impl Position {
         &self.of[1]
     }
 
-    /// The epoch of the stored position, if that is known.
+    /// The epoch in which the receiver has got its changes, if that is known.
     pub(super) fn epoch(&mut self) -> Result<Option<String>, FeedError> {
-        Ok(self.query(FIND_EPOCH)?.as_str().filter(|_| self.at.is_some()).map(str::to_owned))
+        Ok(self.query(FIND_EPOCH)?.as_str().map(str::to_owned))
     }
 
     pub(super) fn store_epoch(&mut self, epoch: &str) -> Result<(), FeedError> {
