@@ -12,7 +12,7 @@ use super::chain::header;
 use super::compact;
 use super::cursor::{Cursor, Effect};
 use super::monitor::{hand_over_to_longer_log, observe};
-use super::store::{Archive, ArchiveHead, UncertainPeriod};
+use super::store::{Archive, ArchiveHead};
 use super::survey::Survey;
 use super::upload::{Batch, upload_end};
 use super::{ArchiveError, journal, lineage};
@@ -140,8 +140,6 @@ struct Feeder<'a> {
     written: Option<ArchiveHead>,
     recorded: Instant,
     refreshed: Instant,
-    /// For the record.
-    uncertain: Vec<UncertainPeriod>,
     wholes: JoinSet<Whole>,
     /// Databases that need an upload with all pages, but couldn't be read.
     delayed: BTreeMap<DbId, Delayed>,
@@ -205,7 +203,6 @@ impl<'a> Feeder<'a> {
             written: None,
             recorded: now,
             refreshed: now,
-            uncertain: Vec::new(),
             wholes: JoinSet::new(),
             delayed: BTreeMap::new(),
             untidy: VecDeque::new(),
@@ -250,7 +247,7 @@ impl<'a> Feeder<'a> {
                 feeder.written = Some(claimed);
                 observe(node, Some(&head))?;
                 feeder.next = head.index + 1;
-                feeder.uncertain = head.uncertain;
+                head.uncertain.iter().for_each(|period| period.add_to(&mut node.archive().uncertain()));
                 for (id, archived) in head.databases {
                     let chain = Chain {
                         is_checked: false,
@@ -272,7 +269,8 @@ impl<'a> Feeder<'a> {
         }
         let archived = feeder.next - 1;
         info!(archived, "this node feeds the archive");
-        node.archive().update(|status| (status.uploads, status.index) = (true, Some(archived)));
+        node.archive()
+            .update(|status| (status.uploads, status.foreign, status.index) = (true, false, Some(archived)));
         Ok(feeder)
     }
 
@@ -410,6 +408,7 @@ impl<'a> Feeder<'a> {
         let last = files.ltx.iter().rfind(|file| file.max <= newest && chain.archived > 0);
         if let Some(last) = last {
             chain.newest = (last.max, header(&folder, last).await?.time);
+            self.node.archive().update(|status| status.newest_time = status.newest_time.max(chain.newest.1));
         }
         if newest < chain.archived {
             warn!(database = chain.name, "files of the archive are gone: it goes on with all pages");

@@ -120,6 +120,20 @@ pub(super) fn check_record(node: &Node, head: &ArchiveHead) -> Result<(), Archiv
     if head.index <= node.taken() && has_other_term(node, head) { Err(lost(head.index)) } else { Ok(()) }
 }
 
+/// Whether past states may be read from the archive: not until the cluster has continued it in its present epoch.
+/// Fails if it never will.
+pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, ArchiveError> {
+    if node.archive().status().is_some_and(|status| status.foreign) {
+        let why = node.archive().fault().unwrap_or_default();
+        return Err(ArchiveError::Missing(format!(
+            "the archive has another history, which only `quire restore --from` reads: {why}"
+        )));
+    }
+    let theirs = archive.head().await?.map(|head| head.epochs).unwrap_or_default();
+    let ours = node.settings().cluster().borrow().clone();
+    Ok(theirs.is_empty() || theirs == ours.epochs && !ours.needs_epoch(node.raft().recovered_at()))
+}
+
 fn has_other_term(node: &Node, head: &ArchiveHead) -> bool {
     node.raft().term_at(head.index).is_some_and(|term| term != head.term)
 }

@@ -6,9 +6,10 @@
 use super::chain::{ArchiveFiles, Chain, File, cover, header, records};
 use super::moment::{Moment, rfc3339};
 use super::reader::first_record;
-use super::store::{Folder, UncertainPeriod, Uncertainty};
+use super::store::Folder;
 use super::{ArchiveError, journal};
 use crate::core::settings::Epoch;
+use crate::core::uncertain::{UncertainPeriod, Uncertainty};
 
 /// How many times files may be missing that were just listed.
 const ATTEMPTS: u32 = 5;
@@ -158,8 +159,8 @@ impl<'a> History<'a> {
                     "commits before {at} may be lost: the archive was complete until {from}, and the cluster was \
                      restored from it at {to}. Its state of {database} at that time is that of entry {first}"
                 ),
-                Uncertainty::Clock => {
-                    let second = match self.at_time(period.to).await {
+                Uncertainty::Clock { paused_at } => {
+                    let second = match self.at_time(paused_at).await {
                         Err(ArchiveError::Late(_)) => self.at_entry(u64::MAX, Moment::Newest).await?,
                         found => found?,
                     };
@@ -168,8 +169,9 @@ impl<'a> History<'a> {
                         continue;
                     }
                     format!(
-                        "{at} is ambiguous, as the clock was set back from {to} to about {from}: {database} was at \
-                         entry {first} the first time, and at entry {second} or an earlier one the second time"
+                        "{at} is ambiguous, as the clock was set back from {} to about {from}: {database} was at \
+                         entry {first} the first time, and at entry {second} or an earlier one the second time",
+                        rfc3339(paused_at)
                     )
                 }
             };

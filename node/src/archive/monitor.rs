@@ -6,6 +6,7 @@ use super::ArchiveError;
 use super::feeder::{INTERVAL, RECORD, feeds};
 use super::store::{Archive, ArchiveHead, REFRESH};
 use crate::cluster::{PeerRequest, PeerResponse, ask};
+use crate::core::uncertain::{UncertainPeriod, Uncertainty};
 use crate::node::Node;
 use crate::node::archived::Ending;
 use futures_util::future::join_all;
@@ -20,13 +21,17 @@ use tracing::warn;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a voter that has missing entries to reach the archive. After an outage, it may be in its longest backoff.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
+const SET_BACK: u64 = 2000;
 
 /// Never returns.
 pub(super) async fn run(node: &Arc<Node>) {
     node.wait_ready().await;
     let audits = async {
         loop {
+            let began = Instant::now();
             sleep(RECORD).await;
+            check_clock(node, began.elapsed());
             audit(node);
         }
     };
@@ -69,6 +74,21 @@ fn audit(node: &Node) {
     let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(INTERVAL.1);
     // A commit waits for its upload, for the record, and for this node's next read.
     node.archive().update(|status| status.audit(archived, missing, 2 * REFRESH + 3 * interval));
+}
+
+/// Notes the times that the leader's clock passes twice, after it was set back: those since the last check, and until
+/// well after the next one.
+fn check_clock(node: &Node, since_last: Duration) {
+    let calendar = node.machine().calendar();
+    // After a clean stop, only the archive has the time of the last commit.
+    let archived = node.archive().status().map_or(0, |status| status.newest_time);
+    let (clock, paused_at) = (calendar.clock(), calendar.now().max(archived));
+    if feeds(node) && paused_at > clock + SET_BACK {
+        let from = clock.saturating_sub(since_last.as_millis() as u64);
+        let to = paused_at.min(clock + 2 * RECORD.as_millis() as u64);
+        UncertainPeriod { from, to, cause: Uncertainty::Clock { paused_at } }
+            .add_to(&mut node.archive().uncertain());
+    }
 }
 
 /// Hands the lead over if this node can't read the record, both before and after another voter could. So an outage

@@ -3,6 +3,7 @@
 use super::ArchiveError;
 use super::changes::Changes;
 use super::last::{before_last, is_before_creation};
+use super::lineage::is_readable;
 use super::locate::History;
 use super::log::{add_recent, local};
 use super::moment::Moment;
@@ -71,6 +72,7 @@ impl Pasts {
             return Ok(past.clone());
         }
         let deadline = Instant::now() + patience;
+        await_readable(node, &folder.archive, deadline).await?;
         let needed = needed(node, moment, deadline).await?;
         let past = loop {
             match find(node, &folder, moment, needed, deadline).await {
@@ -108,6 +110,7 @@ impl Pasts {
     ) -> Result<Changes, ArchiveError> {
         let (folder, deadline) =
             (self.archive(node, patience).await?.of(database), Instant::now() + patience);
+        await_readable(node, &folder.archive, deadline).await?;
         let from = resolve(node, from)?;
         let through = through(node, &folder, to, deadline).await?;
         if let (Moment::Entry(index), None) = (from, last) {
@@ -127,6 +130,19 @@ impl Pasts {
         };
         Changes::new(&folder, base, through).await
     }
+}
+
+/// Waits until the archive is known to have this cluster's history.
+async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Result<(), ArchiveError> {
+    while !is_readable(node, archive).await? {
+        if Instant::now() >= deadline {
+            return Err(ArchiveError::Late(
+                "the archive has yet to be compared with the cluster's history".into(),
+            ));
+        }
+        sleep(RETRY).await;
+    }
+    Ok(())
 }
 
 /// The last entry at a moment, once the archive has everything up to there.

@@ -10,6 +10,7 @@ use super::unfinished::{OpenUpload, OpenUploads};
 use super::{ArchiveError, HEAD, damaged, moment};
 use crate::config::shared::{URL_HELP, archive_url};
 use crate::core::settings::Epoch;
+use crate::core::uncertain::UncertainPeriod;
 use bytes::Bytes;
 use chrono::DateTime;
 use object_store::local::LocalFileSystem;
@@ -91,23 +92,6 @@ pub(crate) struct ArchiveHead {
     /// Oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) uncertain: Vec<UncertainPeriod>,
-}
-
-/// Times that don't identify a state: those between `from` and `to`, in milliseconds since 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UncertainPeriod {
-    pub(crate) from: u64,
-    pub(crate) to: u64,
-    pub(crate) cause: Uncertainty,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Uncertainty {
-    /// The clock was set back from `to` to `from`. Commits got the time `to` until it was reached again.
-    Clock,
-    /// The archive was complete until `from`, and a cluster was restored from it at `to`.
-    Restore,
 }
 
 /// The process that last wrote the record.

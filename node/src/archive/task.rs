@@ -101,7 +101,9 @@ async fn maintain(node: Arc<Node>, url: String) {
         };
         let done = done.await;
         let feeds = feeds(&node);
-        node.archive().update(|status| status.uploads = feeds);
+        let is_foreign = matches!(done, Err(ArchiveError::History(_)));
+        node.archive()
+            .update(|status| (status.uploads, status.foreign) = (feeds, status.foreign || is_foreign));
         let is_changed = matches!(done, Err(ArchiveError::Changed));
         let why = match done {
             Ok(false) => continue,

@@ -33,6 +33,7 @@ pub mod rule;
 pub mod run;
 pub mod settings;
 pub(crate) mod text;
+pub(crate) mod uncertain;
 
 /// Whether a rule of the product holds: always, but where a simulation takes it away, to see that this is noticed.
 macro_rules! holds {

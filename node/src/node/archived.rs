@@ -5,10 +5,11 @@
 use crate::core::clock::{rfc3339, unix_millis};
 use crate::core::files::replace_file;
 use crate::core::lock::lock;
+use crate::core::uncertain::UncertainPeriod;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::warn;
@@ -45,6 +46,11 @@ pub(crate) struct ArchiveStatus {
     pub error: Option<String>,
     /// The node that has found the fault.
     pub failed_on: Option<u64>,
+    /// Whether the archive has another history than the cluster. No past state is read from it then.
+    pub foreign: bool,
+    /// The latest commit time that this node has found in the archive, in milliseconds since 1970.
+    #[serde(skip)]
+    pub newest_time: u64,
     /// How often states were lost: the log was purged before the archive had it, or the archive's files are
     /// gone.
     pub gaps: u64,
@@ -102,6 +108,7 @@ pub(crate) struct Told {
     waits_since: Option<u64>,
     delay_ms: u64,
     error: Option<String>,
+    foreign: bool,
     gaps: u64,
     holes: usize,
 }
@@ -166,7 +173,7 @@ impl ArchiveStatus {
     /// Takes the leader's report.
     pub(crate) fn hears(&mut self, leader: u64, told: Told) {
         (self.waits_since, self.delay_ms) = (told.waits_since, told.delay_ms);
-        (self.gaps, self.holes) = (told.gaps, told.holes);
+        (self.gaps, self.holes, self.foreign) = (told.gaps, told.holes, told.foreign);
         self.told = told.error.map(|why| (leader, why));
     }
 
@@ -228,6 +235,7 @@ pub(crate) struct ArchiveState {
     seen: Mutex<Seen>,
     /// The last entry of each database in the archive's record, by its id.
     recorded: Mutex<Arc<BTreeMap<u64, u64>>>,
+    uncertain: Mutex<Vec<UncertainPeriod>>,
     ending: watch::Sender<Ending>,
 }
 
@@ -265,7 +273,13 @@ impl ArchiveState {
         let is_known = url.as_ref().is_some_and(|url| is_known(&self.directory, url));
         *lock(&self.seen) = Seen { is_known, gone: None };
         self.set_recorded(BTreeMap::new());
+        self.uncertain().clear();
         self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
+    }
+
+    /// The periods for the archive's record: those that it had, and those that this node has noticed.
+    pub(crate) fn uncertain(&self) -> MutexGuard<'_, Vec<UncertainPeriod>> {
+        lock(&self.uncertain)
     }
 
     pub(crate) fn recorded(&self) -> Arc<BTreeMap<u64, u64>> {

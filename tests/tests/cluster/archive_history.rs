@@ -216,15 +216,21 @@ fn a_time_that_the_clock_passed_twice_is_refused() {
     set_clock(-3600);
     write(&test, "other", 0);
     clock.clock(-7200).unwrap();
-    test.wait("the step to be recorded", || site.record()["uncertain"][0]["cause"] == "clock");
-    let second = write(&test, "main", 2);
+    let recorded_until =
+        || site.record()["uncertain"].as_array()?.iter().filter_map(|it| it["to"].as_u64()).max();
+    test.wait("the step to be recorded", || recorded_until().is_some());
+    let (second, twice) = (write(&test, "main", 2), now() - 7_200_000);
+    test.wait("the commit's time to be recorded", || recorded_until() > Some(twice));
     set_clock(0);
 
-    let (at, out) = (rfc3339(now() - 5_400_000), site.0.path().join("twice.db"));
+    let (at, out) = (rfc3339(twice), site.0.path().join("twice.db"));
     let said =
         quire_fails(&["restore", "--from", &site.path(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
     assert!([first, second].iter().all(|entry| said.contains(&format!("at entry {entry} "))), "{said}");
-    assert_eq!(site.rows(&["--db", "main", "--at", &rfc3339(now() - 1_800_000)]), "1,2");
+    // The clock has skipped these times, or passed them once.
+    for (ago, rows) in [(5_400_000, "1"), (1_800_000, "1,2")] {
+        assert_eq!(site.rows(&["--db", "main", "--at", &rfc3339(now() - ago)]), rows);
+    }
 }
 
 #[test]
@@ -433,7 +439,8 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     test.wait_applied("main");
     let (record, survivor) = (site.record(), test.followers()[0]);
     test.kill(survivor);
-    site.wait_recorded(&test, write(&test, "main", 8));
+    let lost = write(&test, "main", 8);
+    site.wait_recorded(&test, lost);
     (1..=3).filter(|id| *id != survivor).for_each(|id| test.kill(id));
     std::fs::write(site.record_path(), record.to_string()).unwrap();
     let dir = test.node(survivor).dir.display().to_string();
@@ -443,6 +450,9 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     wait_says(&test, survivor, "/archive/error", "that this cluster has lost");
     let address = &test.node(survivor).http;
     assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
+    // A revert brought the lost row into the database.
+    let said = quire_fails(&["db", "revert", "main", "--at", &lost.to_string(), "--http-addr", address]);
+    assert!(said.contains("another history"), "{said}");
 
     let new = Site::new();
     quire_json(&["config", "set", "archive", &new.path(), "--http-addr", address]);

@@ -7,7 +7,7 @@ use crate::archive::compact;
 use crate::archive::expire::Limit;
 use crate::archive::lineage;
 use crate::archive::monitor::observe;
-use crate::archive::store::{ArchiveHead, ArchiveWriter, Archived, REFRESH, UncertainPeriod, Uncertainty};
+use crate::archive::store::{ArchiveHead, ArchiveWriter, Archived, REFRESH};
 use crate::archive::survey::{Survey, survey};
 use crate::core::command::DbId;
 use crate::node::archived::{ArchiveStatus, Ending};
@@ -25,8 +25,6 @@ const MUCH: u64 = 16 << 20;
 /// If the clock steps ahead by more than this many milliseconds while the node runs, it is ignored, as old
 /// states would be removed too early.
 const JUMP: u64 = 3_600_000;
-/// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
-const SET_BACK: u64 = 2000;
 
 impl Feeder<'_> {
     pub(super) async fn keep_house(&mut self) -> Result<(), ArchiveError> {
@@ -35,7 +33,6 @@ impl Feeder<'_> {
             return Ok(());
         }
         self.kept = Instant::now();
-        self.check_clock();
         self.tend_wholes().await?;
         // Without all pages of a database, later files can't be used.
         let index = self.chains.values().all(|chain| chain.has_base).then(|| self.first_missing() - 1);
@@ -56,24 +53,6 @@ impl Feeder<'_> {
             self.record().await?;
         }
         Ok(())
-    }
-
-    /// Notes the times that the clock passes twice, after it was set back.
-    fn check_clock(&mut self) {
-        let calendar = self.node.machine().calendar();
-        let to = self.chains.values().map(|chain| chain.newest.1).fold(calendar.now(), u64::max);
-        let clock = calendar.clock();
-        if to <= clock + SET_BACK {
-            return;
-        }
-        // The step may be as old as the last check.
-        let from = clock.saturating_sub(RECORD.as_millis() as u64);
-        let is_same =
-            |period: &&mut UncertainPeriod| period.cause == Uncertainty::Clock && period.to >= clock;
-        match self.uncertain.iter_mut().rfind(is_same) {
-            Some(period) => (period.from, period.to) = (period.from.min(from), period.to.max(to)),
-            None => self.uncertain.push(UncertainPeriod { from, to, cause: Uncertainty::Clock }),
-        }
     }
 
     /// The first entry of which the archive may lack something.
@@ -153,7 +132,7 @@ impl Feeder<'_> {
             time: Some(time.saturating_sub(1)),
             open,
             interval: self.interval.as_millis() as u64,
-            uncertain: self.uncertain.clone(),
+            uncertain: self.node.archive().uncertain().clone(),
             ..ArchiveHead::default()
         };
         let stopped = self.node.archive().ending() == Ending::Now;
@@ -242,7 +221,7 @@ impl Feeder<'_> {
         self.node.archive().update(|status| {
             (status.size, status.oldest, status.holes) = (found.size, found.oldest, holes);
         });
-        self.uncertain.retain(|period| Some(period.to) >= found.oldest);
+        self.node.archive().uncertain().retain(|period| Some(period.to) >= found.oldest);
         if self.untidy.is_empty() {
             self.untidy = found.untidy;
         }
