@@ -175,7 +175,10 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
 #[test]
 fn moments_that_a_restore_may_have_lost_are_refused() {
     let site = Site::new();
-    let mut test = site.start(&[TAKEOVER]);
+    let mut test = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    write(&test, "main", 1);
+    let last = write(&test, "main", 2);
+    site.wait_recorded(&test, last);
     let (archive, away) = (site.path(), site.0.path().join("away"));
     std::fs::rename(&archive, &away).unwrap();
     std::fs::write(&archive, "").unwrap();
@@ -190,9 +193,9 @@ fn moments_that_a_restore_may_have_lost_are_refused() {
     let out = site.0.path().join("lost.db");
     for at in [lost.to_string(), time] {
         let said = quire_fails(&["restore", "--from", &archive, "--at", &at, out.to_str().unwrap()]);
-        assert!(said.contains("may be lost") && said.contains(&format!("entry {}", lost - 1)), "{said}");
+        assert!(said.contains("may be lost") && said.contains(&format!("entry {last}")), "{said}");
     }
-    assert_eq!(site.rows(&["--at", &(lost - 1).to_string()]), "1,2");
+    assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
 }
 
 /// The state of the first time was returned, without commits that were acknowledged before the second.
