@@ -10,10 +10,19 @@ use quire_tests::hosts::{Host, Load, Program, uri};
 use quire_tests::retry;
 use quire_vfs::gate::lock::GateLock;
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const NEWEST: &str = "SELECT max(n) FROM t";
+/// For tests that wait until a read is refused.
+const SHORT_READ_TIMEOUT: &str = "--commit-timeout-ms 5000";
+
+/// The database on a follower, once it has all commits.
+fn follower_copy(test: &TestCluster) -> PathBuf {
+    test.wait_applied("app");
+    let leader = test.leader();
+    test.node((1..=3).find(|id| *id != leader).unwrap()).database("app")
+}
 
 /// A host that reads at a level.
 fn reader(program: Program, database: &Path, parameters: &str) -> Host {
@@ -58,17 +67,19 @@ fn fails(host: &mut Host, sql: &str, why: &str) {
     assert!(host.log().contains(why), "{why:?} is not in: {}", host.log());
 }
 
+/// The first read that isn't refused, as one is while no leader confirms it in time.
+fn newest(host: &mut Host) -> Vec<String> {
+    retry(|| host.sql(NEWEST).map_err(|why| anyhow!("{why}\n{}", host.log()))).unwrap()
+}
+
 #[test]
 fn reads_are_as_new_as_they_are_asked_to_be() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
         return;
     }
-    let test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms", "2000"]);
+    let test = TestCluster::start(3, &[]);
     let mut writer = write(&test, 1);
-    let leader = test.leader();
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
-    let here = test.node(follower).database("app");
-    test.wait_applied("app");
+    let here = follower_copy(&test);
 
     // On every node, at once, whoever wrote last.
     let mut everywhere: Vec<_> = (1..=3)
@@ -76,9 +87,7 @@ fn reads_are_as_new_as_they_are_asked_to_be() {
         .collect();
     let mut session = reader(Program::Cli, &here, "");
     for n in 2..20 {
-        if writer.sql(&format!("INSERT INTO t VALUES ({n})")).is_err() {
-            writer = write(&test, n);
-        }
+        writer.sql(&format!("INSERT INTO t VALUES ({n})")).unwrap();
         for host in &mut everywhere {
             assert_eq!(one(host, NEWEST), n.to_string());
         }
@@ -87,15 +96,19 @@ fn reads_are_as_new_as_they_are_asked_to_be() {
         assert_eq!(one(&mut session, NEWEST), n.to_string());
     }
     pragmas(&test, &mut everywhere);
-    lagging(&test, &here, &mut writer);
-    deposed(&test);
-    without_quorum(&test);
     drop(everywhere);
     test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
 /// A node's copy that is behind: somebody holds its gate lock, as a paused app would.
-fn lagging(test: &TestCluster, here: &Path, writer: &mut Host) {
+#[test]
+fn a_lagging_replica_serves_only_reads_that_it_is_new_enough_for() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let test = &TestCluster::start(3, &[SHORT_READ_TIMEOUT]);
+    let writer = &mut write(test, 19);
+    let here = &follower_copy(test);
     let mut local = reader(Program::Cli, here, "");
     let mut linearizable = reader(Program::Cli, here, "&reads=linearizable");
     let mut bounded = reader(Program::Cli, here, "&reads=bounded:100s");
@@ -147,24 +160,38 @@ fn lagging(test: &TestCluster, here: &Path, writer: &mut Host) {
 }
 
 /// A leader that was asleep while another was elected does not know it yet, and shows nothing old for new.
-fn deposed(test: &TestCluster) {
+#[test]
+fn a_deposed_leader_serves_no_stale_read() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let test = &TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms 60000"]);
+    drop(write(test, 21));
+    test.wait_applied("app");
     let old = test.leader();
     let mut linearizable = reader(Program::Cli, &test.node(old).database("app"), "&reads=linearizable");
-    assert_eq!(one(&mut linearizable, NEWEST), "21");
+    assert_eq!(newest(&mut linearizable), ["21"]);
     test.node(old).signal(Signal::SIGSTOP).unwrap();
     drop(write_without(test, 22, old));
     linearizable.send(NEWEST);
     test.node(old).signal(Signal::SIGCONT).unwrap();
     assert_eq!(linearizable.receive().unwrap(), ["22"], "{}", linearizable.log());
+    test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
 /// Without a quorum nobody can say what is newest; what is here can be read.
-fn without_quorum(test: &TestCluster) {
+#[test]
+fn only_local_reads_are_served_without_a_quorum() {
+    if !Program::Cli.is_here() || !Program::Python.is_here() {
+        return;
+    }
+    let test = &TestCluster::start(3, &[SHORT_READ_TIMEOUT]);
+    drop(write(test, 22));
     let leader = test.leader();
     let path = test.node(leader).database("app");
     let mut host = reader(Program::Cli, &path, "&reads=linearizable");
     let mut python = reader(Program::Python, &path, "&reads=bounded:1ms");
-    assert_eq!(one(&mut host, NEWEST), "22");
+    assert_eq!(newest(&mut host), ["22"]);
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
     for &id in &others {
         test.node(id).signal(Signal::SIGSTOP).unwrap();
@@ -182,7 +209,7 @@ fn without_quorum(test: &TestCluster) {
     }
     drop(write(test, 23));
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
-    assert_eq!(one(&mut host, NEWEST), "23");
+    assert_eq!(newest(&mut host), ["23"]);
 }
 
 fn pragmas(test: &TestCluster, hosts: &mut [Host]) {
