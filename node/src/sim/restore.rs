@@ -91,6 +91,10 @@ impl World {
         files_in(&self.node_dir(id)).iter().for_each(|path| std::fs::remove_file(path).unwrap());
         backup.files.iter().for_each(|file| put_back(file, is_copied));
         self.injuries().restore(id, &backup.injuries);
+        if is_copied {
+            // As after `touch`: the node can't always prove that the WAL is its own.
+            self.injuries().excuse(id);
+        }
         self.forget_feed(id);
         let mut inner = self.inner();
         let member = inner.members.get_mut(&id).expect("a member");
