@@ -17,6 +17,7 @@ use crate::node::Node;
 use crate::transfer::{self, Purpose, TransferError};
 use quire_raft::ServerState;
 use quire_vfs::format::PageNo;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -170,7 +171,13 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                     error.way_out(&database.name, node.registry().directory(), database.has_lacked_room());
                 database.set_unrepaired(format!("not repaired yet: {way_out}"));
                 drop(database);
-                sleep(pause).await;
+                match error {
+                    // The repair may wait for a member that needs a snapshot, which this node can't send.
+                    RepairError::Failed(_, Obstacle::Time) => {
+                        lead.unless_soon(node, None, sleep(pause)).await
+                    }
+                    _ => sleep(pause).await,
+                }
                 pause = (pause * 2).min(PAUSE_MAX);
             }
         }
@@ -193,8 +200,8 @@ impl Lead {
         may
     }
 
-    /// Waits for a repair of this node's copy. If that takes long, `to` gets the lead, or else any voter that
-    /// answers.
+    /// Waits for a repair of this node's copy. If that takes long, `to` gets the lead, or else the voter with
+    /// the longest log of those that answer.
     async fn unless_soon<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         if let Ok(done) = timeout(LEAD_PATIENCE, &mut work).await {
@@ -205,7 +212,12 @@ impl Lead {
             |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().answers(*id);
         let to = match to {
             Some(to) => Some(to).filter(is_voter),
-            None => status.voters.iter().copied().find(is_voter),
+            None => status
+                .voters
+                .iter()
+                .copied()
+                .filter(is_voter)
+                .min_by_key(|id| Reverse(status.replication.get(id))),
         };
         if status.state == ServerState::Leader
             && let Some(to) = to.filter(|_| self.may_give())

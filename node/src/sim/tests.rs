@@ -255,6 +255,13 @@ fn a_late_snapshot_brings_no_dropped_database() {
     passes_by(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
 }
 
+/// After an upgrade, a fenced leader's repair waited for a majority of replicas to agree, and one of them for a snapshot
+/// from that leader.
+#[test]
+fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
+    assert_eq!(tell(10046, Some(22), false).failure, None);
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {
