@@ -73,7 +73,7 @@ async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
     Ok(())
 }
 
-/// Refuses a joining node that can't read this cluster's log.
+/// Fails unless a joining node can read this cluster's log.
 pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), RaftError> {
     if node.settings().cluster().borrow().index == 0 {
         return Ok(());
@@ -83,7 +83,9 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
             "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
                 .into(),
         )),
-        _ => Ok(()),
+        // The node asks again.
+        Err(error) => Err(RaftError::TimedOut(format!("asking {} for its version: {error}", peer.raft_addr))),
+        Ok(_) => Ok(()),
     }
 }
 
