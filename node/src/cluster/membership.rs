@@ -2,13 +2,19 @@
 
 use super::client::{Attempts, LeaderError, attempt};
 use super::message::{PeerRequest, PeerResponse};
+use super::serve::nonce;
 use super::settings;
+use crate::core::command::Command;
 use crate::node::Node;
-use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus};
+use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 use tracing::info;
+
+/// How long a removal waits for the remaining voters to store an entry.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// On the leader: adds a node, at first without a vote, and gives it one when it has the log. After an error
 /// the node asks again, and this continues.
@@ -133,6 +139,7 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
             "node {id} is the only voter, and a cluster needs one: let another node join first"
         )));
     }
+    check_quorum_without(node, id).await?;
     if id == node.id() {
         let to = raft.hand_over(None).await.map_err(|error| match error {
             RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
@@ -144,6 +151,32 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
     raft.remove(id).await?;
     info!(node = id, "removed from the cluster");
     Ok(PeerResponse::Index(0))
+}
+
+/// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
+/// as one with a full or stalled disk may still answer.
+async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    if !node.raft_status().voters.contains(&id) {
+        return Ok(());
+    }
+    let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
+    let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
+    let lagging = |status: &RaftStatus| -> Vec<NodeId> {
+        let others = status.voters.iter().filter(|voter| ![id, status.node_id].contains(voter));
+        others.filter(|voter| status.replication.get(voter).is_none_or(|has| *has < index)).copied().collect()
+    };
+    let remaining = |status: &RaftStatus| status.voters.iter().filter(|voter| **voter != id).count();
+    let has_quorum = |status: &RaftStatus| 2 * lagging(status).len() < remaining(status);
+    let _ = timeout(QUORUM_CHECK_TIMEOUT, node.raft().watch().wait_for(has_quorum)).await;
+    let status = node.raft_status();
+    match lagging(&status).first() {
+        _ if status.state != ServerState::Leader => Err(RaftError::NotLeader { leader: None }),
+        Some(other) if !has_quorum(&status) => Err(RaftError::Refused(format!(
+            "removing node {id} would leave the cluster without a quorum, as node {other} is down or not replicating: \
+             bring node {other} back, or remove it first"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Removes a member of the cluster, whichever node leads.

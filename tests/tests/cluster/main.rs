@@ -33,6 +33,7 @@ mod many;
 mod membership;
 mod outcomes;
 mod paused;
+mod quorum;
 mod reads;
 mod recover;
 mod recovery;
