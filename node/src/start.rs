@@ -21,7 +21,7 @@ use crate::api::door::Door;
 use crate::api::server::Tls;
 use crate::archive::store::{Archive, abort_unfinished};
 use crate::archive::{ArchiveError, bootstrap, ending, task as archive_task};
-use crate::cluster::{announce, clocks, join, parting, settings};
+use crate::cluster::{announce, clocks, join, membership, parting, settings};
 use crate::config::Config;
 use crate::db::context::Context;
 use crate::db::fed::Fed;
@@ -317,6 +317,7 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         entered.map_err(NodeError::Cluster)?;
     }
     tokio::spawn(announce::keep(node.clone()));
+    tokio::spawn(membership::end_interrupted_changes(node.clone()));
     tokio::spawn(settings::propose_own(node.clone()));
     Ok(())
 }

@@ -416,6 +416,33 @@ impl Raft {
         }
     }
 
+    /// The old and the new voters, while the configuration is joint. Each group needs its own majority then.
+    pub fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]> {
+        let metrics = self.inner.core.metrics();
+        let metrics = metrics.borrow_watched();
+        <&[_; 2]>::try_from(metrics.membership_config.membership().get_joint_config().as_slice())
+            .ok()
+            .cloned()
+    }
+
+    /// Leaves a joint configuration whose change was interrupted; on the leader. Returns the voters, if there was one.
+    ///
+    /// The change is undone if it takes this leader's vote, and else finished. A node that loses its vote stays a
+    /// learner, as the log doesn't say whether it was to be removed.
+    pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
+        let _one = self.inner.admin.lock().await;
+        self.wait_leading().await?;
+        // The metrics may still show a change that has just ended.
+        let groups = look(&self.inner.core, |state| {
+            state.membership_state.effective().membership().get_joint_config().clone()
+        });
+        let groups = timed(PING, "membership", groups).await?.map_err(stopped)?;
+        let Ok([old, new]) = <[_; 2]>::try_from(groups) else { return Ok(None) };
+        let voters = if new.contains(&self.node_id()) { new } else { old };
+        self.change_and(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
+        Ok(Some(voters))
+    }
+
     /// Hands the lead to a voter; on the leader. Returns when this node has seen the new leader.
     pub async fn transfer_leader(&self, to: NodeId) -> RaftResult<()> {
         let _one = self.inner.admin.lock().await;

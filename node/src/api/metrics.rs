@@ -199,6 +199,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "Sent to other nodes, in UDP packets.",
             node.raft().sent_bytes() as f64,
         ),
+        gauge(
+            "quire_raft_membership_changing",
+            "Whether a change of voters is unfinished, so that commits need a majority of the old and of the new ones.",
+            flag(node.raft().joint_voters().is_some()),
+        ),
         gauge("quire_raft_voters", "Members with a vote.", status.voters.len() as f64),
         gauges(
             "quire_raft_replication_lag_entries",

@@ -172,6 +172,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "dir": config.data_dir.display().to_string(),
             "leader": { "node_id": leader.0, "addr": leader.1 },
             "nodes": nodes,
+            "membership_change": node.raft().joint_voters().map(|[from, to]| json!({ "from": from, "to": to })),
             "fsm_index": status.applied_index,
             "db_applied_index": main.map(|db| db.index),
             "ready": report::is_ready(node),

@@ -22,7 +22,8 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let (store, nodes) = (&status["store"], &nodes["nodes"]);
     let reached = list(nodes).all(|node| node["reachable"] == true)
         && list(nodes).any(|node| node["leader"] == true)
-        && store["removed"].is_null();
+        && store["removed"].is_null()
+        && store["membership_change"].is_null();
     let (own, faults) = (faults_of(store), elsewhere(nodes, text(&store["node_id"])));
     let healthy = reached && own.is_empty() && faults.is_empty();
     let archive = archive_faults(store, nodes);
@@ -60,6 +61,10 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     }
     if let Some(line) = votes(nodes) {
         println!("{line}");
+    }
+    if let Some(change) = store["membership_change"].as_object() {
+        let (from, to) = (&change["from"], &change["to"]);
+        println!("the voters are changing from {from} to {to}; until then, writes need a majority of both");
     }
     println!();
     println!(

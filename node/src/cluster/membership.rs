@@ -10,11 +10,13 @@ use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
-use tracing::info;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
 
 /// How long a removal waits for the remaining voters to store an entry.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a leader checks for a joint configuration.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On the leader: adds a node, at first without a vote, and gives it one when it has the log. After an error
 /// the node asks again, and this continues.
@@ -176,6 +178,20 @@ async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> 
              bring node {other} back, or remove it first"
         ))),
         _ => Ok(()),
+    }
+}
+
+/// Whenever this node leads, ends a change of voters that a timeout or a failover has interrupted.
+pub(crate) async fn end_interrupted_changes(node: Arc<Node>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if node.leadership().leading().is_ok() && node.raft().joint_voters().is_some() {
+            match node.raft().leave_joint().await {
+                Ok(Some(voters)) => warn!(?voters, "ended an interrupted membership change"),
+                Ok(None) => {}
+                Err(error) => debug!("the configuration is still joint: {error}"),
+            }
+        }
     }
 }
 

@@ -242,3 +242,30 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     assert!(heard.is_none_or(|d| d < Duration::from_secs(60)), "{heard:?}");
     as_before.raft.shutdown().await;
 }
+
+/// The joint configuration stayed for good, so that three voters couldn't lose one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_removal_is_ended() {
+    let tmp = tempfile::tempdir().unwrap();
+    let mut nodes = steady_cluster(tmp.path()).await;
+    propose(&rafts(&nodes), Bytes::from_static(b"before")).await;
+    let l = leader(&nodes).await;
+    let (raft, removed, away) = (nodes[l].raft.clone(), nodes[(l + 1) % 3].id, (l + 2) % 3);
+    assert_eq!(raft.leave_joint().await.unwrap(), None);
+    nodes[away].raft.shutdown().await;
+    tokio::select! {
+        ended = raft.remove(removed) => panic!("without a majority of the new voters: {ended:?}"),
+        () = until("a joint configuration", || raft.joint_voters().is_some()) => {}
+    }
+    nodes[away] = nodes[away].restart().await;
+    propose(&rafts(&nodes), Bytes::from_static(b"joint")).await;
+    let [old, new] = raft.joint_voters().unwrap();
+    assert_eq!((old.len(), new.contains(&removed)), (3, false));
+
+    assert_eq!(raft.leave_joint().await.unwrap(), Some(new.clone()));
+    until("the new voters", || raft.joint_voters().is_none() && raft.status().voters == new).await;
+    assert!(raft.status().peers.contains_key(&removed), "it stays a learner");
+    for n in nodes {
+        n.raft.shutdown().await;
+    }
+}
