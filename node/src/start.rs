@@ -316,7 +316,8 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         };
         entered.map_err(NodeError::Cluster)?;
     }
-    tokio::spawn(announce::keep(node.clone()));
+    let ours = node.clone();
+    tokio::spawn(async move { ours.fatal.send_replace(announce::keep(ours.clone()).await.err()) });
     tokio::spawn(membership::end_interrupted_changes(node.clone()));
     tokio::spawn(settings::propose_own(node.clone()));
     Ok(())

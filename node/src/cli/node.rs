@@ -131,6 +131,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
     let mut entering = Box::pin(start::enter_cluster(&node));
     let mut entered = false;
     let raft = node.raft().clone();
+    let mut fatal = node.fatal.subscribe();
     let is_apps = std::env::var_os(PARENT).is_some();
     let result = loop {
         tokio::select! {
@@ -142,6 +143,9 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
                 Err(error) => break Err(error.into()),
             },
             why = raft.stopped() => break Err(NodeError::Stopped(why).into()),
+            Ok(why) = fatal.wait_for(Option::is_some) => {
+                break Err(NodeError::Cluster(why.clone().unwrap_or_default()).into());
+            }
             _ = term.recv(), if !is_apps => break Ok(ExitCode::SUCCESS),
             _ = int.recv() => break Ok(ExitCode::SUCCESS),
         }

@@ -9,6 +9,9 @@
 //!
 //! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was removed:
 //! Raft sends nothing to a former member, not even that.
+//!
+//! A member doesn't move while it answers at its old address. The node that claims so is a copy, such as a cloned
+//! VM, and stops: two processes with one id could both be elected in a term.
 
 use super::client::{ATTEMPT, ask_address};
 use super::message::{PeerRequest, PeerResponse};
@@ -59,11 +62,13 @@ fn concern(known: Option<&Peer>, votes: bool, me: &Peer, wants_vote: bool, silen
 enum Answer {
     Heard,
     NotMember(String),
+    /// The member with this node's id runs at this address.
+    Duplicate(String),
     Not(String),
 }
 
-/// Keeps this node's entry in the membership correct, for as long as the node runs.
-pub(crate) async fn keep(node: Arc<Node>) {
+/// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
+pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
     let config = node.config();
     let mut has_lent = parting::has_lent(&node);
     let wants_vote = !config.non_voter && (has_lent || !config.join.is_empty());
@@ -78,7 +83,7 @@ pub(crate) async fn keep(node: Arc<Node>) {
         let status = node.raft_status();
         // A stopping node has lent its vote, and must not ask for it back now.
         if status.running.is_err() || node.is_stopping() {
-            return;
+            return Ok(());
         }
         if status.state == ServerState::Leader {
             heard = Instant::now();
@@ -126,6 +131,7 @@ pub(crate) async fn keep(node: Arc<Node>) {
                 match announce(&node, &status, wants_vote).await {
                     Answer::Heard => debug!(?concern, "announced"),
                     Answer::NotMember(by) => removed(&node, &by),
+                    Answer::Duplicate(address) => return Err(duplicate(&node, &address)),
                     Answer::Not(why) if concern == Concern::Silence => {
                         debug!("no member knows a leader: {why}")
                     }
@@ -180,6 +186,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer 
         match answer {
             Ok(PeerResponse::Index(_)) => return Answer::Heard,
             Ok(PeerResponse::NotMember) => return Answer::NotMember(address),
+            Ok(PeerResponse::Duplicate(member)) => return Answer::Duplicate(member),
             Ok(PeerResponse::NotLeader(leader)) => {
                 why = format!("{address} does not lead");
                 answers.extend(leader.filter(|leader| asked.insert(leader.clone())).map(ask));
@@ -203,6 +210,18 @@ async fn meet(node: &Arc<Node>, address: &str) {
     if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
         node.raft().peer_moved(node_id, &raft_addr);
     }
+}
+
+/// Keeps a copy of a running member from acting for it while it stops, and returns the reason.
+fn duplicate(node: &Node, address: &str) -> String {
+    let why = format!(
+        "node {} is already running at {address}, and this data directory is a copy of its own. To add a node, start \
+         it with an empty data directory; to move one, stop it first",
+        node.id()
+    );
+    node.raft().stand_for_election(false);
+    node.leadership().set_removed(Some(why.clone()));
+    why
 }
 
 fn removed(node: &Arc<Node>, by: &str) {

@@ -60,6 +60,7 @@ impl Attempts {
             PeerResponse::NotLeader(_) => "there is no leader".into(),
             PeerResponse::Hello { .. }
             | PeerResponse::NotMember
+            | PeerResponse::Duplicate(_)
             | PeerResponse::Report(_)
             | PeerResponse::Claim { .. } => "malformed answer from the leader".into(),
         };

@@ -1,6 +1,6 @@
 //! Changes the membership on the leader: nodes join, move and are removed, and another node takes the lead.
 
-use super::client::{Attempts, LeaderError, attempt};
+use super::client::{Attempts, LeaderError, ask_address, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use super::settings;
@@ -15,6 +15,8 @@ use tracing::{debug, info, warn};
 
 /// How long a removal waits for the remaining voters to store an entry.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member's old address has to be silent before it moves.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader checks for a joint configuration.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -105,6 +107,17 @@ pub(crate) async fn announced(
     committed: Option<LogPosition>,
 ) -> Result<PeerResponse, RaftError> {
     let raft = node.raft();
+    if let Some(address) = original(node, id, &peer).await {
+        // Only the leader knows which of the two is the member.
+        raft.confirm_member(id).await?;
+        warn!(
+            node = id,
+            member = address,
+            copy = peer.raft_addr,
+            "refused a copy of a member that still runs"
+        );
+        return Ok(PeerResponse::Duplicate(address));
+    }
     raft.peer_moved(id, &peer.raft_addr);
     if !raft.confirm_member(id).await? {
         // "No member" only counts for a node that was one: another cluster may use the same key.
@@ -127,6 +140,21 @@ pub(crate) async fn announced(
         info!(node = id, "has caught up and votes now");
     }
     Ok(PeerResponse::Index(0))
+}
+
+/// The address of a member that seems to have moved, if another process with its id still answers there.
+async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
+    let known = node.raft_status().peers.remove(&id)?.raft_addr;
+    if known == moved.raft_addr {
+        return None;
+    }
+    match ask_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
+        // A node that only advertises another name answers at both.
+        PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
+            Some(known)
+        }
+        _ => None,
+    }
 }
 
 /// On the leader: removes a member. A leader that is to be removed hands over first, and its successor

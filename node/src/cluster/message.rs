@@ -123,6 +123,8 @@ pub enum PeerResponse {
     Refused(String),
     /// The node in the request isn't a member.
     NotMember,
+    /// To [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
+    Duplicate(String),
     /// The answer to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
     Report(serde_json::Value),
     /// To [`PeerRequest::Claim`].

@@ -75,6 +75,8 @@ pub struct Node {
     pub(crate) ready: watch::Sender<bool>,
     /// What a new cluster's first node waits for or does, until it has restored its archive.
     pub(crate) restoring: watch::Sender<Option<String>>,
+    /// Why the node has to stop.
+    pub(crate) fatal: watch::Sender<Option<String>>,
     stopping: AtomicBool,
     started: SystemTime,
     started_at: Instant,
@@ -105,6 +107,7 @@ impl Node {
             archive,
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),
+            fatal: watch::Sender::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),

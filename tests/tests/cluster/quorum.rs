@@ -2,8 +2,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
+use nix::sys::signal::Signal;
 use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, TestCluster};
+use serde_json::json;
+use std::process::Command;
 
 /// The removal timed out in the joint configuration, and no write succeeded until the dead node was back.
 #[test]
@@ -25,4 +28,37 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
         quire_json(&["remove", &id.to_string(), "--http-addr", &http]);
     }
     assert_eq!(test.node(leader).voters().unwrap(), [leader]);
+}
+
+/// The membership flipped between the member and its clone every few seconds.
+#[test]
+fn a_copy_of_a_running_member_stops() {
+    let test = TestCluster::start(2, &[]);
+    write(&test, "main", 1);
+    test.wait_applied("main");
+    let (leader, member) = (test.node(1), test.node(2));
+    let copy = test.dir.path().join("copy");
+    member.signal(Signal::SIGSTOP).unwrap();
+    let copied = Command::new("cp").arg("-a").arg(&member.dir).arg(&copy).status().unwrap();
+    member.signal(Signal::SIGCONT).unwrap();
+    assert!(copied.success());
+
+    let (http, raft) = test.cluster.unused_ports().unwrap();
+    let key = test.dir.path().join("cluster.key");
+    let (copy, key) = (copy.to_str().unwrap(), key.to_str().unwrap());
+    let said = quire_fails(&[
+        "node",
+        "--data-dir",
+        copy,
+        "--cluster-key",
+        key,
+        "--http-addr",
+        &http,
+        "--raft-addr",
+        &raft,
+    ]);
+    assert!(said.contains(&format!("node 2 is already running at {}", member.raft)), "{said}");
+    // It has not lent the member's vote either, as one of two voters does when it stops.
+    assert_eq!(leader.store()["nodes"][1], json!({ "id": "2", "addr": member.raft, "suffrage": "voter" }));
+    write(&test, "main", 2);
 }
