@@ -33,7 +33,7 @@ use crate::feed::keep::{self, Feeds};
 use crate::gate::server::{self, SocketError};
 use crate::gate::takeover;
 use crate::maintenance::checkpointer::{self, checkpoint};
-use crate::maintenance::full_disk;
+use crate::maintenance::disk;
 use crate::maintenance::{repair, runs, seeds};
 use crate::node::access::{Access, AccessError};
 use crate::node::identity::Identity;
@@ -264,7 +264,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     }
     tokio::spawn(checkpointer::run(node.clone(), asked.checkpoints));
     tokio::spawn(close_idle(node.clone()));
-    tokio::spawn(full_disk::watch(node.clone()));
+    tokio::spawn(disk::watch(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));
     tokio::spawn(settings::follow(node.clone()));
     tokio::spawn(archive_task::run(node.clone()));

@@ -586,6 +586,11 @@ impl Raft {
         self.inner.log.syncs()
     }
 
+    /// Identifies the batch that the log is writing now, unless the disk is full. If it stays, the disk is stalled.
+    pub fn log_batch(&self) -> Option<u64> {
+        self.inner.log.batch()
+    }
+
     /// Bytes in the UDP packets that this node has sent to others since the start.
     pub fn sent_bytes(&self) -> u64 {
         self.inner.endpoint.sent().bytes()

@@ -141,6 +141,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "Whether the disk of the log or of the databases is full.",
             flag(node.disk_full().is_some()),
         ),
+        gauge(
+            "quire_disk_stalled",
+            "Whether one of the two is stalled.",
+            flag(node.disk_stalled().is_some()),
+        ),
         gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
         gauge(
             "quire_archive_delay_seconds",

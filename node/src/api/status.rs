@@ -80,7 +80,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     for (name, _) in node.registry().arriving() {
         line(&format!("database {name}"), Some("has yet to come from another node".to_owned()));
     }
-    if let Some(why) = node.disk_full() {
+    if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
         line("disk", Some(why));
     }
     // The node still serves, so a load balancer must not remove it, and all others with the same problem.
@@ -188,6 +188,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
                 "db_size": main.map(|db| u64::from(db.pages) * u64::from(db.page_size)),
             },
             "disk_full": node.disk_full(),
+            "disk_stalled": node.disk_stalled(),
             "archive": node.archive().status(),
             "changes": node.context().fed.get().map(|_| feeds.status(node.registry())),
             "settings": node.settings().values(),

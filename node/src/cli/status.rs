@@ -90,6 +90,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     if let Some(why) = store["disk_full"].as_str() {
         println!("the disk is full: {why}");
     }
+    if let Some(why) = store["disk_stalled"].as_str() {
+        println!("the disk is stalled: {why}");
+    }
     if let Some(why) = store["rolled_back"].as_str() {
         println!("the log {why}");
     }
@@ -119,6 +122,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
 /// What a node reports as not served: a line for each database, and one each for its disk and its log.
 fn faults_of(report: &Value) -> Vec<String> {
     let full = report["disk_full"].as_str().map(|why| format!("the disk is full: {why}"));
+    let stalled = report["disk_stalled"].as_str().map(|why| format!("the disk is stalled: {why}"));
     let awaited =
         list(&report["awaited"]).map(|name| format!("{} has yet to come from another node", text(name)));
     let databases = list(&report["databases"]).filter_map(|db| {
@@ -126,7 +130,7 @@ fn faults_of(report: &Value) -> Vec<String> {
         Some(format!("{}: {why}", text(&db["name"])))
     });
     let rolled_back = report["rolled_back"].as_str().map(|why| format!("the log {why}"));
-    full.into_iter().chain(rolled_back).chain(awaited).chain(databases).collect()
+    full.into_iter().chain(stalled).chain(rolled_back).chain(awaited).chain(databases).collect()
 }
 
 /// The same for the other nodes. Those of earlier versions report less.

@@ -93,9 +93,10 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
     };
     match request {
         LeaseRequest::Acquire { session, ticket, life, wait_ms, attempts, claim, .. } => {
-            if let Some(why) = node.disk_full() {
+            let full = node.disk_full().map(|why| ("full", why));
+            if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
                 // This leader hands over if another node can lead, which the app's next attempt finds.
-                let why = format!("the disk of the leader, node {}, is full: {why}", node.id());
+                let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
                 return LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
             node.consensus().hurry(from);

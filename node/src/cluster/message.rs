@@ -74,7 +74,7 @@ pub enum PeerRequest {
     Configure(SettingChange),
     /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
     KnowsSettings,
-    /// Asks whether the log has room to grow. For any node; answered by an index without meaning.
+    /// Asks whether the disks have room and aren't stalled. For any node; answered by an index without meaning.
     HasRoom,
     /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
     AwaitArchive { index: u64 },

@@ -40,6 +40,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         "ready": is_ready(node),
         "rolled_back": node.raft().rolled_back(),
         "disk_full": node.disk_full(),
+        "disk_stalled": node.disk_stalled(),
         "removed": node.leadership().removed(),
         "archive": node.archive().status(),
         "ignored_flags": node.settings().ignored(),

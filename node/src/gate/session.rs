@@ -318,6 +318,11 @@ impl Session {
         if let Some(why) = self.node.disk_full() {
             return Ok(Response::Refused(Refusal::new(RefusalCode::Full, why)));
         }
+        // Its commit would hold the lease until it times out, while writers on healthy nodes wait.
+        if let Some(why) = self.node.disk_stalled() {
+            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
+            return Ok(Response::Refused(Refusal::new(RefusalCode::Unavailable, why)));
+        }
         let wait = wait.min(MAX_WAIT);
         let claim = self.node.claims.of(self.id);
         if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {

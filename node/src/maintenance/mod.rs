@@ -1,8 +1,8 @@
-//! Background work of a node: checkpoints, scrubs and repairs databases, purges the log, handles a full disk,
+//! Background work of a node: checkpoints, scrubs and repairs databases, purges the log, handles a full or stalled disk,
 //! voids abandoned large transactions, and verifies heads after an upgrade.
 
 pub(crate) mod checkpointer;
-pub mod full_disk;
+pub mod disk;
 pub mod repair;
 pub(crate) mod runs;
 pub(crate) mod seeds;

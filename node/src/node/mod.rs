@@ -80,8 +80,10 @@ pub struct Node {
     stopping: AtomicBool,
     started: SystemTime,
     started_at: Instant,
-    /// Why the databases' disk is full ([`crate::maintenance::full_disk`]).
+    /// Why the databases' disk is full ([`crate::maintenance::disk`]).
     no_room: Mutex<Option<String>>,
+    /// Which write has not finished, while a disk is stalled.
+    disk_stalled: Mutex<Option<String>>,
     /// The first session id of this process. Lower ids are of earlier processes.
     pub(crate) life: u64,
     /// The next session's id.
@@ -112,6 +114,7 @@ impl Node {
             started: SystemTime::now(),
             started_at: Instant::now(),
             no_room: Mutex::default(),
+            disk_stalled: Mutex::default(),
             life,
             sessions: AtomicU64::new(life),
             asking: Semaphore::new(MAX_ASKING),
@@ -239,9 +242,20 @@ impl Node {
         self.parts.consensus.disk_full().or_else(|| self.no_room())
     }
 
-    /// Why another node should lead, if the disk of this one is full.
+    /// Why writes are refused, if one of the two is stalled.
+    pub fn disk_stalled(&self) -> Option<String> {
+        lock(&self.disk_stalled).clone()
+    }
+
+    pub(crate) fn set_disk_stalled(&self, why: Option<String>) {
+        *lock(&self.disk_stalled) = why;
+    }
+
+    /// Why another node should lead: "disk is full: …", or "disk is stalled: …".
     pub fn why_not_lead(&self) -> Option<String> {
-        self.raft().log_stuck().or_else(|| self.no_room())
+        let full = self.raft().log_stuck().or_else(|| self.no_room());
+        full.map(|why| format!("disk is full: {why}"))
+            .or_else(|| Some(format!("disk is stalled: {}", self.disk_stalled()?)))
     }
 
     /// Why the databases' disk is full, as of the last check.

@@ -67,6 +67,8 @@ pub(crate) struct Shared {
     tail: AtomicU64,
     /// Syncs of the active segment.
     syncs: AtomicU64,
+    /// Rises when the writer begins a batch and when it ends it, so it is odd in between.
+    batches: AtomicU64,
     /// True once the writer thread has ended and released its files.
     closed: watch::Sender<bool>,
 }

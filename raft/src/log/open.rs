@@ -128,6 +128,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         cache_bytes: options.cache_bytes,
         segment_bytes: options.segment_bytes,
         syncs: Default::default(),
+        batches: Default::default(),
         tail: (active.bytes - replay.end).into(),
         closed: watch::Sender::new(false),
     });

@@ -67,6 +67,12 @@ impl LogStore {
         self.shared.syncs.load(Ordering::Relaxed)
     }
 
+    /// See [`crate::Raft::log_batch`].
+    pub(crate) fn batch(&self) -> Option<u64> {
+        let batch = self.shared.batches.load(Ordering::Relaxed);
+        (batch % 2 == 1 && self.shared.pool.full().is_none()).then_some(batch)
+    }
+
     /// Why the log failed, if it has.
     pub(crate) fn failed(&self) -> Option<String> {
         self.shared.failed()

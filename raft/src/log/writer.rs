@@ -156,13 +156,13 @@ impl Writer {
                     Err(_) => break,
                 },
                 Err(RecvTimeoutError::Timeout) => {
-                    let result = self.mark();
+                    let result = self.in_batch(Writer::mark);
                     self.settle(result);
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if self.turn(first) {
+            if self.in_batch(|writer| writer.turn(first)) {
                 break;
             }
         }
@@ -177,6 +177,14 @@ impl Writer {
             self.settle(result);
         }
         self.shared.pool.close();
+    }
+
+    /// Does work that uses the disk, so that others can tell if it stalls.
+    fn in_batch<T>(&mut self, work: impl FnOnce(&mut Writer) -> T) -> T {
+        self.shared.batches.fetch_add(1, Ordering::Relaxed);
+        let result = work(self);
+        self.shared.batches.fetch_add(1, Ordering::Relaxed);
+        result
     }
 
     /// The next operation, if there is one.

@@ -72,6 +72,12 @@ impl Disk {
         self.file.write_all_at(&us.concat(), 8)
     }
 
+    /// Has each sync hang until [`Disk::heal`]; with `writes`, each write, too, as on a frozen file system.
+    pub fn hang(&self, writes: bool) -> io::Result<()> {
+        let hour = Duration::from_secs(3600);
+        self.slow(hour, if writes { hour } else { Duration::ZERO })
+    }
+
     /// Has the next `count` operations fail, or all.
     pub fn fail(&self, errno: i32, count: Option<i32>) -> io::Result<()> {
         self.file.write_all_at(&count.unwrap_or(-1).to_ne_bytes(), 20)?;

@@ -53,16 +53,21 @@ static int ours(int fd) {
     return strncmp(path, directory, prefix) == 0 && path[prefix] == '/';
 }
 
-static void rest(uint32_t us) {
-    struct timespec time = {us / 1000000, (long)(us % 1000000) * 1000};
-    if (us) nanosleep(&time, NULL);
+/* Sleeps in steps, so that a delay ends early when it is taken back. */
+static void rest(volatile const uint32_t *delay_us) {
+    for (uint32_t slept = 0, us; (us = *delay_us) > slept;) {
+        uint32_t step = us - slept < 50000 ? us - slept : 50000;
+        struct timespec time = {0, (long)step * 1000};
+        nanosleep(&time, NULL);
+        slept += step;
+    }
 }
 
 /* Whether this operation is to fail; errno says how. */
 static int fails(int fd, int sync) {
     if (!control) return 0;
-    uint32_t delay = sync ? control->sync_delay_us : control->write_delay_us;
-    if (!delay && !control->error) return 0;
+    volatile const uint32_t *delay = sync ? &control->sync_delay_us : &control->write_delay_us;
+    if (!*delay && !control->error) return 0;
     int saved = errno;
     int is_ours = ours(fd);
     errno = saved;
@@ -97,6 +102,13 @@ WRAP(ssize_t, pwritev, (int fd, const struct iovec *data, int count, off_t at), 
 WRAP(ssize_t, pwritev64, (int fd, const struct iovec *data, int count, off64_t at), (fd, data, count, at))
 WRAP(int, fallocate, (int fd, int mode, off_t at, off_t len), (fd, mode, at, len))
 WRAP(int, fallocate64, (int fd, int mode, off64_t at, off64_t len), (fd, mode, at, len))
+
+/* It hangs with the writes, as on a frozen file system, but uses up none of the failures. */
+int futimens(int fd, const struct timespec times[2]) {
+    NEXT(futimens);
+    if (control && control->write_delay_us && ours(fd)) rest(&control->write_delay_us);
+    return real(fd, times);
+}
 
 int fsync(int fd) {
     NEXT(fsync);

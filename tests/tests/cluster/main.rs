@@ -42,6 +42,7 @@ mod run;
 mod settings;
 mod shell;
 mod single;
+mod stalls;
 mod storage;
 mod stores;
 mod testfixture;

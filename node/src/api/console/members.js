@@ -45,6 +45,7 @@ const BEHIND = 5000;
  * @property {number | null} applied_index
  * @property {boolean} ready
  * @property {string | null} disk_full
+ * @property {string | null} [disk_stalled]
  * @property {string | null} [removed] the cluster goes on without this node
  * @property {Archive | null} [archive]
  * @property {number} database_count
@@ -272,7 +273,7 @@ function work(members) {
     const awaited = details.awaited
       .filter((name) => !details.arriving.some((one) => one.name === name))
       .map((name) => `Node ${id} waits for ${name} from another node`);
-    const full = details.disk_full ? [`Node ${id}: ${details.disk_full}`] : [];
+    const full = [details.disk_full, details.disk_stalled].flatMap((why) => (why ? [`Node ${id}: ${why}`] : []));
     const copies = details.databases.flatMap(({ name, transfer, fenced, scrub_page: at, pages }) => {
       if (transfer) return [`Node ${id} receives ${name}: ${percent(transfer)}`];
       if (fenced) return [`Node ${id} repairs ${name}: ${fenced}`];

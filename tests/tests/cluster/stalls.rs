@@ -1,0 +1,72 @@
+//! Nodes whose disk or standard error takes no more writes, and gives no error either.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use crate::archive_history::write;
+use quire_tests::admin::quire;
+use quire_tests::chaos::disk::{self, Disk};
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::{Host, Program};
+use quire_tests::http::{get, post};
+
+const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
+
+/// Three nodes with a table, of which node 1 leads, and the control of one node's disk.
+fn start(node: u64) -> (TestCluster, Disk) {
+    let mut test = TestCluster::prepare(3, &["--commit-timeout-ms 10000"]);
+    let disk = Disk::create(test.dir.path().join("control")).unwrap();
+    test.node_mut(node).env = disk.environment(&disk::build(test.dir.path()).unwrap(), &test.node(node).dir);
+    test.cluster.start().unwrap();
+    test.make_leader(1);
+    write(&test, "main", 1);
+    test.wait_applied("main");
+    (test, disk)
+}
+
+fn wait_reported(test: &TestCluster, node: u64) {
+    let http = &test.node(node).http;
+    test.wait("the node to report its disk", || {
+        get(http, "/readyz?noleader").body.contains("[-]disk is stalled")
+    });
+    assert!(get(http, "/metrics").body.contains("\nquire_disk_stalled 1\n"));
+    let status = quire(&["status", "--http-addr", &test.node(3).http]);
+    let said = String::from_utf8_lossy(&status.stdout);
+    assert!(
+        !status.status.success() && said.contains(&format!("node {node}: the disk is stalled")),
+        "{said}"
+    );
+}
+
+fn wait_recovered(test: &TestCluster, node: u64, disk: &Disk) {
+    disk.heal().unwrap();
+    test.wait("the node to be ready", || get(&test.node(node).http, "/readyz?sync").status == 200);
+    test.assert_identical("main", &["SELECT * FROM t"]);
+}
+
+/// It kept the lead: no write over HTTP succeeded on any node, and all checks were green.
+#[test]
+fn a_leader_with_a_frozen_file_system_hands_over() {
+    let (test, disk) = start(1);
+    disk.hang(true).unwrap();
+    let write = || post(&test.node(2).http, "/db/execute?timeout=2s", INSERT).is_done();
+    test.wait("a write through a healthy node", write);
+    wait_reported(&test, 1);
+    wait_recovered(&test, 1, &disk);
+}
+
+/// Its apps kept taking the lease, and held it until their commits timed out.
+#[test]
+fn a_follower_with_hanging_syncs_admits_no_writers() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let (test, disk) = start(2);
+    let mut app = Host::open(Program::Cli, &test.node(2).database("main"));
+    app.sql("PRAGMA busy_timeout = 0").unwrap();
+    disk.hang(false).unwrap();
+    write(&test, "main", 2);
+    wait_reported(&test, 2);
+    assert!(app.sql("BEGIN IMMEDIATE").unwrap_err().contains("locked"));
+    assert!(app.log().contains("the disk of node 2 is stalled"), "{}", app.log());
+    app.close();
+    wait_recovered(&test, 2, &disk);
+}
