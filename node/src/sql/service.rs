@@ -522,6 +522,13 @@ impl Service {
             Err(error) => Err(error),
             Ok(()) => result(answer, deadline, &start).await,
         };
+        // The writer can't name that cause, as it is the one that hangs.
+        let stalled = || Some(format!("the disk of node {} is stalled: {}", node.id(), node.disk_stalled()?));
+        let written = written.map_err(|error| match error {
+            WriteError::TimedOut(why) => WriteError::TimedOut(stalled().unwrap_or(why)),
+            WriteError::Unknown(why) => WriteError::Unknown(stalled().unwrap_or(why)),
+            error => error,
+        });
         let error = match written {
             Ok(results) => return Reply::Results(results.into()).into(),
             Err(error) => error,

@@ -10,9 +10,9 @@ use quire_tests::http::{get, post};
 
 const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
-/// Three nodes with a table, of which node 1 leads, and the control of one node's disk.
-fn start(node: u64) -> (TestCluster, Disk) {
-    let mut test = TestCluster::prepare(3, &["--commit-timeout-ms 10000"]);
+/// Nodes with a table, of which node 1 leads, and the control of one node's disk.
+fn start(count: u64, node: u64) -> (TestCluster, Disk) {
+    let mut test = TestCluster::prepare(count, &["--commit-timeout-ms 10000"]);
     let disk = Disk::create(test.dir.path().join("control")).unwrap();
     test.node_mut(node).env = disk.environment(&disk::build(test.dir.path()).unwrap(), &test.node(node).dir);
     test.cluster.start().unwrap();
@@ -45,7 +45,7 @@ fn wait_recovered(test: &TestCluster, node: u64, disk: &Disk) {
 /// It kept the lead: no write over HTTP succeeded on any node, and all checks were green.
 #[test]
 fn a_leader_with_a_frozen_file_system_hands_over() {
-    let (test, disk) = start(1);
+    let (test, disk) = start(3, 1);
     disk.hang(true).unwrap();
     let write = || post(&test.node(2).http, "/db/execute?timeout=2s", INSERT).is_done();
     test.wait("a write through a healthy node", write);
@@ -59,7 +59,7 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     if !Program::Cli.is_here() {
         return;
     }
-    let (test, disk) = start(2);
+    let (test, disk) = start(3, 2);
     let mut app = Host::open(Program::Cli, &test.node(2).database("main"));
     app.sql("PRAGMA busy_timeout = 0").unwrap();
     disk.hang(false).unwrap();
@@ -69,4 +69,14 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     assert!(app.log().contains("the disk of node 2 is stalled"), "{}", app.log());
     app.close();
     wait_recovered(&test, 2, &disk);
+}
+
+/// The error blamed "other requests".
+#[test]
+fn a_lone_node_names_its_stalled_disk() {
+    let (test, disk) = start(1, 1);
+    disk.hang(true).unwrap();
+    let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;
+    test.wait("an error with the cause", || write().contains("the disk of node 1 is stalled"));
+    wait_recovered(&test, 1, &disk);
 }
