@@ -2,6 +2,8 @@
 
 use super::common::{Api, ApiState};
 use super::{Params, body};
+use crate::config::invitation::Invitation;
+use crate::config::shared::without_credentials;
 use crate::core::allocator::allocations;
 use crate::db::database::DatabaseStatus;
 use crate::feed::keep::{FeedStatus, Feeds};
@@ -47,12 +49,25 @@ pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
     // Variables of Go's runtime, which rqlite's tools read.
     let counts = super::counts::all().map(|(_, name, count)| (name.to_owned(), json!(count)));
     all.insert("http".into(), Value::Object(counts.collect()));
-    let args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+    let args = std::env::args_os().map(|arg| redacted(&arg.to_string_lossy()));
     all.insert("cmdline".into(), args.collect());
     if let Some(key) = params.get("key") {
         all.retain(|name, _| name == key);
     }
     body(&Value::Object(all), params.flag("pretty"))
+}
+
+/// An argument without invitations, which hold the cluster key, and without the credentials in a URL.
+fn redacted(arg: &str) -> String {
+    /// The key alone takes more characters. Shorter words may be names, such as `quire-data`.
+    const INVITATION_MIN: usize = 43;
+    let flag = arg.find('=').filter(|_| arg.starts_with("--")).map_or(0, |at| at + 1);
+    let value = without_credentials(&arg[flag..]);
+    let is_invitation =
+        |word: &str| word.len() >= INVITATION_MIN && Invitation::decode(word.trim()).is_some();
+    let words: Vec<_> =
+        value.split(',').map(|word| if is_invitation(word) { "REDACTED" } else { word }).collect();
+    format!("{}{}", &arg[..flag], words.join(","))
 }
 
 fn render(families: &[Family]) -> String {

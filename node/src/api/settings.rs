@@ -7,7 +7,7 @@ use super::common::ApiState;
 use super::refused::HttpResult;
 use super::{Params, body};
 use crate::cluster::settings;
-use crate::config::shared::KEYS;
+use crate::config::shared::{KEYS, without_credentials};
 use crate::core::settings::SettingChange;
 use crate::node::Node;
 use axum::body::Bytes;
@@ -33,6 +33,7 @@ pub(super) async fn get(State(api): ApiState, params: Params) -> Response {
 pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
     let Request { key, value } = serde_json::from_slice(&request)
         .map_err(|why| format!("the body must be {{\"key\":\"KEY\",\"value\":\"VALUE\"}}: {why}"))?;
+    let value = value.map(|value| if key == "archive" { without_credentials(&value) } else { value });
     settings::check(&key, value.as_deref())?;
     settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
     info!(key, value, "a cluster setting was changed");

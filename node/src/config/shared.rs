@@ -93,7 +93,25 @@ pub fn check_key(key: &str) -> Result<(), ConfigError> {
 /// The URL of an archive that is named by a URL, or by a path that begins with `/` or `.`.
 pub fn archive_url(text: &str) -> String {
     let path = text.starts_with(['/', '.']).then(|| std::path::absolute(text).ok()).flatten();
-    path.and_then(|path| Url::from_file_path(path).ok()).map_or_else(|| text.to_owned(), String::from)
+    path.and_then(|path| Url::from_file_path(path).ok())
+        .map_or_else(|| without_credentials(text), String::from)
+}
+
+/// Removes the password and the query from a URL. No store reads them, and the URL is shown in status and logs.
+pub fn without_credentials(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    match Url::parse(text) {
+        Ok(url) if url.password().is_none() && url.query().is_none() => text.to_owned(),
+        Ok(mut url) => {
+            let _ = url.set_password(None);
+            url.set_query(None);
+            url.into()
+        }
+        // A password with a slash makes it invalid, and so it stays.
+        Err(_) => rest
+            .rsplit_once('@')
+            .map_or_else(|| text.to_owned(), |(_, host)| format!("{scheme}://…:…/@{host}")),
+    }
 }
 
 pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str, ConfigError> {
@@ -123,6 +141,15 @@ mod tests {
         }
         let why = SharedSettings::default().set("archiv", "x").unwrap_err().to_string();
         assert!(why.contains("archive-keep-days"), "{why}");
+    }
+
+    #[test]
+    fn a_url_keeps_no_credentials() {
+        assert_eq!(archive_url("s3://key:secret@bucket/a"), "s3://key@bucket/a");
+        assert_eq!(archive_url("az://container/a?sig=secret"), "az://container/a");
+        assert_eq!(archive_url("s3://bucket/a:b@c"), "s3://bucket/a:b@c");
+        let why = check_url("--archive", &archive_url("s3://key:se/cret@bucket")).unwrap_err().to_string();
+        assert!(!why.contains("cret"), "{why}");
     }
 
     #[test]

@@ -39,6 +39,7 @@ mod recover;
 mod recovery;
 mod restart;
 mod run;
+mod secrets;
 mod settings;
 mod shell;
 mod single;
