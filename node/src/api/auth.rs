@@ -23,7 +23,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 const MAX_FILE: u64 = 1 << 20;
 /// Passwords that are known to be right.
@@ -52,6 +52,7 @@ pub struct Auth {
     throttle: Mutex<Throttle>,
     checking: Semaphore,
     checks: Semaphore,
+    reloads: watch::Sender<()>,
 }
 
 impl Auth {
@@ -70,6 +71,7 @@ impl Auth {
             throttle: Mutex::default(),
             checking: Semaphore::new(MAX_CHECKING),
             checks: Semaphore::new(CHECKS),
+            reloads: watch::Sender::default(),
         })
     }
 
@@ -79,7 +81,13 @@ impl Auth {
         *lock(&self.users) = users;
         lock(&self.known).clear();
         *lock(&self.throttle) = Throttle::default();
+        self.reloads.send_replace(());
         Ok(())
+    }
+
+    /// Changes with each [`Auth::reload`].
+    pub(super) fn reloads(&self) -> watch::Receiver<()> {
+        self.reloads.subscribe()
     }
 
     pub fn path(&self) -> &Path {

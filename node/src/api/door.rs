@@ -6,6 +6,7 @@
 
 use super::auth::{self, Auth, Authorization};
 use super::common::Api;
+use super::revocation::Credentials;
 use super::{RQLITE_VERSION, console, counts, error, origin, sender};
 use crate::feed::keep::Feeds;
 use crate::node::Node;
@@ -47,10 +48,14 @@ impl Door {
         without_slash(&mut request);
         let (parts, body) = request.into_parts();
         let site = origin::allowed(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
+        let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
         let mut response = match self.refusal(&parts, site.is_some()).await {
             Some(response) => response,
             None => self.admitted(Request::from_parts(parts, body)).await,
         };
+        if let Some(credentials) = credentials {
+            response = credentials.guard(response);
+        }
         // Clients of rqlite look for its version in every answer.
         response.headers_mut().insert("x-rqlite-version", HeaderValue::from_static(RQLITE_VERSION));
         if let Some(site) = site {

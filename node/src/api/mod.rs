@@ -47,6 +47,7 @@ pub mod outcome;
 mod position;
 mod refused;
 mod revert;
+mod revocation;
 mod rows;
 pub mod server;
 mod settings;

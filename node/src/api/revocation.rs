@@ -1,0 +1,64 @@
+//! Ends a streamed response, such as a change feed or a backup, when its user loses the permission for it.
+
+use super::auth::{self, Auth, Authorization};
+use super::sender;
+use axum::body::{Body, HttpBody as _};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use axum::response::Response;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// What it takes to check a request again.
+pub(super) struct Credentials {
+    auth: Arc<Auth>,
+    reloads: watch::Receiver<()>,
+    from: IpAddr,
+    headers: HeaderMap,
+    needed: &'static [&'static str],
+}
+
+impl Credentials {
+    /// Called before the request's first check, so that no reload is missed.
+    pub(super) fn of(auth: &Arc<Auth>, request: &Parts) -> Credentials {
+        let password = request.headers.get(header::AUTHORIZATION).cloned();
+        Credentials {
+            auth: auth.clone(),
+            reloads: auth.reloads(),
+            from: sender(&request.extensions),
+            headers: password.map(|value| (header::AUTHORIZATION, value)).into_iter().collect(),
+            needed: auth::needed(&request.method, request.uri.path()),
+        }
+    }
+
+    /// Has a body fail once these credentials are revoked, so that the client doesn't take it for complete.
+    pub(super) fn guard(self, response: Response) -> Response {
+        if response.body().size_hint().exact().is_some() {
+            return response;
+        }
+        response.map(|body| {
+            let (mut chunks, mut revoked) = (body.into_data_stream(), Box::pin(self.revoked().fuse()));
+            Body::from_stream(stream::poll_fn(move |context| match revoked.poll_unpin(context).is_ready() {
+                true => Some(Err(axum::Error::new("the user's permission was revoked"))).into(),
+                false => chunks.poll_next_unpin(context),
+            }))
+        })
+    }
+
+    async fn revoked(mut self) {
+        // The sender lives as long as `auth`.
+        while self.reloads.changed().await.is_ok() {
+            match self.auth.check(self.from, &self.headers, self.needed).await {
+                Authorization::Allowed => {}
+                Authorization::Denied => return,
+                Authorization::Later(seconds) => {
+                    tokio::time::sleep(Duration::from_secs(seconds)).await;
+                    self.reloads.mark_changed();
+                }
+            }
+        }
+    }
+}
