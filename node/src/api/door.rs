@@ -4,6 +4,7 @@
 //! It is plain code instead of layers of the router, as each layer costs every request a copy of its route
 //! and two allocations.
 
+use super::audit::AuditRecord;
 use super::auth::{self, Auth, Authorization};
 use super::common::Api;
 use super::revocation::Credentials;
@@ -51,7 +52,14 @@ impl Door {
         let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
         let mut response = match self.refusal(&parts, site.is_some()).await {
             Some(response) => response,
-            None => self.admitted(Request::from_parts(parts, body)).await,
+            None => {
+                let record = AuditRecord::begin(self.api.auth.as_deref(), &parts).await;
+                let response = self.admitted(Request::from_parts(parts, body)).await;
+                if let Some(mut record) = record {
+                    record.status = Some(response.status());
+                }
+                response
+            }
         };
         if let Some(credentials) = credentials {
             response = credentials.guard(response);

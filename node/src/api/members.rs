@@ -11,6 +11,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use serde_json::{Value, json};
 use std::time::Duration;
+use tracing::info;
 
 /// Default limit for a transfer of the lead.
 const STEP_DOWN: Duration = Duration::from_secs(10);
@@ -38,6 +39,7 @@ pub(super) async fn step_down(State(api): ApiState, params: Params, request: Byt
 pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
     let id = read_id(&request, false)?.ok_or(EXPECTED)?;
     let deadline = params.duration("timeout")?.unwrap_or(REMOVE);
+    info!(node = id, "removing a member");
     membership::remove(&api.node, id, deadline).await?;
     Ok(body(&json!({}), false))
 }

@@ -28,6 +28,7 @@
 //! | `/db/create` | POST | creates the database `db=NAME`, with `page_size=N` |
 //! | `/db/drop` | POST | drops the database `db=NAME` |
 
+mod audit;
 pub mod auth;
 pub mod backup;
 pub mod changes;

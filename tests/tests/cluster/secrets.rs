@@ -85,3 +85,17 @@ fn the_feed_of_a_removed_user_ends() {
     assert_eq!(anns.next_change().unwrap()["events"][0]["after"], json!({ "n": 7 }));
     bobs.next_change().unwrap_err();
 }
+
+#[test]
+fn a_drop_is_logged_with_its_user_and_address() {
+    let test = start_with_users();
+    for path in ["/db/create?db=shop", "/db/drop?db=shop"] {
+        assert_eq!(post_as(&test, BOB, path, "").status, 200);
+    }
+    let is_logged = |line: &str| {
+        line.contains(r#"audit user="bob" from=127."#)
+            && line.ends_with(r#"path="/db/drop" database="shop" status=200"#)
+    };
+    test.wait("the audit line", || test.node(1).log().lines().any(is_logged));
+    assert_eq!(test.node(1).log().matches("audit user").count(), 1);
+}
