@@ -289,3 +289,24 @@ fn standard_input_and_scripts_are_imported() {
     let said = get(importer.address(), "/db/query?db=latin&q=SELECT+a+FROM+t").body;
     assert!(said.contains("ü, x"), "{said}");
 }
+
+/// Equal headings took cubic time, each comma took 240 bytes, and the rows to skip were counted beyond the end.
+#[test]
+fn texts_beyond_the_limits_are_refused() {
+    let test = TestCluster::start(1, &[]);
+    let http = &test.node(1).http;
+    quire_tests::http::ok(http, "/db/execute", r#"["CREATE TABLE other(n)"]"#);
+    for (query, text, why) in [
+        ("header=yes", ["a"; 16_384].join(","), "too many columns"),
+        ("separator=,", ",".repeat(5 << 20), "more than 16384 fields"),
+        ("skip=18446744073709551615", "a,b\n1,2\n".into(), "no rows"),
+    ] {
+        let answer = quire_tests::http::post(http, &format!("/db/load/rows?table=t&{query}"), &text);
+        assert!(
+            answer.status == 400 && answer.body.contains(why),
+            "{query}: {} {:.300}",
+            answer.status,
+            answer.body
+        );
+    }
+}

@@ -5,6 +5,7 @@
 //! texts.
 
 use super::rows::TextRow;
+use std::collections::{HashMap, HashSet};
 
 /// Statistics of a column's values.
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,21 +98,23 @@ pub(super) fn heading(text: &str) -> String {
 /// headings get a number.
 pub(super) fn names(header: &TextRow) -> Vec<String> {
     let headings: Vec<String> = header.fields.iter().map(|field| heading(&field.text)).collect();
-    let mut names: Vec<String> = Vec::with_capacity(headings.len());
-    for (at, heading) in headings.iter().enumerate() {
-        let is_taken = |name: &str| {
-            names.iter().any(|other| other.eq_ignore_ascii_case(name))
-                || headings[at + 1..].iter().any(|other| name != heading && other.eq_ignore_ascii_case(name))
-        };
-        let name = match heading.as_str() {
-            "" => format!("column_{}", at + 1),
-            heading => heading.to_owned(),
-        };
-        let numbered = (2..).map(|n| format!("{name}_{n}"));
-        let free = std::iter::once(name.clone()).chain(numbered).find(|name| !is_taken(name));
-        names.push(free.unwrap_or(name));
-    }
-    names
+    let last: HashMap<_, _> = headings.iter().map(|heading| heading.to_ascii_lowercase()).zip(0..).collect();
+    let (mut taken, mut numbers) = (HashSet::new(), HashMap::new());
+    let unique = |(at, heading): (usize, &String)| {
+        let base = if heading.is_empty() { format!("column_{}", at + 1) } else { heading.clone() };
+        let number = numbers.entry(base.to_ascii_lowercase()).or_insert(1);
+        let mut name = base.clone();
+        loop {
+            let key = name.to_ascii_lowercase();
+            let is_reserved = name != *heading && last.get(&key).is_some_and(|later| *later > at);
+            if !is_reserved && taken.insert(key) {
+                return name;
+            }
+            *number += 1;
+            name = format!("{base}_{number}");
+        }
+    };
+    headings.iter().enumerate().map(unique).collect()
 }
 
 #[cfg(test)]

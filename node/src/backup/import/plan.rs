@@ -152,7 +152,7 @@ impl<'a> Plan<'a> {
         };
         let sample = head(input.text(encoding).map_err(said)?).map_err(said)?;
         let declared = sample.declared();
-        let mut begins = options.skip + u64::from(declared.is_some());
+        let mut begins = options.skip.saturating_add(declared.is_some().into());
         let separator = match options.separator.or(declared) {
             Some(separator) => separator,
             None => separator(input, &sample, options)?,
@@ -161,7 +161,9 @@ impl<'a> Plan<'a> {
 
         let mut rows = TextRows::new(input.text(encoding).map_err(said)?, shape);
         for _ in 0..begins {
-            next(input, &mut rows)?;
+            if next(input, &mut rows)?.is_none() {
+                break;
+            }
         }
         let mut first = next(input, &mut rows)?;
         while known.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {

@@ -8,6 +8,9 @@ use super::shape::Shape;
 use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 
+/// The width of a spreadsheet, which may export empty columns. A table takes 2000 at most.
+const MAX_FIELDS: usize = 16_384;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TextRow {
     /// The line where it begins, from 1.
@@ -92,6 +95,9 @@ impl<R: BufRead> TextRows<R> {
                 At::Quoted(open) if byte == b'"' => At::Closed(open, at),
                 At::Quoted(_) => field,
                 _ if byte == self.shape.end => break,
+                _ if byte == self.shape.separator && fields.len() + 1 == MAX_FIELDS => {
+                    return Err(bad(&format!("a row has more than {MAX_FIELDS} fields")));
+                }
                 _ if byte == self.shape.separator => {
                     fields.push(take(&bytes[begin..at], begin, field).map_err(bad)?);
                     begin = at + 1;

@@ -95,7 +95,9 @@ impl TextSample {
         let mut rows = TextRows::new(&self.text[..], shape);
         let mut counts = Vec::new();
         for _ in 0..skip {
-            let _ = rows.next();
+            if matches!(rows.next(), Ok(None)) {
+                break;
+            }
         }
         while counts.len() < ROWS {
             match rows.next() {
