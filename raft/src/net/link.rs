@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use quinn::{Connection, SendStream};
 
 use super::codec::{self, StreamKind};
@@ -29,6 +30,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const RESTART: Duration = Duration::from_secs(10);
 /// How long a peer gets whole commands, once it has lacked something.
 const WHOLE: Duration = Duration::from_secs(10);
+/// Delay before the next address of a name is tried beside the previous one (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
 /// Links kept; the ones beyond it (addresses that members had long ago) are forgotten.
 const MAX_LINKS: usize = 1024;
 
@@ -253,15 +256,15 @@ impl Link {
             tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await.map_err(|e| e.to_string())?;
         let v4 = self.endpoint.local_addr().is_ipv4();
         let endpoint = self.endpoint.get().ok_or("this node is shutting down")?;
-        let mut error = "the name has no address of the family that this node listens on".to_string();
-        for addr in addrs.filter(|a| a.is_ipv4() || !v4) {
+        let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
+        let connect = async |addr| {
             let connecting = endpoint.connect(addr, &self.server_name).map_err(|e| e.to_string())?;
-            match connecting.await {
-                Ok(c) => return Ok(c),
-                Err(e) => error = tls::why(&e),
-            }
-        }
-        Err(error)
+            connecting.await.map_err(|e| tls::why(&e))
+        };
+        let stagger = STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
+        let connected = first_success(addrs.into_iter().map(connect), stagger).await;
+        connected
+            .unwrap_or_else(|| Err("the name has no address of the family that this node listens on".into()))
     }
 
     /// Opens a stream of a kind.
@@ -344,5 +347,41 @@ impl Link {
             }
             self.unanswered.store(0, Ordering::Relaxed);
         }
+    }
+}
+
+/// Starts attempts at intervals, as a dead address gives no error. Returns the first success, or else the last error.
+async fn first_success<T>(
+    attempts: impl Iterator<Item = impl Future<Output = Result<T, String>>>,
+    stagger: Duration,
+) -> Option<Result<T, String>> {
+    let delayed = attempts.zip(0..).map(|(attempt, n)| {
+        Box::pin(async move {
+            if n > 0 {
+                tokio::time::sleep(stagger * n).await;
+            }
+            attempt.await
+        })
+    });
+    let delayed: Vec<_> = delayed.collect();
+    if delayed.is_empty() { None } else { Some(select_ok(delayed).await.map(|(first, _)| first)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_dead_address_does_not_hide_the_next_one() {
+        let connect = async |address: &'static str| match address {
+            "dead" => std::future::pending().await,
+            "refusing" => Err(address.to_owned()),
+            _ => Ok(address),
+        };
+        let first =
+            |all: &'static [&str]| first_success(all.iter().copied().map(connect), Duration::from_millis(1));
+        assert_eq!(first(&["dead", "refusing", "live"]).await, Some(Ok("live")));
+        assert_eq!(first(&["refusing"]).await, Some(Err("refusing".into())));
+        assert_eq!(first(&[]).await, None);
     }
 }
