@@ -114,8 +114,10 @@ pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tl
                 continue;
             }
         };
-        let Ok(place) = places.clone().try_acquire_owned() else {
-            debug!("more than {limit} HTTP connections; one refused");
+        // Less than apps leave, so that an operator can still ask for the status.
+        let has_descriptor = crate::node::limits::leaves_descriptors(&stream, 8);
+        let Some(place) = places.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
+            debug!("more than {limit} HTTP connections, or too few file descriptors; one refused");
             continue;
         };
         let _ = stream.set_nodelay(true);

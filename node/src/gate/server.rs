@@ -4,6 +4,7 @@ use super::{session, wire};
 use crate::archive::pasts::Pasts;
 use crate::node::Node;
 use crate::node::access::{Access, AccessError};
+use crate::node::limits;
 use quire_vfs::gate::address::SocketPath;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,6 +51,12 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>) {
                 continue;
             }
         };
+        if !limits::leaves_descriptors(&stream, 4) {
+            warn!(
+                "an app's connection was refused, as the node is short of file descriptors: does an app leak them?"
+            );
+            continue;
+        }
         let Ok(place) = places.clone().try_acquire_owned() else {
             warn!("more than {MAX_SESSIONS} connections to the gate; one refused");
             continue;

@@ -3,6 +3,7 @@
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::statvfs::statvfs;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// The node needs no more open files than this.
@@ -15,6 +16,13 @@ pub fn open_files() -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return UNKNOWN };
     let raised = hard.min(WANTED).max(soft);
     if setrlimit(Resource::RLIMIT_NOFILE, raised, hard).is_ok() { raised } else { soft }
+}
+
+/// Whether a new connection leaves one in `divisor` of the descriptors for the node's own files: without
+/// one, its log fails. The kernel hands out the lowest free number, so all below this one are in use.
+pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(UNKNOWN, |(soft, _)| soft);
+    u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number < limit - limit.min(WANTED) / divisor)
 }
 
 /// Free bytes on a disk.

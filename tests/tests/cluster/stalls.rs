@@ -1,4 +1,4 @@
-//! Nodes whose disk or standard error takes no more writes, and gives no error either.
+//! Nodes whose disk or standard error hangs, or whose file descriptors run out.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
@@ -7,6 +7,9 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program};
 use quire_tests::http::{get, post};
+use std::io::Read as _;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
 
 const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
@@ -79,4 +82,22 @@ fn a_lone_node_names_its_stalled_disk() {
     let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;
     test.wait("an error with the cause", || write().contains("the disk of node 1 is stalled"));
     wait_recovered(&test, 1, &disk);
+}
+
+/// The log couldn't open its next segment, and the node ended.
+#[test]
+fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
+    let test = TestCluster::start(1, &["--log-segment-mib 1"]);
+    let node = test.node(1);
+    write(&test, "main", 1);
+    let pid = format!("--pid={}", node.pid().unwrap());
+    assert!(Command::new("prlimit").args([&pid, "--nofile=256"]).status().unwrap().success());
+    let mut leaked: Vec<_> =
+        (0..300).map(|_| UnixStream::connect(node.dir.join("db/quire.sock")).unwrap()).collect();
+    assert_eq!(leaked[299].read(&mut [0]).unwrap(), 0, "the last one is closed");
+    for _ in 0..5 {
+        let answer = post(&node.http, "/db/execute", r#"["INSERT INTO t VALUES (randomblob(900000))"]"#);
+        assert!(answer.is_done(), "{answer:?}");
+    }
+    assert_eq!(get(&node.http, "/readyz").status, 200);
 }
