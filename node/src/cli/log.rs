@@ -1,14 +1,27 @@
 //! Log lines, on standard error: each event is one line, whatever its text holds.
+//!
+//! A thread of its own writes them, as standard error may block for good: a pipe that nobody reads, or a file on a
+//! stalled disk. A caller waits briefly for its line, so that it is out before a crash. While the thread is behind,
+//! nobody waits, and lines beyond a bound are dropped and counted.
 
+use crate::core::lock::lock;
 use anyhow::anyhow;
 use std::io::{self, IsTerminal, Write};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
 use tracing_subscriber::EnvFilter;
+
+/// How long a caller waits for its line. Well below an election timeout, as Raft's thread logs, too.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Bytes of lines that wait, at most.
+const MAX_QUEUED: usize = 1 << 20;
 
 pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
     let parsed = EnvFilter::try_new(filter)
         .map_err(|why| anyhow!("--log {filter:?}: {why}; give a level, such as info, or TARGET=LEVEL"))?;
     let has_colours = io::stderr().is_terminal();
-    let writer = || OneLine(io::stderr());
+    let queue = LogQueue::start(io::stderr())?;
+    let writer = move || OneLine(queue.clone());
     let builder =
         tracing_subscriber::fmt().with_env_filter(parsed).with_ansi(has_colours).with_writer(writer);
     if as_json {
@@ -17,6 +30,75 @@ pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
         builder.init()
     }
     Ok(())
+}
+
+/// The way to the thread that writes.
+#[derive(Clone, Default)]
+struct LogQueue(Arc<(Mutex<Queued>, Condvar)>);
+
+#[derive(Default)]
+struct Queued {
+    bytes: Vec<u8>,
+    /// Lines that were accepted, and those of them that are written.
+    accepted: u64,
+    written: u64,
+    dropped: u64,
+    /// A caller has timed out, and the queue has not been empty since.
+    is_behind: bool,
+}
+
+impl LogQueue {
+    fn start(out: impl Write + Send + 'static) -> io::Result<LogQueue> {
+        let queue = LogQueue::default();
+        let ours = queue.clone();
+        std::thread::Builder::new().name("quire-stderr".into()).spawn(move || ours.drain(out))?;
+        Ok(queue)
+    }
+
+    fn drain(&self, mut out: impl Write) {
+        let (queued, changed) = &*self.0;
+        while let Ok(mut now) = changed.wait_while(lock(queued), |now| now.bytes.is_empty()) {
+            let (bytes, accepted) = (std::mem::take(&mut now.bytes), now.accepted);
+            drop(now);
+            // There is nowhere to report an error.
+            let _ = out.write_all(&bytes);
+            let mut now = lock(queued);
+            now.written = accepted;
+            now.is_behind &= !now.bytes.is_empty();
+            changed.notify_all();
+            if !now.is_behind && now.dropped > 0 {
+                // Its own line must not wait for this thread.
+                now.is_behind = true;
+                let lines = std::mem::take(&mut now.dropped);
+                drop(now);
+                tracing::warn!(lines, "log lines were dropped, as standard error was blocked");
+            }
+        }
+    }
+}
+
+impl Write for LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (queued, changed) = &*self.0;
+        let mut now = lock(queued);
+        if now.bytes.len() >= MAX_QUEUED {
+            now.dropped += 1;
+            return Ok(line.len());
+        }
+        now.bytes.extend_from_slice(line);
+        now.accepted += 1;
+        let number = now.accepted;
+        changed.notify_all();
+        let is_waiting = |now: &mut Queued| now.written < number && !now.is_behind;
+        if let Ok((mut now, wait)) = changed.wait_timeout_while(now, WRITE_TIMEOUT, is_waiting) {
+            now.is_behind |= wait.timed_out();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Writes an event, which comes at once and ends with a line break. Others in it, as users' text may have them, could pass for
@@ -40,6 +122,21 @@ impl<W: Write> Write for OneLine<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A blocked standard error stalled the whole node.
+    #[test]
+    fn a_blocked_output_drops_lines_and_blocks_nobody() {
+        const LINES: usize = 4 * MAX_QUEUED / 1024;
+        let (pipe, out) = io::pipe().unwrap();
+        let mut queue = LogQueue::start(out).unwrap();
+        for n in 0..LINES {
+            queue.write_all(format!("{n:1023}\n").as_bytes()).unwrap();
+        }
+        let kept = LINES - lock(&queue.0.0).dropped as usize;
+        assert!(kept < LINES);
+        let lines = io::BufRead::lines(io::BufReader::new(pipe));
+        assert!(lines.take(kept).map(|line| line.unwrap().trim().parse::<usize>().unwrap()).is_sorted());
+    }
 
     /// A client could have the node's log say anything, such as one of the alarms of the operations manual.
     #[test]
