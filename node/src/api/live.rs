@@ -24,6 +24,7 @@ use crate::feed::event;
 use crate::feed::keep::{Feeds, Over};
 use crate::feed::segment::FeedRecord;
 use crate::feed::tail::{Tail, TailItem};
+use crate::node::leader;
 use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -333,6 +334,13 @@ impl Follower {
         let step = step?;
         let (is_last, is_idle) = match &step {
             TailItem::Record(_) => (false, false),
+            // A line without changes would say that all is well.
+            TailItem::Wait if leader::is_given_up(&follower.api.node) => {
+                let line =
+                    json!({ "error": "this node has no leader, and may lack changes: ask another one" });
+                follower.lines.send(line.to_string().as_bytes(), None)?;
+                (true, false)
+            }
             TailItem::Wait => {
                 follower.mark_if_due(position)?;
                 (false, true)

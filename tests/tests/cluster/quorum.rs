@@ -1,11 +1,12 @@
-//! Membership changes that could cost a cluster its quorum.
+//! Membership changes that could cost a cluster its quorum, and nodes without one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
 use nix::sys::signal::Signal;
 use quire_tests::admin::{quire_fails, quire_json};
-use quire_tests::cluster::{Members as _, TestCluster};
-use serde_json::json;
+use quire_tests::cluster::{Members as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::feed::Lines;
+use serde_json::{Value, json};
 use std::process::Command;
 
 /// The removal timed out in the joint configuration, and no write succeeded until the dead node was back.
@@ -61,4 +62,24 @@ fn a_copy_of_a_running_member_stops() {
     // It has not lent the member's vote either, as one of two voters does when it stops.
     assert_eq!(leader.store()["nodes"][1], json!({ "id": "2", "addr": member.raft, "suffrage": "voter" }));
     write(&test, "main", 2);
+}
+
+/// Its readers got a line every ten seconds, as if nothing were written.
+#[test]
+fn a_node_without_a_leader_ends_its_feeds() {
+    let mut test = TestCluster::start(2, &[QUICK_ELECTIONS, "--changes main"]);
+    quire_tests::cluster::create(&test.cluster, "main", &json!(["CREATE TABLE t(n)"])).unwrap();
+    test.wait_applied("main");
+    let mut lines = quire_tests::retry(|| {
+        Lines::open(&test.node(2).http, "db=main", &[])?.map_err(|refusal| anyhow::anyhow!("{refusal:?}"))
+    })
+    .unwrap();
+    test.kill(1);
+    let mut error = Value::Null;
+    test.wait("an error", || {
+        error = lines.next_line().unwrap()["error"].take();
+        !error.is_null()
+    });
+    assert!(error.as_str().unwrap().contains("no leader"), "{error}");
+    assert_eq!(lines.next_text().unwrap(), None);
 }
