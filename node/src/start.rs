@@ -198,7 +198,8 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     let descriptors = crate::node::limits::open_files();
     let access = Access::new(config.socket_group.as_deref())?;
     Access::make(&dir)?;
-    Access::check(&dir, false)?;
+    let is_group_volume = Access::is_group_volume(&dir);
+    Access::check(&dir, is_group_volume)?;
     Access::check_user(&dir)?;
     Access::close(&dir)?;
     let _lock = lock(&dir.join("lock"))?;
@@ -220,7 +221,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     }
     let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), keep)?);
     // A former --socket-group has access to the directory until its mode is set again.
-    Access::check(registry.directory(), config.socket_group.is_some())?;
+    Access::check(registry.directory(), is_group_volume || config.socket_group.is_some())?;
     access.share(&dir, registry.directory())?;
     let machine = {
         let (dir, registry, context) = (dir.clone(), registry.clone(), context.clone());

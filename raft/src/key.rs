@@ -56,7 +56,8 @@ impl ClusterKey {
         &self.0
     }
 
-    /// Reads a key file. Refuses one that isn't exactly 32 bytes or that others than its owner may access.
+    /// Reads a key file. Refuses one that isn't exactly 32 bytes or that others than its owner may access,
+    /// except for the group of a set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
         let way_out = "give --cluster-key the file that the other nodes use";
@@ -65,7 +66,10 @@ impl ClusterKey {
         if !meta.is_file() {
             return Err(fail(path, "not a regular file", way_out));
         }
-        if meta.mode() & 0o077 != 0 {
+        // Kubernetes' `fsGroup` gives a volume to a pod's group, and marks its directories as set-group-ID.
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let is_shared = dir.metadata().is_ok_and(|dir| dir.mode() & 0o2000 != 0 && dir.gid() == meta.gid());
+        if meta.mode() & if is_shared { 0o007 } else { 0o077 } != 0 {
             let mode = meta.mode() & 0o7777;
             return Err(fail(
                 path,

@@ -94,12 +94,19 @@ impl Access {
         Ok(())
     }
 
+    /// Whether a directory is meant for its whole group, as Kubernetes' `fsGroup` sets up a volume: it is
+    /// set-group-ID and writable for that group. Its owner is root then.
+    pub fn is_group_volume(path: &Path) -> bool {
+        std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o2070 == 0o2070)
+            && access(path, AccessFlags::W_OK).is_ok()
+    }
+
     /// Refuses a directory in which others could replace the node's files. The files' own modes decide who
     /// can read them.
     pub fn check(path: &Path, group_may_write: bool) -> Result<(), AccessError> {
         let metadata = std::fs::metadata(path).map_err(failed(path))?;
         let (mode, owner, user) = (metadata.mode() & 0o7777, metadata.uid(), geteuid().as_raw());
-        if owner != user && user != 0 {
+        if owner != user && user != 0 && !(owner == 0 && Access::is_group_volume(path)) {
             return Err(AccessError::Owner { path: path.to_owned(), owner, user });
         }
         let (loose, cure) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
@@ -141,7 +148,9 @@ impl Access {
     /// belong to it.
     pub fn share(&self, data_dir: &Path, db_dir: &Path) -> Result<(), AccessError> {
         let Some(gid) = self.group else { return Ok(()) };
-        set_mode(data_dir, 0o711)?;
+        if !Access::is_group_volume(data_dir) {
+            set_mode(data_dir, 0o711)?;
+        }
         chown(db_dir, None, Some(gid)).map_err(failed(db_dir))?;
         set_mode(db_dir, 0o2770)
     }

@@ -144,6 +144,26 @@ fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
     written.unwrap_or_else(|why| panic!("{why}\n{}\n{}", host.log(), test.cluster.logs(20)));
 }
 
+/// At each mount, the kubelet gives all of a volume to the pod's `fsGroup`.
+#[test]
+fn the_modes_of_a_kubernetes_volume_are_accepted() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, secret) = (temp.path().join("node"), temp.path().join("secret"));
+    for path in [&dir, &secret] {
+        std::fs::create_dir(path).unwrap();
+    }
+    let key = secret.join("key");
+    another_key(&key);
+    let mount =
+        "chmod -R g+rwX node && find node secret -type d -exec chmod g+s {} + && chmod 440 secret/key";
+    for _ in 0..2 {
+        assert!(Command::new("sh").args(["-c", mount]).current_dir(temp.path()).status().unwrap().success());
+        assert_started("a volume", &dir, 1, &key, &[]);
+    }
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o444)).unwrap();
+    assert_refused("a key for everybody", &dir, 1, &key, &["0444"]);
+}
+
 /// The group is often the one that is the user's own, too. It was let in to the log, the vote and the manifest as well; and
 /// a directory that the node had just made itself was refused.
 #[test]

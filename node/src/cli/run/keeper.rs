@@ -69,7 +69,10 @@ fn name_of(user: Uid) -> String {
 /// owner can't open.
 fn other_owner(directory: &Path) -> Option<String> {
     let owner = Uid::from_raw(directory.metadata().ok()?.uid());
-    let is_own = if geteuid().is_root() { Access::check_user(directory).is_ok() } else { owner == geteuid() };
+    let is_own = match geteuid().is_root() {
+        true => Access::check_user(directory).is_ok(),
+        false => owner == geteuid() || owner.is_root() && Access::is_group_volume(directory),
+    };
     (!is_own).then(|| name_of(owner))
 }
 
