@@ -33,6 +33,7 @@ mod encode;
 mod error;
 #[cfg(test)]
 mod golden;
+mod histogram;
 mod history;
 pub mod inspect;
 mod key;
@@ -68,6 +69,7 @@ use std::sync::Arc;
 pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
 pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
+pub use crate::histogram::{Histogram, Latencies};
 pub use crate::history::refuse_diverged;
 pub use crate::key::ClusterKey;
 pub use crate::message::Message;

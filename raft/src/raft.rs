@@ -32,8 +32,8 @@ use crate::status;
 use crate::timing::Timing;
 use crate::types::{C, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{
-    AppliedState, Bulk, Commands, Committed, LogPosition, Message, NodeId, Peer, RaftConfig, RaftError,
-    RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
+    AppliedState, Bulk, Commands, Committed, Latencies, LogPosition, Message, NodeId, Peer, RaftConfig,
+    RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
 };
 
 /// Limit for a change of membership, a transfer or a purge to take effect.
@@ -581,8 +581,8 @@ impl Raft {
         self.inner.log.position_at(index).map(|at| at.term)
     }
 
-    /// Syncs of the log since the start. Entries that arrive together share one.
-    pub fn log_syncs(&self) -> u64 {
+    /// How long each sync of the log has taken, with its write. Entries that arrive together share one.
+    pub fn log_syncs(&self) -> &Latencies {
         self.inner.log.syncs()
     }
 

@@ -8,11 +8,10 @@ use crate::core::allocator::allocations;
 use crate::db::database::DatabaseStatus;
 use crate::feed::keep::{FeedStatus, Feeds};
 use crate::node::{Node, leader};
-use crate::sql::stats::Histogram;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use quire_raft::ServerState;
+use quire_raft::{Histogram, ServerState};
 use serde_json::{Map, Value, json};
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
@@ -207,7 +206,19 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         counter(
             "quire_raft_log_syncs_total",
             "Syncs of the log; entries that come together share one.",
-            node.raft().log_syncs() as f64,
+            node.raft().log_syncs().snapshot().1 as f64,
+        ),
+        histogram(
+            "quire_raft_log_sync_seconds",
+            "Writes to the log, with their fsync.",
+            1e6,
+            node.raft().log_syncs(),
+        ),
+        histogram(
+            "quire_commit_seconds",
+            "Commits of this node's apps and HTTP requests, from their pages to their outcome.",
+            1e6,
+            &node.commit_latencies,
         ),
         counter(
             "quire_raft_sent_packets_total",

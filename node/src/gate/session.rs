@@ -406,7 +406,9 @@ impl Session {
         };
         leave_out(&mut message, &begun.known)?;
         let writer = self.pause.map(|pause| (self.id, pause));
+        let began = Instant::now();
         let outcome = self.propose(database, id, begun, message, writer).await;
+        self.node.commit_latencies.record(began.elapsed());
         if let Outcome::Committed(index) = outcome {
             self.attempts.0 = 0;
             self.committed = Some((index, Instant::now()));

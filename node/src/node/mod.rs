@@ -28,7 +28,7 @@ use crate::node::confirmed::Confirmations;
 use crate::node::machine::Machine;
 use crate::node::settings::NodeSettings;
 use nix::fcntl::Flock;
-use quire_raft::{NodeId, Peer, Raft, RaftStatus};
+use quire_raft::{Latencies, NodeId, Peer, Raft, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
 use std::fs::File;
 use std::path::PathBuf;
@@ -75,6 +75,7 @@ pub struct Node {
     pub(crate) ready: watch::Sender<bool>,
     /// What a new cluster's first node waits for or does, until it has restored its archive.
     pub(crate) restoring: watch::Sender<Option<String>>,
+    pub(crate) commit_latencies: Latencies,
     /// Why the node has to stop.
     pub(crate) fatal: watch::Sender<Option<String>>,
     stopping: AtomicBool,
@@ -109,6 +110,7 @@ impl Node {
             archive,
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),
+            commit_latencies: Latencies::default(),
             fatal: watch::Sender::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),

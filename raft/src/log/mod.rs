@@ -46,6 +46,7 @@ use tokio::sync::watch;
 pub(crate) use open::{LogOptions, open};
 pub(crate) use store::LogStore;
 
+use crate::Latencies;
 use disk::Disk;
 use pool::Pool;
 use state::State;
@@ -65,8 +66,8 @@ pub(crate) struct Shared {
     segment_bytes: u64,
     /// Bytes free in the active segment, as of the last batch.
     tail: AtomicU64,
-    /// Syncs of the active segment.
-    syncs: AtomicU64,
+    /// Writes to the active segment, with their syncs.
+    syncs: Latencies,
     /// Rises when the writer begins a batch and when it ends it, so it is odd in between.
     batches: AtomicU64,
     /// True once the writer thread has ended and released its files.

@@ -19,7 +19,7 @@ use super::record::{self, Kind};
 use super::state::{Place, Segment, entry_bytes};
 use super::writer::Op;
 use crate::types::{C, Entry, LogId, Vote, log_id, position};
-use crate::{LogPosition, encode};
+use crate::{Latencies, LogPosition, encode};
 
 /// A handle to the log. Clones share it.
 #[derive(Clone)]
@@ -62,9 +62,9 @@ impl LogStore {
         *self.shared.flushed.borrow()
     }
 
-    /// How often entries were synced.
-    pub(crate) fn syncs(&self) -> u64 {
-        self.shared.syncs.load(Ordering::Relaxed)
+    /// See [`crate::Raft::log_syncs`].
+    pub(crate) fn syncs(&self) -> &Latencies {
+        &self.shared.syncs
     }
 
     /// See [`crate::Raft::log_batch`].

@@ -22,7 +22,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
@@ -347,9 +347,10 @@ impl Writer {
             let end = self.synced + self.buf.len() as u64;
             let filled = end.next_multiple_of(BLOCK).min(self.active.bytes);
             self.buf.resize((filled - self.synced) as usize, 0);
+            let began = Instant::now();
             self.active.file.write_at(&self.buf, self.synced)?;
             self.active.file.sync()?;
-            self.shared.syncs.fetch_add(1, Ordering::Relaxed);
+            self.shared.syncs.record(began.elapsed());
             tracing::trace!(target: "quire_commit", "log synced");
             self.synced = end;
             self.active.set_end(self.synced);

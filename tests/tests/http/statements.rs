@@ -236,6 +236,10 @@ pub(super) fn metrics(scene: &Scene) {
     };
     assert_eq!((value("quire_raft_leader"), value("quire_raft_voters")), (1.0, 3.0));
     assert_eq!(value("quire_http_commit_seconds_count"), commits + 3.0);
+    assert!(
+        value("quire_commit_seconds_count") >= commits + 3.0
+            && value("quire_raft_log_sync_seconds_sum") > 0.0
+    );
     assert!(value("quire_raft_log_bytes") > 0.0 && value("quire_db_fenced{db=\"main\"}") == 0.0);
     assert!(text.contains("quire_raft_replication_lag_entries{follower="), "{text}");
     let vars = get(&scene.followers[0], "/debug/vars?pretty").json();

@@ -239,7 +239,7 @@ fn what_was_found_after_a_crash_is_soon_marked() {
         let crashed = disk.crash(|| false);
         close(log).await;
         let log = open_small(&crashed).unwrap();
-        until("a mark", || log.syncs() > 0).await;
+        until("a mark", || log.syncs().snapshot().1 > 0).await;
         let again = crashed.crash(|| false);
         close(log).await;
         let last = DATA_START as usize + 2 * record::size(900);
