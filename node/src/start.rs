@@ -34,7 +34,7 @@ use crate::gate::server::{self, SocketError};
 use crate::gate::takeover;
 use crate::maintenance::checkpointer::{self, checkpoint};
 use crate::maintenance::disk;
-use crate::maintenance::{repair, runs, seeds};
+use crate::maintenance::{members, repair, runs, seeds};
 use crate::node::access::{Access, AccessError};
 use crate::node::identity::Identity;
 use crate::node::machine::{Machine, MachineError};
@@ -266,6 +266,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(checkpointer::run(node.clone(), asked.checkpoints));
     tokio::spawn(close_idle(node.clone()));
     tokio::spawn(disk::watch(node.clone()));
+    tokio::spawn(members::sample_log(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));
     tokio::spawn(settings::follow(node.clone()));
     tokio::spawn(archive_task::run(node.clone()));

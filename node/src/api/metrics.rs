@@ -5,6 +5,7 @@ use super::{Params, body};
 use crate::config::invitation::Invitation;
 use crate::config::shared::without_credentials;
 use crate::core::allocator::allocations;
+use crate::core::lock::lock;
 use crate::db::database::DatabaseStatus;
 use crate::feed::keep::{FeedStatus, Feeds};
 use crate::node::{Node, leader};
@@ -15,6 +16,7 @@ use quire_raft::{Histogram, ServerState};
 use serde_json::{Map, Value, json};
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 /// Numbers of one name.
 struct Family {
@@ -140,7 +142,12 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let number = |value: Option<u64>| value.unwrap_or(0) as f64;
     let last = status.last_log_index.unwrap_or(0);
     let archive = node.archive().status().unwrap_or_default();
-    let lag = status.replication.iter().map(|(id, at)| (id, last.saturating_sub(*at) as f64));
+    // A new leader knows nothing of a member's log until that answers.
+    let known = status.replication.iter().filter(|(_, at)| **at > 0);
+    let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
+    let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
+    let lag_seconds = status.replication.iter().map(|(id, at)| (id, age(*at)));
+    let up = status.replication.keys().map(|id| (id, flag(node.raft().answers(*id))));
     let requests = super::counts::all().map(|(path, _, count)| (path, count as f64));
     let mut all = vec![
         gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),
@@ -242,6 +249,18 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "follower",
             lag,
         ),
+        gauges(
+            "quire_raft_replication_lag_seconds",
+            "Age of the oldest entry that a member lacks, at most this leader's time in office; on the leader only.",
+            "follower",
+            lag_seconds,
+        ),
+        gauges(
+            "quire_raft_member_up",
+            "Whether a member answers heartbeats; on the leader only.",
+            "follower",
+            up,
+        ),
         Family {
             kind: "counter",
             ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
@@ -266,6 +285,9 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         Some(f64::from(db.wal_frames) * f64::from(db.page_size))
     });
     each("quire_db_queued_entries", "Entries that wait to be applied.", &|db| Some(db.queued as f64));
+    each("quire_db_lagging", "Whether a stopped app keeps this node from applying commits.", &|db| {
+        Some(flag(db.lagging.is_some()))
+    });
     each("quire_db_waiting_writers", "Writers that wait for the lease.", &|db| Some(db.waiting as f64));
     each(
         "quire_db_fenced",

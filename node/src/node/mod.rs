@@ -8,6 +8,7 @@ pub(crate) mod confirmed;
 pub mod identity;
 pub(crate) mod leader;
 pub mod limits;
+pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
 pub(crate) mod settings;
@@ -25,6 +26,7 @@ use crate::node::access::Access;
 use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
+use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::settings::NodeSettings;
 use nix::fcntl::Flock;
@@ -76,6 +78,7 @@ pub struct Node {
     /// What a new cluster's first node waits for or does, until it has restored its archive.
     pub(crate) restoring: watch::Sender<Option<String>>,
     pub(crate) commit_latencies: Latencies,
+    pub(crate) log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub(crate) fatal: watch::Sender<Option<String>>,
     stopping: AtomicBool,
@@ -111,6 +114,7 @@ impl Node {
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),
             commit_latencies: Latencies::default(),
+            log_times: Mutex::default(),
             fatal: watch::Sender::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),

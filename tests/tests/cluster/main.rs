@@ -31,6 +31,7 @@ mod large;
 mod lost_disk;
 mod many;
 mod membership;
+mod monitoring;
 mod outcomes;
 mod paused;
 mod quorum;

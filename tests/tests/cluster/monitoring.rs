@@ -1,0 +1,32 @@
+//! What the metrics say of a cluster with a fault.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use crate::archive_history::write;
+use quire_tests::cluster::TestCluster;
+use quire_tests::http::get;
+
+fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
+    let text = get(&test.node(node).http, "/metrics").body;
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// A new leader reported the whole log as the lag of a member that was down.
+#[test]
+fn the_lag_of_a_dead_member_grows_until_it_is_back() {
+    let mut test = TestCluster::start(3, &[]);
+    write(&test, "main", 1);
+    test.kill(3);
+    test.make_leader(2);
+    let of =
+        |test: &TestCluster, name, id| metric(test, 2, &format!("quire_raft_{name}{{follower=\"{id}\"}}"));
+    test.wait("the lag to grow", || of(&test, "replication_lag_seconds", 3) > Some(2.0));
+    assert_eq!((of(&test, "member_up", 3), of(&test, "replication_lag_entries", 3)), (Some(0.0), None));
+    test.start_node(3);
+    for id in [1, 3] {
+        let all = || {
+            ["member_up", "replication_lag_entries", "replication_lag_seconds"]
+                .map(|name| of(&test, name, id))
+        };
+        test.wait("no lag", || all() == [1.0, 0.0, 0.0].map(Some));
+    }
+}
