@@ -358,6 +358,7 @@ fn golden_requests_of_nodes() {
             time: None,
             stopping: None,
             archive: None,
+            name: None,
         },
         PeerResponse::Index(77),
         PeerResponse::NotLeader(Some(address().0)),
@@ -376,6 +377,7 @@ fn golden_requests_of_nodes() {
                 time: None,
                 stopping: None,
                 archive: None,
+                name: None,
             }
         },
     ];

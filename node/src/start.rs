@@ -6,6 +6,7 @@
 //! DIR/cluster.key   unless --cluster-key names another file
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
+//! DIR/names         the other members' names
 //! DIR/restore/      databases on their way from the archive, at a cluster's start
 //! DIR/manifest      the state machine's durable position
 //! DIR/raft/         Raft's log and vote
@@ -21,7 +22,7 @@ use crate::api::door::Door;
 use crate::api::server::Tls;
 use crate::archive::store::{Archive, abort_unfinished};
 use crate::archive::{ArchiveError, bootstrap, ending, task as archive_task};
-use crate::cluster::{announce, clocks, join, membership, parting, settings};
+use crate::cluster::{announce, clocks, join, membership, names, parting, settings};
 use crate::config::Config;
 use crate::db::context::Context;
 use crate::db::fed::Fed;
@@ -320,6 +321,7 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     }
     let ours = node.clone();
     tokio::spawn(async move { ours.fatal.send_replace(announce::keep(ours.clone()).await.err()) });
+    tokio::spawn(names::learn(node.clone()));
     tokio::spawn(membership::end_interrupted_changes(node.clone()));
     tokio::spawn(settings::propose_own(node.clone()));
     Ok(())

@@ -38,8 +38,7 @@ impl Door {
     pub(crate) fn new(node: Arc<Node>, sql: Arc<Sql>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Door {
         // Over TLS, a browser only uses names in the certificate.
         let is_guarded = auth.is_some() || node.config().https.is_some();
-        let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-        let machine = machine.map(|name| name.trim().to_ascii_lowercase());
+        let machine = crate::config::host_name().map(|name| name.to_ascii_lowercase());
         let api = Arc::new(Api::new(node, sql, feeds, auth));
         let routes = TowerToHyperService::new(super::routes(api.clone()));
         Door { api, is_guarded, machine, routes }

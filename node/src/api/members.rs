@@ -5,7 +5,7 @@ use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
 use super::status::{REACH, probe};
 use super::{Params, body};
-use crate::cluster::membership;
+use crate::cluster::{membership, names};
 use crate::node::leader;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -26,7 +26,7 @@ pub(super) async fn leader(State(api): ApiState, params: Params) -> HttpResult {
 }
 
 pub(super) async fn step_down(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
-    let to = read_id(&request, true)?;
+    let to = read_id(&request, true)?.map(|to| names::resolve(&api.node, &to)).transpose()?;
     let deadline = params.duration("timeout")?.unwrap_or(STEP_DOWN);
     let wait = params.flag("wait");
     // The only voter can't transfer the lead. That is an error only for clients that wait for a new leader.
@@ -37,17 +37,17 @@ pub(super) async fn step_down(State(api): ApiState, params: Params, request: Byt
 }
 
 pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
-    let id = read_id(&request, false)?.ok_or(EXPECTED)?;
+    let id = names::resolve(&api.node, &read_id(&request, false)?.ok_or(EXPECTED)?)?;
     let deadline = params.duration("timeout")?.unwrap_or(REMOVE);
-    info!(node = id, "removing a member");
+    info!(node = id, name = api.node.names.get(id), "removing a member");
     membership::remove(&api.node, id, deadline).await?;
     Ok(body(&json!({}), false))
 }
 
 const EXPECTED: &str = "the body must name a node: {\"id\":\"2\"}";
 
-/// The id in a body `{"id":"2"}`; `None` for an empty body or an empty object, where there may be one.
-fn read_id(request: &[u8], optional: bool) -> Result<Option<u64>, String> {
+/// The id or name in a body `{"id":"2"}`; `None` for an empty body or an empty object, where there may be one.
+fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, String> {
     if request.trim_ascii().is_empty() {
         return if optional { Ok(None) } else { Err(EXPECTED.into()) };
     }
@@ -60,13 +60,11 @@ fn read_id(request: &[u8], optional: bool) -> Result<Option<u64>, String> {
     if let Some(other) = object.keys().find(|key| *key != "id") {
         return Err(format!("unknown key {other:?}; {EXPECTED}"));
     }
-    let id = object.get("id").ok_or(EXPECTED)?;
-    let number = match id {
-        Value::String(text) => text.parse().ok(),
-        other => other.as_u64(),
-    };
-    let number = number.filter(|number| *number > 0);
-    number.map(Some).ok_or_else(|| format!("{id} is no node id; ids are whole numbers from 1"))
+    match object.get("id").ok_or(EXPECTED)? {
+        Value::String(text) => Ok(Some(text.clone())),
+        Value::Number(id) if id.is_u64() => Ok(Some(id.to_string())),
+        other => Err(format!("{other} is no node id; ids are whole numbers from 1")),
+    }
 }
 
 #[cfg(test)]
@@ -75,23 +73,13 @@ mod tests {
 
     #[test]
     fn bodies() {
-        assert_eq!(read_id(br#"{"id":"2"}"#, false), Ok(Some(2)));
-        assert_eq!(read_id(br#" {"id": 2} "#, false), Ok(Some(2)));
+        assert_eq!(read_id(br#"{"id":"2"}"#, false), Ok(Some("2".into())));
+        assert_eq!(read_id(br#" {"id": 2} "#, false), Ok(Some("2".into())));
         assert_eq!(read_id(b"", true), Ok(None));
         assert_eq!(read_id(b"{}", true), Ok(None));
-        for bad in [
-            "",
-            "{}",
-            "2",
-            "[]",
-            "{",
-            r#"{"id":"0"}"#,
-            r#"{"id":"x"}"#,
-            r#"{"id":-1}"#,
-            r#"{"id":null}"#,
-            r#"{"id":"1","n":2}"#,
-            "\u{0}",
-        ] {
+        for bad in
+            ["", "{}", "2", "[]", "{", r#"{"id":-1}"#, r#"{"id":null}"#, r#"{"id":"1","n":2}"#, "\u{0}"]
+        {
             assert!(read_id(bad.as_bytes(), false).is_err(), "{bad:?}");
         }
     }

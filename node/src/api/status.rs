@@ -167,6 +167,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         "os": { "os": std::env::consts::OS, "arch": std::env::consts::ARCH, "pid": std::process::id() },
         "store": {
             "node_id": node.id().to_string(),
+            "node_name": config.node_name,
             "addr": config.raft_adv_addr,
             "cluster_id": node.cluster_id(),
             "dir": config.data_dir.display().to_string(),
@@ -282,6 +283,7 @@ pub(super) async fn probe(
     let scheme = node.config().http_scheme();
     let mut entry = json!({
         "id": id.to_string(),
+        "name": node.names.get(id),
         "api_addr": format!("{scheme}://{}", peer.http_addr),
         "addr": peer.raft_addr,
         "version": RQLITE_VERSION,

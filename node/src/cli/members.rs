@@ -8,8 +8,8 @@ use std::process::ExitCode;
 /// Prints the leader, after it was changed if that was asked for. Fails if there is none or it didn't change.
 pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
-    if let Some(to) = args.to {
-        client.post_json("/leader?wait", &json!({ "id": to.to_string() }))?;
+    if let Some(to) = &args.to {
+        client.post_json("/leader?wait", &json!({ "id": to }))?;
     } else if args.step_down {
         client.post_json("/leader?wait", &json!({}))?;
     }
@@ -22,7 +22,7 @@ pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
 
 /// Removes a member; fails unless it is gone.
 pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
-    let id = args.node_id.to_string();
+    let id = &args.node;
     Client::with(&args.client)?.delete_json("/remove", &json!({ "id": id }))?;
     print(
         args.client.json,

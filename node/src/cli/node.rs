@@ -115,7 +115,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let code = raft.block_on(async {
         let node = start::start(config, Http { auth, tls }).await?;
         remember(node.config())?;
-        info!(node = node.id(), http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
+        info!(node = node.id(), name = node.config().node_name, http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
         serve(node).await
     });
     // It ends with the process. Writers on other threads may still wait on its timers, which would panic if it shut down.

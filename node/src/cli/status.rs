@@ -48,7 +48,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     }
     println!("cluster {}   term {}", text(&store["cluster_id"]), store["raft"]["term"]);
     println!();
-    println!("{:<6} {:<9} {:<22} {:<22} reachable", "node", "role", "http", "raft");
+    let name = |node: &Value| node["name"].as_str().unwrap_or("-").to_owned();
+    let width = list(nodes).map(|node| name(node).len()).fold(4, usize::max);
+    println!("{:<6} {:<9} {:<22} {:<22} {:<width$} reachable", "node", "role", "http", "raft", "name");
     for node in list(nodes) {
         let role = match (node["leader"] == true, node["voter"] == true) {
             (true, _) => "leader",
@@ -57,7 +59,8 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         };
         let http = text(&node["api_addr"]).trim_start_matches("http://");
         let reachable = if node["reachable"] == true { "yes" } else { text(&node["error"]) };
-        println!("{:<6} {role:<9} {http:<22} {:<22} {reachable}", text(&node["id"]), text(&node["addr"]));
+        let (id, raft, name) = (text(&node["id"]), text(&node["addr"]), name(node));
+        println!("{id:<6} {role:<9} {http:<22} {raft:<22} {name:<width$} {reachable}");
     }
     if let Some(line) = votes(nodes) {
         println!("{line}");

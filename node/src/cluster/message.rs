@@ -114,6 +114,9 @@ pub enum PeerResponse {
         /// Its archive, if it has one. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         archive: Option<String>,
+        /// Its name. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        name: Option<String>,
     },
     /// The request is done once the receiver has applied this entry.
     Index(u64),

@@ -12,6 +12,7 @@
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
+//! | `names` | what the members are called |
 //! | `clocks` | what time it is by the clocks of all voters |
 //! | `report` | how far a node's databases are, for those who describe the whole cluster |
 //! | `outcome` | finds the outcome of a transaction |
@@ -27,6 +28,7 @@ pub mod join;
 pub mod leases;
 pub mod membership;
 mod message;
+pub(crate) mod names;
 pub(crate) mod outcome;
 pub(crate) mod parting;
 pub(crate) mod report;

@@ -53,6 +53,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
+                name: Some(node.config().node_name.clone()),
             });
         }
         PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {

@@ -27,6 +27,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Config {
     pub data_dir: PathBuf,
     pub node_id: u64,
+    pub node_name: String,
     pub http_addr: SocketAddr,
     pub raft_addr: SocketAddr,
     pub http_adv_addr: String,
@@ -115,6 +116,12 @@ impl Config {
         let data_dir = args.data_dir.ok_or(ConfigError::Missing("--data-dir"))?;
         let node_id = args.node_id.ok_or(ConfigError::Missing("--node-id"))?;
         ensure(node_id != 0, "--node-id", "0 is no node id; ids begin at 1")?;
+        let node_name = match args.node_name {
+            Some(name) => check_node_name(&name).map(|()| name)?,
+            None => {
+                host_name().filter(|name| check_node_name(name).is_ok()).unwrap_or(format!("node-{node_id}"))
+            }
+        };
         let http_addr = args.http_addr.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 4001)));
         let raft_addr = args.raft_addr.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 4002)));
         let is_address = |text: &str| {
@@ -185,6 +192,7 @@ impl Config {
         Ok(Config {
             data_dir,
             node_id,
+            node_name,
             http_addr,
             raft_addr,
             http_adv_addr,
@@ -223,6 +231,18 @@ impl Config {
             changes_bytes: mib("--changes-mib", 1..=1 << 30, args.changes_mib, 1024)?,
         })
     }
+}
+
+/// The name of this machine.
+pub(crate) fn host_name() -> Option<String> {
+    Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
+}
+
+/// Fails unless a name needs no quoting anywhere, and can't be taken for an id.
+pub(crate) fn check_node_name(name: &str) -> Result<(), ConfigError> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    let is_valid = is_plain && name.len() <= 253 && !name.bytes().all(|byte| byte.is_ascii_digit());
+    ensure(is_valid, "--node-name", "give up to 253 letters, digits, '.', '_' or '-', and not only digits")
 }
 
 /// The flags for cluster settings, by key.

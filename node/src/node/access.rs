@@ -12,8 +12,19 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
-const OWN: [&str; 9] =
-    ["lock", "identity", "flags", "flags.new", "manifest", "manifest.new", "raft", "restore", "staging"];
+const OWN: [&str; 11] = [
+    "lock",
+    "identity",
+    "flags",
+    "flags.new",
+    "manifest",
+    "manifest.new",
+    "names",
+    "names.new",
+    "raft",
+    "restore",
+    "staging",
+];
 
 /// The access rights can't be set.
 #[derive(Debug, thiserror::Error)]

@@ -11,6 +11,7 @@ pub mod limits;
 pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
+pub(crate) mod names;
 pub(crate) mod settings;
 
 use crate::config::{Config, Limits};
@@ -28,6 +29,7 @@ use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
+use crate::node::names::MemberNames;
 use crate::node::settings::NodeSettings;
 use nix::fcntl::Flock;
 use quire_raft::{Latencies, NodeId, Peer, Raft, RaftStatus};
@@ -68,6 +70,7 @@ pub struct Node {
     parts: Parts,
     /// This node's addresses.
     pub(crate) peer: Peer,
+    pub(crate) names: MemberNames,
     /// Confirmed positions of the leader.
     pub(crate) confirmations: Confirmations,
     /// The claims of apps that run on one node at a time.
@@ -99,7 +102,7 @@ pub struct Node {
 impl Node {
     /// Makes a node of these running parts.
     pub(crate) fn new(parts: Parts) -> Arc<Node> {
-        let Config { raft_adv_addr, http_adv_addr, .. } = &parts.config;
+        let Config { raft_adv_addr, http_adv_addr, data_dir, node_id, node_name, .. } = &parts.config;
         parts.settings.refresh();
         let archive = ArchiveState::new(parts.config.node_id, &parts.config.data_dir);
         archive.reset(parts.settings.get(|shared| shared.archive.clone()));
@@ -107,6 +110,7 @@ impl Node {
         parts.machine.attach(Arc::downgrade(&parts.consensus));
         Arc::new(Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
+            names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
             parts,
             confirmations: Confirmations::default(),
             claims: Claims::default(),

@@ -32,6 +32,7 @@ mod lost_disk;
 mod many;
 mod membership;
 mod monitoring;
+mod names;
 mod outcomes;
 mod paused;
 mod quorum;

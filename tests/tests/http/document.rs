@@ -223,7 +223,10 @@ pub(super) fn about_nodes(scene: &Scene) {
     for (id, node) in nodes {
         assert_eq!(node["id"], json!(id));
         let keys: Vec<_> = node.as_object().unwrap().keys().map(String::as_str).collect();
-        assert_eq!(keys, ["addr", "api_addr", "id", "leader", "reachable", "time", "version", "voter"]);
+        assert_eq!(
+            keys,
+            ["addr", "api_addr", "id", "leader", "name", "reachable", "time", "version", "voter"]
+        );
         assert_eq!(node["leader"], node["api_addr"] == format!("http://{}", scene.leader));
     }
     for query in ["ver=2", "ver=2&nonvoters"] {

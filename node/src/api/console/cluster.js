@@ -144,7 +144,7 @@ export class ClusterView {
     return h(
       'article',
       { class: `card ${reachable ? '' : 'gone'} ${leader ? 'leads' : ''}`, 'aria-label': `Node ${id}` },
-      h('header', {}, h('h2', {}, `Node ${id}`), h('span', { class: `tag ${leader ? 'accent' : ''}` }, role)),
+      h('header', {}, h('h2', {}, `Node ${id}`, member.name ? ` · ${member.name}` : ''), h('span', { class: `tag ${leader ? 'accent' : ''}` }, role)),
       h('p', { class: 'state' }, dot(reachable ? (behind ? 'busy' : 'good') : 'bad'), state),
       !!member.error && h('p', { class: 'faint' }, member.error),
       !!member.details_error && h('p', { class: 'faint' }, `This node ${member.details_error}.`),

@@ -57,6 +57,7 @@ const BEHIND = 5000;
 /**
  * @typedef {object} Member as `/nodes` has it
  * @property {string} id
+ * @property {string | null} [name]
  * @property {string} api_addr
  * @property {string} addr
  * @property {boolean} voter

@@ -90,9 +90,9 @@ pub struct ShellArgs {
 /// Flags of `quire remove`.
 #[derive(Clone, Debug, Args)]
 pub struct RemoveArgs {
-    /// The member's id.
-    #[arg(value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
-    pub node_id: u64,
+    /// The member's id or name.
+    #[arg(value_name = "NODE")]
+    pub node: String,
     #[command(flatten)]
     pub client: ClientArgs,
 }
@@ -100,9 +100,9 @@ pub struct RemoveArgs {
 /// Flags of `quire leader`.
 #[derive(Clone, Debug, Args)]
 pub struct LeaderArgs {
-    /// Transfer the lead to this node, a voter.
-    #[arg(long, value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
-    pub to: Option<u64>,
+    /// Transfer the lead to the voter with this id or name.
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
     /// Transfer the lead to the voter that can best take it.
     #[arg(long, conflicts_with = "to")]
     pub step_down: bool,

@@ -32,6 +32,9 @@ pub struct NodeArgs {
     /// 1, or a random number if it joins].
     #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
     pub node_id: Option<u64>,
+    /// The node's name. A new node replaces the member of its name, if that doesn't answer [default: the host's].
+    #[arg(long, env = "QUIRE_NODE_NAME", value_name = "NAME")]
+    pub node_name: Option<String>,
     /// Listen for HTTP here [default: 127.0.0.1:4001].
     #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = listening)]
     #[serde(deserialize_with = "deserialize_listening")]
@@ -193,7 +196,7 @@ impl NodeArgs {
             part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
-            restore_from changes_mib catch_up_ms
+            restore_from changes_mib catch_up_ms node_name
         }
     }
 }
