@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, ask_address, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::settings;
+use super::{replacement, settings};
 use crate::core::command::Command;
 use crate::node::Node;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -15,8 +15,8 @@ use tracing::{debug, info, warn};
 
 /// How long a removal waits for the remaining voters to store an entry.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member's old address has to be silent before it moves.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member has to be silent before it moves or is replaced.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader checks for a joint configuration.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,6 +27,7 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     check_newcomer(node, id, &peer).await?;
     let no_first_setting = node.settings().first_entry.read().await;
     settings::check_joining(node, &peer).await?;
+    replacement::remove_predecessor(node, id, &peer, voter).await?;
     raft.add_learner(id, peer.clone(), node.config().catch_up).await?;
     drop(no_first_setting);
     if voter && !raft.status().voters.contains(&id) {
@@ -72,7 +73,7 @@ fn check_lost(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftEr
         "node id {id} {what}, but comes with an empty data directory: what it promised under that id is lost with its \
          disk, and a node without the log must not vote. If the directory still exists, start the node with that one. \
          Else remove the old node (`quire remove {id}`), and start the new one with a --node-id that was never used, \
-         and an empty data directory"
+         and an empty data directory. Without --node-id, a node that joins does both by itself"
     )))
 }
 
@@ -185,7 +186,7 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
 
 /// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
 /// as one with a full or stalled disk may still answer.
-async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
+pub(crate) async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
     if !node.raft_status().voters.contains(&id) {
         return Ok(());
     }

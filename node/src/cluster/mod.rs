@@ -12,6 +12,7 @@
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
+//! | `replacement` | on the leader: a node with a new disk takes the place of its old member |
 //! | `names` | what the members are called |
 //! | `clocks` | what time it is by the clocks of all voters |
 //! | `report` | how far a node's databases are, for those who describe the whole cluster |
@@ -31,6 +32,7 @@ mod message;
 pub(crate) mod names;
 pub(crate) mod outcome;
 pub(crate) mod parting;
+mod replacement;
 pub(crate) mod report;
 pub mod serve;
 pub(crate) mod settings;

@@ -2,7 +2,6 @@
 
 use super::client::ask;
 use super::message::{PeerRequest, PeerResponse};
-use crate::config::check_node_name;
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_raft::NodeId;
@@ -11,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::{debug, info};
+use tracing::debug;
 
 /// How often a member is asked until it has answered.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,7 +20,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the names up to date, for as long as the node runs.
 pub(crate) async fn learn(node: Arc<Node>) {
-    let (mut answered, mut is_stored) = (BTreeSet::new(), true);
+    let (mut answered, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
     for poll in 0_u64.. {
         if poll.is_multiple_of(REFRESH_POLLS) {
             answered.clear();
@@ -32,17 +31,15 @@ pub(crate) async fn learn(node: Arc<Node>) {
         for (id, answer) in join_all(due.map(hello)).await {
             let PeerResponse::Hello { name, .. } = answer else { continue };
             answered.insert(id);
-            if let Some(name) = name.filter(|name| check_node_name(name).is_ok())
-                && node.names.set(id, name.clone())
-            {
-                info!(node = id, name, "member");
-                is_stored = false;
+            if let Some(name) = name {
+                node.names.set(id, &name);
             }
         }
-        if !is_stored {
+        let names = node.names.of(|id| members.contains_key(&id));
+        if names != stored {
             let ours = node.clone();
-            match spawn_blocking(move || ours.names.store(|id| members.contains_key(&id))).await {
-                Ok(Ok(())) => is_stored = true,
+            match spawn_blocking(move || ours.names.store(&names).map(|()| names)).await {
+                Ok(Ok(names)) => stored = names,
                 failed => debug!("the members' names are not stored: {failed:?}"),
             }
         }

@@ -3,6 +3,7 @@
 //! `DIR/names` has them as a JSON object by id, so that a node still knows the name of a member that is down after a
 //! restart. It is a cache: if it can't be read, the names are learned again.
 
+use crate::config::check_node_name;
 use crate::core::files::replace_file;
 use crate::core::lock::lock;
 use quire_raft::NodeId;
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tracing::info;
 
 #[derive(Debug)]
 pub(crate) struct MemberNames {
@@ -34,15 +36,24 @@ impl MemberNames {
         members.into_iter().filter(|id| self.get(*id).as_deref() == Some(name)).collect()
     }
 
-    /// Returns whether that is news.
-    pub(crate) fn set(&self, id: NodeId, name: String) -> bool {
-        lock(&self.others).insert(id, name.clone()) != Some(name)
+    /// Takes the name that another node has given itself, if it is valid.
+    pub(crate) fn set(&self, id: NodeId, name: &str) {
+        if check_node_name(name).is_ok()
+            && lock(&self.others).insert(id, name.into()).as_deref() != Some(name)
+        {
+            info!(node = id, name, "met a node");
+        }
     }
 
-    /// Stores the names of the nodes that are still members. Blocks.
-    pub(crate) fn store(&self, is_member: impl Fn(NodeId) -> bool) -> io::Result<()> {
+    /// The known names of these nodes, without this one's.
+    pub(crate) fn of(&self, is_member: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, String> {
         let mut others = lock(&self.others).clone();
         others.retain(|id, _| is_member(*id));
-        replace_file(&self.path, &serde_json::to_vec(&others)?)
+        others
+    }
+
+    /// Blocks.
+    pub(crate) fn store(&self, names: &BTreeMap<NodeId, String>) -> io::Result<()> {
+        replace_file(&self.path, &serde_json::to_vec(names)?)
     }
 }

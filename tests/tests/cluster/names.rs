@@ -1,6 +1,7 @@
 //! Nodes have names, and a node with an empty disk replaces the member that it was.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::archive_history::write;
 use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::http::get;
@@ -36,4 +37,42 @@ fn commands_take_names_also_of_members_that_are_down() {
     quire_json(&["remove", "b", "--http-addr", http]);
     test.wait_voters(&[1, 3, 4]);
     assert_eq!(quire_json(&["leader", "--to", "a", "--http-addr", http])["name"], "a");
+}
+
+fn add(test: &mut TestCluster, name: &str) -> u64 {
+    let id = test.cluster.add().unwrap();
+    test.node_mut(id).set_flags(&["--node-name", name]);
+    id
+}
+
+#[test]
+fn a_new_node_replaces_the_dead_member_of_its_name_or_address() {
+    let mut test = start(&["a", "b", "c"]);
+    write(&test, "main", 1);
+    test.cluster.forget(3).unwrap();
+    let same_name = add(&mut test, "c");
+    test.start_node(same_name);
+    test.wait_voters(&[1, 2, same_name]);
+
+    let address = test.node(2).raft.clone();
+    test.cluster.forget(2).unwrap();
+    let same_address = add(&mut test, "d");
+    test.node_mut(same_address).raft = address;
+    test.start_node(same_address);
+    test.wait_voters(&[1, same_name, same_address]);
+    assert_eq!(test.node(1).store()["nodes"].as_array().unwrap().len(), 3);
+    test.assert_identical("main", &["SELECT * FROM t"]);
+}
+
+#[test]
+fn no_member_is_replaced_that_answers_or_shares_its_name() {
+    let mut test = start(&["a", "b", "c"]);
+    let twin = add(&mut test, "c");
+    test.start_node(twin);
+    test.wait_voters(&[1, 2, 3, twin]);
+    // The leader knows the name from the join.
+    test.cluster.forget(3).unwrap();
+    let third = add(&mut test, "c");
+    test.start_node(third);
+    test.wait_voters(&[1, 2, 3, twin, third]);
 }

@@ -1,0 +1,51 @@
+//! On the leader: a node that has lost its disk joins under a new id, and replaces the member that it was.
+//!
+//! That member is the one at the same Raft address, or else the only one with the same name. It must not answer, and
+//! the other voters must be a quorum without it. So a wrong guess loses no commit: the member is told that it was
+//! removed when it returns.
+
+use super::client::{ask, ask_address};
+use super::membership::{PROBE_TIMEOUT, check_quorum_without};
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use quire_raft::{NodeId, Peer, RaftError};
+use std::sync::Arc;
+use tracing::warn;
+
+/// Removes the member that a joining node replaces, if there is one. After an error the node asks again.
+pub(super) async fn remove_predecessor(
+    node: &Arc<Node>,
+    id: NodeId,
+    peer: &Peer,
+    votes: bool,
+) -> Result<(), RaftError> {
+    let status = node.raft_status();
+    if status.leader != Some(node.id()) || status.peers.contains_key(&id) {
+        return Ok(());
+    }
+    let name = match ask_address(node, &peer.raft_addr, &PeerRequest::Hello, PROBE_TIMEOUT).await {
+        Ok(PeerResponse::Hello { node_id, name, .. }) if node_id == id => name,
+        other => {
+            return Err(RaftError::TimedOut(format!("asking node {id} at {}: {other:?}", peer.raft_addr)));
+        }
+    };
+    if let Some(name) = &name {
+        node.names.set(id, name);
+    }
+    let at_address =
+        status.peers.iter().find(|(_, member)| member.raft_addr == peer.raft_addr).map(|(old, _)| *old);
+    let named = name.iter().flat_map(|name| node.names.find(name, status.peers.keys().copied()));
+    let only_named = <[NodeId; 1]>::try_from(named.collect::<Vec<_>>()).ok().map(|[old]| old);
+    let Some(old) = at_address.or(only_named) else { return Ok(()) };
+    if old == node.id()
+        || !votes && status.voters.contains(&old)
+        || matches!(ask(node, old, &PeerRequest::Hello, PROBE_TIMEOUT).await, PeerResponse::Hello { .. })
+    {
+        return Ok(());
+    }
+    let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
+    check_quorum_without(node, old).await.map_err(retry)?;
+    node.raft().remove(old).await?;
+    warn!(node = old, by = id, name, "replaced a member that doesn't answer");
+    Ok(())
+}
