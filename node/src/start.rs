@@ -268,6 +268,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(close_idle(node.clone()));
     tokio::spawn(disk::watch(node.clone()));
     tokio::spawn(members::sample_log(node.clone()));
+    tokio::spawn(members::remove_dead(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));
     tokio::spawn(settings::follow(node.clone()));
     tokio::spawn(archive_task::run(node.clone()));

@@ -254,6 +254,7 @@ fn shared_flags(args: &NodeArgs) -> SettingValues {
         (!args.changes.is_empty()).then(|| args.changes.join(",")),
         args.lease_timeout_ms.map(|ms| ms.to_string()),
         args.max_transaction_mib.map(|mib| mib.to_string()),
+        args.remove_dead_after_s.map(|seconds| seconds.to_string()),
     ];
     KEYS.into_iter().zip(values).filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

@@ -8,13 +8,14 @@ use std::time::Duration;
 use url::Url;
 
 /// The keys.
-pub const KEYS: [&str; 6] = [
+pub const KEYS: [&str; 7] = [
     "archive",
     "archive-interval",
     "archive-keep-days",
     "changes",
     "lease-timeout-ms",
     "max-transaction-mib",
+    "remove-dead-after-s",
 ];
 
 /// The forms of an archive's URL.
@@ -37,6 +38,8 @@ pub struct SharedSettings {
     pub lease_timeout: Option<Duration>,
     /// The largest transaction, in bytes of pages.
     pub max_transaction: Option<u64>,
+    /// How long a member may be silent before the leader removes it; by default, for ever.
+    pub remove_dead_after: Option<Duration>,
 }
 
 impl SharedSettings {
@@ -78,6 +81,10 @@ impl SharedSettings {
             "max-transaction-mib" => {
                 let mib = number("--max-transaction-mib", 0..=u64::MAX)?;
                 self.max_transaction = (mib > 0).then(|| mib.saturating_mul(1 << 20));
+            }
+            "remove-dead-after-s" => {
+                let seconds = number("--remove-dead-after-s", 10..=u32::MAX.into())?;
+                self.remove_dead_after = Some(Duration::from_secs(seconds));
             }
             _ => check_key(key)?,
         }
@@ -131,7 +138,7 @@ mod tests {
 
     #[test]
     fn every_key_has_an_effect_and_refuses_bad_values() {
-        let values = ["file:///a", "5", "30", "app,*", "100", "1"];
+        let values = ["file:///a", "5", "30", "app,*", "100", "1", "3600"];
         for (key, value) in KEYS.into_iter().zip(values) {
             let mut settings = SharedSettings::default();
             let why = settings.set(key, "no value").unwrap_err().to_string();

@@ -1,14 +1,19 @@
-//! On the leader: monitors how far the other members are behind.
+//! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is set to.
 
+use crate::cluster::membership::check_quorum_without;
 use crate::core::lock::lock;
 use crate::node::Node;
 use crate::node::log_times::LogTimes;
-use quire_raft::ServerState;
+use quire_raft::{NodeId, RaftError, ServerState};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use tracing::{debug, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// With fewer, no voter may fail either way, and a dead one might still come back.
+const MIN_VOTERS: usize = 3;
 
 /// Samples the log's progress, for as long as the node runs.
 pub(crate) async fn sample_log(node: Arc<Node>) {
@@ -22,4 +27,39 @@ pub(crate) async fn sample_log(node: Arc<Node>) {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. It counts polls,
+/// so that a pause of this process is nobody's silence.
+pub(crate) async fn remove_dead(node: Arc<Node>) {
+    let mut silent = BTreeMap::<NodeId, Duration>::new();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let limit = node.settings().get(|shared| shared.remove_dead_after);
+        let Some(limit) = limit.filter(|_| node.leadership().leading().is_ok()) else {
+            silent.clear();
+            continue;
+        };
+        let status = node.raft_status();
+        let now = status.replication.keys().filter(|id| !node.raft().answers(**id));
+        silent = now
+            .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
+            .collect();
+        let may_go = |id| status.voters.len() > MIN_VOTERS || !status.voters.contains(id);
+        if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && may_go(*id)) {
+            match remove(&node, id).await {
+                Ok(()) => warn!(
+                    node = id,
+                    name = node.names.get(id),
+                    "removed a member that was silent for {limit:?}"
+                ),
+                Err(why) => debug!(node = id, "not removed yet: {why}"),
+            }
+        }
+    }
+}
+
+async fn remove(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    check_quorum_without(node, id).await?;
+    node.raft().remove(id).await
 }

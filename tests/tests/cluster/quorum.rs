@@ -4,7 +4,7 @@
 use crate::archive_history::write;
 use nix::sys::signal::Signal;
 use quire_tests::admin::{quire_fails, quire_json};
-use quire_tests::cluster::{Members as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::feed::Lines;
 use serde_json::{Value, json};
 use std::process::Command;
@@ -82,4 +82,24 @@ fn a_node_without_a_leader_ends_its_feeds() {
     });
     assert!(error.as_str().unwrap().contains("no leader"), "{error}");
     assert_eq!(lines.next_text().unwrap(), None);
+}
+
+#[test]
+fn dead_members_are_removed_until_three_voters_remain() {
+    let mut test = TestCluster::start(4, &[]);
+    let replica = test.cluster.add().unwrap();
+    test.node_mut(replica).set_flags(&["--non-voter"]);
+    test.start_node(replica);
+    let members = |test: &TestCluster| test.node(1).store()["nodes"].as_array().map(Vec::len);
+    test.wait("the read replica to join", || {
+        members(&test) == Some(5) && test.node(replica).leader().is_some()
+    });
+    quire_json(&["config", "set", "remove-dead-after-s", "10", "--http-addr", &test.node(1).http]);
+    test.cluster.forget(4).unwrap();
+    test.wait_voters(&[1, 2, 3]);
+    // The voter has been dead for longer, and has the lower id.
+    test.cluster.forget(3).unwrap();
+    test.cluster.forget(replica).unwrap();
+    test.wait("the read replica to be removed", || members(&test) == Some(3));
+    assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3]);
 }

@@ -63,6 +63,9 @@ pub struct NodeArgs {
     /// flag.
     #[arg(long, env = "QUIRE_NON_VOTER")]
     pub non_voter: bool,
+    /// Remove members that have been silent for this long, as long as three voters remain [default: never].
+    #[arg(long, env = "QUIRE_REMOVE_DEAD_AFTER_S", value_name = "S")]
+    pub remove_dead_after_s: Option<u32>,
     /// The cluster's key: 32 random bytes, the same on all nodes, mode 0600 [default: DIR/cluster.key].
     #[arg(long, env = "QUIRE_CLUSTER_KEY", value_name = "FILE")]
     pub cluster_key: Option<PathBuf>,
@@ -196,7 +199,7 @@ impl NodeArgs {
             part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
-            restore_from changes_mib catch_up_ms node_name
+            restore_from changes_mib catch_up_ms node_name remove_dead_after_s
         }
     }
 }
