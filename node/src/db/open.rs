@@ -192,9 +192,12 @@ impl Database {
             scrub,
         };
         if let Some(incoming) = incoming {
+            // A snapshot may bring the state that the file has already.
+            let is_redundant = incoming.pages().len() == 0
+                && incoming.hashes.checksum() == state.applied.hashes().checksum();
             if has_state {
                 state.applied.take_over(&incoming);
-            } else if durable.position.index == incoming.target.position.index {
+            } else if durable.position.index == incoming.target.position.index && !is_redundant {
                 state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
             }
         }

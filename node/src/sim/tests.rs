@@ -262,6 +262,12 @@ fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
     assert_eq!(tell(10046, Some(22), false).failure, None);
 }
 
+/// A node was killed as it got a state without any differing page, and fenced its replica at the next start.
+#[test]
+fn an_interrupted_transfer_of_nothing_needs_no_repair() {
+    assert_eq!(tell(33772, None, false).failure, None);
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {
