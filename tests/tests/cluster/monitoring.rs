@@ -30,3 +30,26 @@ fn the_lag_of_a_dead_member_grows_until_it_is_back() {
         test.wait("no lag", || all() == [1.0, 0.0, 0.0].map(Some));
     }
 }
+
+#[test]
+fn each_alert_has_its_metrics_and_a_runbook() {
+    let test = TestCluster::start(2, &[]);
+    write(&test, "main", 1);
+    let metrics = get(&test.node(1).http, "/metrics").body;
+    let read = |name| std::fs::read_to_string(quire_tests::package_file(name)).unwrap();
+    let (rules, runbook) = (read("../packaging/helm/quire/alerts.yaml"), read("../docs/alerts.md"));
+    let alerts: Vec<_> = rules.split("- alert: ").skip(1).collect();
+    assert_eq!(alerts.len(), runbook.matches("\n## ").count());
+    for rule in alerts {
+        let name = rule.lines().next().unwrap();
+        assert!(runbook.contains(&format!("\n## {name}\n")), "{name}");
+        assert!(rule.contains(&format!("runbook_url: docs/alerts.md#{}\n", name.to_lowercase())), "{name}");
+        let words = rule.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        for used in words.filter(|word| word.starts_with("quire_")) {
+            assert!(
+                metrics.lines().any(|line| line.split([' ', '{']).next() == Some(used)),
+                "{name}: {used}"
+            );
+        }
+    }
+}

@@ -1,0 +1,222 @@
+# For `promtool test rules`: each alert fires for its fault, and not for a brief one or a healthy cluster beside it.
+rule_files: [quire/alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'quire_build_info{job="quire",instance="a"}', values: 1 1 stale}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireNoMetrics}
+      - eval_time: 15m
+        alertname: QuireNoMetrics
+        exp_alerts:
+          - exp_labels: {severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: No Quire node is being scraped.
+              runbook_url: docs/alerts.md#quirenometrics
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_has_leader{job="quire",instance="a"}', values: 0x30}
+      - {series: 'quire_raft_has_leader{job="other",instance="b"}', values: 0x30}
+      - {series: 'quire_raft_has_leader{job="other",instance="c"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireNoLeader}
+      - eval_time: 15m
+        alertname: QuireNoLeader
+        exp_alerts:
+          - exp_labels: {job: quire, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: quire has no leader, so writes fail.
+              runbook_url: docs/alerts.md#quirenoleader
+  - interval: 1m
+    input_series:
+      - {series: 'quire_disk_stalled{job="quire",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireDiskStalled}
+      - eval_time: 15m
+        alertname: QuireDiskStalled
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: The disk of a is stalled.
+              runbook_url: docs/alerts.md#quirediskstalled
+  - interval: 1m
+    input_series:
+      - {series: 'quire_disk_full{job="quire",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireDiskFull}
+      - eval_time: 15m
+        alertname: QuireDiskFull
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: The disk of a is full.
+              runbook_url: docs/alerts.md#quirediskfull
+  - interval: 1m
+    input_series:
+      - {series: 'quire_db_fenced{job="quire",instance="a",db="app"}', values: 1x30}
+      - {series: 'quire_db_fenced{job="quire",instance="a",db="repaired"}', values: 0x12 1x2 0x15}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireReplicaFenced}
+      - eval_time: 15m
+        alertname: QuireReplicaFenced
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, db: app, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: a does not serve app.
+              runbook_url: docs/alerts.md#quirereplicafenced
+  - interval: 1m
+    input_series:
+      - {series: 'quire_archive_failing{job="quire",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireArchiveFailing}
+      - eval_time: 15m
+        alertname: QuireArchiveFailing
+        exp_alerts:
+          - exp_labels: {job: quire, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: The archive of quire lacks commits.
+              runbook_url: docs/alerts.md#quirearchivefailing
+  - interval: 1m
+    input_series:
+      - {series: 'quire_archive_gaps_total{job="quire",instance="a"}', values: 0x5 1x25}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireArchiveGap}
+      - eval_time: 15m
+        alertname: QuireArchiveGap
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The archive of quire has a new gap.
+              runbook_url: docs/alerts.md#quirearchivegap
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_member_up{job="quire",instance="a",follower="2"}', values: 0x30}
+      - {series: 'quire_raft_member_up{job="quire",instance="a",follower="3"}', values: 1x12 0x2 1x15}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireMemberDown}
+      - eval_time: 15m
+        alertname: QuireMemberDown
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, follower: "2", severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: Node 2 of quire does not answer.
+              runbook_url: docs/alerts.md#quirememberdown
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_replication_lag_seconds{job="quire",instance="a",follower="2"}', values: 60x30}
+      - {series: 'quire_raft_replication_lag_seconds{job="quire",instance="a",follower="3"}', values: 60x30}
+      - {series: 'quire_raft_member_up{job="quire",instance="a",follower="2"}', values: 1x30}
+      - {series: 'quire_raft_member_up{job="quire",instance="a",follower="3"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireReplicationLag}
+      - eval_time: 15m
+        alertname: QuireReplicationLag
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, follower: "2", severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: Node 2 of quire is more than 30 s behind.
+              runbook_url: docs/alerts.md#quirereplicationlag
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_membership_changing{job="quire",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireMembershipChangeStuck}
+      - eval_time: 15m
+        alertname: QuireMembershipChangeStuck
+        exp_alerts:
+          - exp_labels: {job: quire, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: A membership change of quire is unfinished.
+              runbook_url: docs/alerts.md#quiremembershipchangestuck
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_term{job="quire",instance="a"}', values: 1+1x30}
+      - {series: 'quire_raft_term{job="other",instance="b"}', values: 7x10 9x20}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireFrequentElections}
+      - eval_time: 15m
+        alertname: QuireFrequentElections
+        exp_alerts:
+          - exp_labels: {job: quire, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: quire keeps electing leaders.
+              runbook_url: docs/alerts.md#quirefrequentelections
+  - interval: 1m
+    input_series:
+      - {series: 'quire_fences_total{job="quire",instance="a"}', values: 0+1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireRepeatedRepairs}
+      - eval_time: 15m
+        alertname: QuireRepeatedRepairs
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: a keeps repairing its replicas.
+              runbook_url: docs/alerts.md#quirerepeatedrepairs
+  - interval: 1m
+    input_series:
+      - {series: 'quire_raft_log_sync_seconds_bucket{job="quire",instance="a",le="0.25"}', values: 0+0x30}
+      - {series: 'quire_raft_log_sync_seconds_bucket{job="quire",instance="a",le="5"}', values: 0+60x30}
+      - {series: 'quire_raft_log_sync_seconds_bucket{job="quire",instance="a",le="+Inf"}', values: 0+60x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireSlowFsync}
+      - eval_time: 15m
+        alertname: QuireSlowFsync
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: Syncs on a take more than 250 ms.
+              runbook_url: docs/alerts.md#quireslowfsync
+  - interval: 1m
+    input_series:
+      - {series: 'quire_commit_seconds_bucket{job="quire",instance="a",le="1"}', values: 0+0x30}
+      - {series: 'quire_commit_seconds_bucket{job="quire",instance="a",le="5"}', values: 0+60x30}
+      - {series: 'quire_commit_seconds_bucket{job="quire",instance="a",le="+Inf"}', values: 0+60x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireSlowCommits}
+      - eval_time: 15m
+        alertname: QuireSlowCommits
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: Commits on a take more than a second.
+              runbook_url: docs/alerts.md#quireslowcommits
+  - interval: 1m
+    input_series:
+      - {series: 'quire_db_waiting_writers{job="quire",instance="a",db="app"}', values: 3x30}
+      - {series: 'quire_db_waiting_writers{job="quire",instance="a",db="busy"}', values: 3x30}
+      - {series: 'quire_db_index{job="quire",instance="a",db="app"}', values: 9x30}
+      - {series: 'quire_db_index{job="quire",instance="a",db="busy"}', values: 9+100x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireWritersBlocked}
+      - eval_time: 15m
+        alertname: QuireWritersBlocked
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, db: app, severity: critical, owner: application}
+            exp_annotations:
+              summary: An open transaction blocks all writers of app.
+              runbook_url: docs/alerts.md#quirewritersblocked
+  - interval: 1m
+    input_series:
+      - {series: 'quire_db_lagging{job="quire",instance="a",db="app"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireAppStopped}
+      - eval_time: 15m
+        alertname: QuireAppStopped
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, db: app, severity: warning, owner: application}
+            exp_annotations:
+              summary: A stopped app keeps app on a stale.
+              runbook_url: docs/alerts.md#quireappstopped
+  - interval: 1m
+    input_series:
+      - {series: 'quire_db_kept_files{job="quire",instance="a",db="app"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireFileKeptAside}
+      - eval_time: 15m
+        alertname: QuireFileKeptAside
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, db: app, severity: warning, owner: application}
+            exp_annotations:
+              summary: a has kept a different copy of app.
+              runbook_url: docs/alerts.md#quirefilekeptaside

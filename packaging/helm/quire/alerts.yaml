@@ -1,0 +1,120 @@
+# Prometheus alert rules for Quire. docs/alerts.md says what to do for each.
+groups:
+  - name: quire
+    rules:
+      - alert: QuireNoMetrics
+        expr: absent(quire_build_info)
+        for: 5m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "No Quire node is being scraped."
+          runbook_url: docs/alerts.md#quirenometrics
+      - alert: QuireNoLeader
+        expr: max by (namespace, job) (quire_raft_has_leader) == 0
+        for: 1m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.job }} has no leader, so writes fail."
+          runbook_url: docs/alerts.md#quirenoleader
+      - alert: QuireDiskStalled
+        expr: quire_disk_stalled == 1
+        for: 1m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is stalled."
+          runbook_url: docs/alerts.md#quirediskstalled
+      - alert: QuireDiskFull
+        expr: quire_disk_full == 1
+        for: 1m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full."
+          runbook_url: docs/alerts.md#quirediskfull
+      - alert: QuireReplicaFenced
+        expr: quire_db_fenced == 1
+        for: 5m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.instance }} does not serve {{ $labels.db }}."
+          runbook_url: docs/alerts.md#quirereplicafenced
+      - alert: QuireArchiveFailing
+        expr: max by (namespace, job) (quire_archive_failing) == 1
+        for: 5m
+        labels: {severity: critical, owner: infrastructure}
+        annotations:
+          summary: "The archive of {{ $labels.job }} lacks commits."
+          runbook_url: docs/alerts.md#quirearchivefailing
+      - alert: QuireArchiveGap
+        expr: increase(quire_archive_gaps_total[1h]) > 0
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "The archive of {{ $labels.job }} has a new gap."
+          runbook_url: docs/alerts.md#quirearchivegap
+      - alert: QuireMemberDown
+        expr: quire_raft_member_up == 0
+        for: 5m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "Node {{ $labels.follower }} of {{ $labels.job }} does not answer."
+          runbook_url: docs/alerts.md#quirememberdown
+      - alert: QuireReplicationLag
+        expr: quire_raft_replication_lag_seconds > 30 and quire_raft_member_up == 1
+        for: 5m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "Node {{ $labels.follower }} of {{ $labels.job }} is more than 30 s behind."
+          runbook_url: docs/alerts.md#quirereplicationlag
+      - alert: QuireMembershipChangeStuck
+        expr: max by (namespace, job) (quire_raft_membership_changing) == 1
+        for: 5m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "A membership change of {{ $labels.job }} is unfinished."
+          runbook_url: docs/alerts.md#quiremembershipchangestuck
+      - alert: QuireFrequentElections
+        expr: max by (namespace, job) (increase(quire_raft_term[15m])) > 5
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.job }} keeps electing leaders."
+          runbook_url: docs/alerts.md#quirefrequentelections
+      - alert: QuireRepeatedRepairs
+        expr: increase(quire_fences_total[1h]) > 2
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.instance }} keeps repairing its replicas."
+          runbook_url: docs/alerts.md#quirerepeatedrepairs
+      - alert: QuireSlowFsync
+        expr: histogram_quantile(0.99, rate(quire_raft_log_sync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "Syncs on {{ $labels.instance }} take more than 250 ms."
+          runbook_url: docs/alerts.md#quireslowfsync
+      - alert: QuireSlowCommits
+        expr: histogram_quantile(0.99, rate(quire_commit_seconds_bucket[5m])) > 1
+        for: 10m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "Commits on {{ $labels.instance }} take more than a second."
+          runbook_url: docs/alerts.md#quireslowcommits
+      - alert: QuireWritersBlocked
+        expr: min_over_time(quire_db_waiting_writers[2m]) > 0 and changes(quire_db_index[2m]) == 0
+        for: 1m
+        labels: {severity: critical, owner: application}
+        annotations:
+          summary: "An open transaction blocks all writers of {{ $labels.db }}."
+          runbook_url: docs/alerts.md#quirewritersblocked
+      - alert: QuireAppStopped
+        expr: quire_db_lagging == 1
+        for: 1m
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "A stopped app keeps {{ $labels.db }} on {{ $labels.instance }} stale."
+          runbook_url: docs/alerts.md#quireappstopped
+      - alert: QuireFileKeptAside
+        expr: quire_db_kept_files > 0
+        for: 5m
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "{{ $labels.instance }} has kept a different copy of {{ $labels.db }}."
+          runbook_url: docs/alerts.md#quirefilekeptaside
