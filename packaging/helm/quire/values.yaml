@@ -1,0 +1,60 @@
+# docs/kubernetes.md explains these.
+
+# Pods, and so voters. Three tolerate one failure, five tolerate two.
+replicas: 3
+
+# The image that packaging/container/Containerfile builds, in your registry.
+image:
+  repository: quire
+  # By default the chart's appVersion.
+  tag: ""
+imagePullSecrets: []
+
+# The app that runs in each pod, under `quire run`. Without an image, the pods are plain nodes.
+app:
+  image: ""
+  command: []
+  # The paths at which the app opens its databases. Their directories must be writable.
+  databases: []
+  # The app's port, for the service.
+  port: null
+
+# URL of the archive, such as s3://bucket/prefix. Without one, nothing survives the loss of all volumes.
+archive: ""
+
+# For the app and the node: the archive's credentials, and any variable that `quire node --help` names.
+env: []
+envFrom: []
+
+# A Secret with cluster.key (32 random bytes), users.json, and admin (NAME:PASSWORD). By default the chart makes one.
+existingSecret: ""
+
+storage:
+  size: 10Gi
+  className: ""
+volumes: []
+volumeMounts: []
+
+resources: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 990
+  runAsGroup: 990
+  fsGroup: 990
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+
+# No two pods share a value of this node label. Empty: they may, as on a laptop.
+antiAffinityKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+
+monitoring:
+  # A ServiceMonitor and a PrometheusRule; needs the Prometheus operator.
+  enabled: false
+  labels: {}
+  # Put before each alert's runbook_url, which is docs/alerts.md#NAME.
+  docsUrl: ""
