@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/lock          one process at a time
 //! DIR/identity      which node of which cluster this directory belongs to
-//! DIR/cluster.key   unless --cluster-key names another file
+//! DIR/cluster.key   unless --cluster-key names another file, and the key was never rotated
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
 //! DIR/names         the other members' names
@@ -40,7 +40,7 @@ use crate::node::access::{Access, AccessError};
 use crate::node::identity::Identity;
 use crate::node::machine::{Machine, MachineError};
 use crate::node::settings::NodeSettings;
-use crate::node::{Node, Parts};
+use crate::node::{Node, Parts, key};
 use crate::sql::service::Service;
 use nix::fcntl::{Flock, FlockArg};
 use quire_raft::{ClusterKey, KeyError, NodeId, Peer, Raft, RaftConfig, ServerState, StartError};
@@ -205,8 +205,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     Access::close(&dir)?;
     let _lock = lock(&dir.join("lock"))?;
     let key = cluster_key(&config)?;
-    let cluster_id = key.cluster_id();
-    identity(&dir.join("identity"), Identity { cluster: cluster_id, node: config.node_id })?;
+    identity(&dir.join("identity"), Identity { cluster: key.cluster_id(), node: config.node_id })?;
     quire_raft::refuse_diverged(&dir.join("raft"))?;
     sql::register()?;
 
@@ -236,7 +235,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
         let _ = context.fed.set(Fed::new(changes));
     }
     let handler = Arc::new(PeerHandler::default());
-    let raft = Raft::start(raft_config(&config, key), machine.clone(), handler.clone()).await?;
+    let raft = Raft::start(raft_config(&config, key.clone()), machine.clone(), handler.clone()).await?;
     context.leadership.attach(raft.watch());
     let _ = context.flushed.set(raft.flushed());
 
@@ -245,7 +244,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     let node = Node::new(Parts {
         config,
         access,
-        cluster_id,
+        key: key.into(),
         context,
         registry,
         machine,
@@ -464,14 +463,22 @@ pub(crate) fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
 
 /// The key: from the file named, from the directory, or from an invitation; made anew only where a new cluster of one starts.
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
-    let key = find_key(config)?;
-    if config.invited.as_ref().is_some_and(|invited| *invited != key) {
+    let key = key::newest(&config.data_dir, find_key(config)?);
+    if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
         let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join("cluster.key"));
         let reason =
             "this is the key of another cluster than the invitation's; use an empty data directory".into();
         return Err(NodeError::Identity { path, reason });
     }
-    Ok(key)
+    // A node that was refused for an outdated invitation has stored that one's key.
+    match &config.invited {
+        Some(invited) if invited.generation() > key.generation() => {
+            let path = config.data_dir.join(key::KEY_FILE);
+            let stored = crate::core::files::replace_file(&path, &invited.encode());
+            stored.map(|()| invited.clone()).map_err(|error| NodeError::Io { path, error })
+        }
+        _ => Ok(key),
+    }
 }
 
 fn find_key(config: &Config) -> Result<ClusterKey, NodeError> {

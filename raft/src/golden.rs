@@ -122,6 +122,9 @@ fn golden_membership_and_key() {
     // What a node takes from the key is what any other node takes from it.
     let key = ClusterKey::from_bytes([0x5a; 32]);
     golden("cluster-key-1", &[&key.cluster_id()[..], &key.ca_seed(), &key.reset_key(2)].concat());
+    let rotating =
+        key.rotated(crate::KeySecret { generation: 7, bytes: [0xa5; 32] }, crate::KeyPhase::Use).unwrap();
+    assert_eq!(ClusterKey::decode(&golden("cluster-key-2", &rotating.encode())), Some(rotating));
 }
 
 fn framed(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {

@@ -4,7 +4,18 @@
 //! with HKDF-SHA256 (salt `quire cluster key v1`): the CA key with which every node issues its own certificate
 //! (info `ca ed25519 seed`), the cluster id that is written into every file (info `cluster id`), and the key of QUIC's
 //! stateless resets (info `quic reset key ` and the node's id, u64).
+//!
+//! A key that was rotated keeps the id of the first one, and during a rotation it has several secrets. Its file is of
+//! version 2:
+//!
+//! ```text
+//!     0   "QUIREKEY", u32 version 2
+//!     12  16 bytes     the cluster's id
+//!     28  secrets      each u64 generation, 32 bytes. The first signs this node's certificate; all are trusted
+//!     …   u32          CRC-32 of all before
+//! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -16,9 +27,42 @@ use crate::KeyError;
 
 const KEY_BYTES: usize = 32;
 
-/// The secret shared by the nodes of one cluster.
+const MAGIC: &[u8; 12] = b"QUIREKEY\x02\0\0\0";
+const SECRET_BYTES: usize = 8 + KEY_BYTES;
+/// Each rotation that is interrupted may leave one, until another succeeds.
+const MAX_SECRETS: usize = 256;
+const MAX_FILE_BYTES: usize = 32 + MAX_SECRETS * SECRET_BYTES;
+
+/// The secrets shared by the nodes of one cluster.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ClusterKey([u8; KEY_BYTES]);
+pub struct ClusterKey {
+    id: [u8; 16],
+    /// Signs this node's certificate.
+    primary: KeySecret,
+    /// Also trusted, during a rotation.
+    others: Vec<KeySecret>,
+}
+
+/// One secret of a key. A later one compares as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeySecret {
+    /// 0 for a cluster's first one.
+    pub generation: u64,
+    /// Random.
+    pub bytes: [u8; KEY_BYTES],
+}
+
+/// A phase of a rotation. Each may begin once all members have the one before on disk, so that any two nodes always
+/// trust each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyPhase {
+    /// Trusts the new secret, too.
+    Trust,
+    /// Signs with it.
+    Use,
+    /// Trusts no earlier one.
+    Retire,
+}
 
 impl std::fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -48,15 +92,70 @@ fn store(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Re
 impl ClusterKey {
     /// A key from raw bytes.
     pub fn from_bytes(bytes: [u8; KEY_BYTES]) -> Self {
-        ClusterKey(bytes)
+        let primary = KeySecret { generation: 0, bytes };
+        ClusterKey { id: primary.derive(b"cluster id"), primary, others: Vec::new() }
     }
 
-    /// The raw bytes, with which any machine can act as a node of the cluster.
-    pub fn as_bytes(&self) -> &[u8; KEY_BYTES] {
-        &self.0
+    /// The content of its file, with which any machine can act as a node of the cluster.
+    pub fn encode(&self) -> Vec<u8> {
+        if *self == ClusterKey::from_bytes(self.primary.bytes) {
+            return self.primary.bytes.to_vec();
+        }
+        let mut out = [&MAGIC[..], &self.id].concat();
+        for secret in self.secrets() {
+            out.extend(secret.generation.to_le_bytes());
+            out.extend(secret.bytes);
+        }
+        out.extend(crc32fast::hash(&out).to_le_bytes());
+        out
     }
 
-    /// Reads a key file. Refuses one that isn't exactly 32 bytes or that others than its owner may access,
+    /// `None` if the bytes are no key.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        if let Ok(raw) = bytes.try_into()
+            && !bytes.starts_with(MAGIC)
+        {
+            return Some(ClusterKey::from_bytes(raw));
+        }
+        let (body, crc) = bytes.split_last_chunk().filter(|_| bytes.len() <= MAX_FILE_BYTES)?;
+        let (id, secrets) = body.strip_prefix(MAGIC)?.split_first_chunk()?;
+        if u32::from_le_bytes(*crc) != crc32fast::hash(body) {
+            return None;
+        }
+        let secret = |bytes: &[u8]| {
+            let (generation, bytes) = bytes.split_first_chunk()?;
+            Some(KeySecret { generation: u64::from_le_bytes(*generation), bytes: bytes.try_into().ok()? })
+        };
+        let mut secrets = secrets.chunks(SECRET_BYTES).map(secret);
+        Some(ClusterKey { id: *id, primary: secrets.next()??, others: secrets.collect::<Option<_>>()? })
+    }
+
+    /// The generation of the secret that signs.
+    pub fn generation(&self) -> u64 {
+        self.primary.generation
+    }
+
+    /// All trusted secrets, first the one that signs.
+    pub fn secrets(&self) -> impl Iterator<Item = &KeySecret> {
+        std::iter::once(&self.primary).chain(&self.others)
+    }
+
+    /// The key after a phase of the rotation to `new`. Phases may be repeated, and rotations may overlap: the later
+    /// secret wins, and the other rotation fails.
+    pub fn rotated(&self, new: KeySecret, phase: KeyPhase) -> Result<ClusterKey, &'static str> {
+        if new < self.primary {
+            return Err("a later rotation has overtaken this one");
+        }
+        let primary = if phase == KeyPhase::Trust { self.primary } else { new };
+        let mut others: BTreeSet<_> = self.secrets().copied().chain([new]).collect();
+        others.retain(|secret| *secret != primary && (phase != KeyPhase::Retire || *secret > new));
+        if others.len() >= MAX_SECRETS {
+            return Err("too many rotations were interrupted");
+        }
+        Ok(ClusterKey { id: self.id, primary, others: others.into_iter().collect() })
+    }
+
+    /// Reads a key file. Refuses one that is malformed or that others than its owner may access,
     /// except for the group of a set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
@@ -77,14 +176,13 @@ impl ClusterKey {
                 format!("run: chmod 600 {}", path.display()),
             ));
         }
-        let mut bytes = Vec::with_capacity(KEY_BYTES + 1);
-        let read = (&mut file).take(KEY_BYTES as u64 + 1).read_to_end(&mut bytes);
+        let mut bytes = Vec::new();
+        let read = (&mut file).take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes);
         read.map_err(|e| fail(path, e.to_string(), way_out))?;
-        let key = <[u8; KEY_BYTES]>::try_from(bytes.as_slice());
-        let key = key.map_err(|_| {
-            fail(path, format!("{} bytes long, not {KEY_BYTES} raw bytes", meta.len()), way_out)
-        })?;
-        Ok(ClusterKey(key))
+        ClusterKey::decode(&bytes).ok_or_else(|| match bytes.starts_with(&MAGIC[..8]) {
+            true => fail(path, "it is corrupt, or of a later version of Quire", way_out),
+            false => fail(path, format!("{} bytes long, not {KEY_BYTES} raw bytes", meta.len()), way_out),
+        })
     }
 
     /// Makes a new key file (mode 0600), durable when this returns. Never overwrites, and never leaves a part of a key:
@@ -94,7 +192,7 @@ impl ClusterKey {
         let mut key = [0; KEY_BYTES];
         let random = ring::rand::SystemRandom::new().fill(&mut key);
         random.map_err(|_| fail(path, "the system has no random numbers", "try again"))?;
-        let key = ClusterKey(key);
+        let key = ClusterKey::from_bytes(key);
         key.save(path)?;
         Ok(key)
     }
@@ -103,24 +201,37 @@ impl ClusterKey {
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), KeyError> {
         let path = path.as_ref();
         let way_out = "choose a path in an existing directory with room, where no file of that name is";
-        store(path, |file| file.write_all(&self.0)).map_err(|e| fail(path, e.to_string(), way_out))
+        store(path, |file| file.write_all(&self.encode())).map_err(|e| fail(path, e.to_string(), way_out))
     }
 
-    /// The cluster's id: 16 bytes derived from the key, not secret.
+    /// The cluster's id: 16 bytes derived from its first key, not secret.
     pub fn cluster_id(&self) -> [u8; 16] {
-        self.derive(b"cluster id")
+        self.id
     }
 
-    /// The seed of the CA's Ed25519 key.
+    /// The seed of the Ed25519 key of the CA that signs.
     pub(crate) fn ca_seed(&self) -> [u8; 32] {
-        self.derive(b"ca ed25519 seed")
+        self.primary.ca_seed()
     }
 
     /// The key of a node's QUIC stateless resets; the same after a restart.
     pub(crate) fn reset_key(&self, node: u64) -> [u8; 32] {
         let mut info = b"quic reset key ".to_vec();
         info.extend_from_slice(&node.to_le_bytes());
-        self.derive(&info)
+        self.primary.derive(&info)
+    }
+}
+
+impl std::fmt::Debug for KeySecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "KeySecret({}, redacted)", self.generation)
+    }
+}
+
+impl KeySecret {
+    /// The seed of its CA's Ed25519 key.
+    pub(crate) fn ca_seed(&self) -> [u8; 32] {
+        self.derive(b"ca ed25519 seed")
     }
 
     fn derive<const N: usize>(&self, info: &[u8]) -> [u8; N] {
@@ -131,7 +242,7 @@ impl ClusterKey {
             }
         }
         let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, b"quire cluster key v1");
-        let prk = salt.extract(&self.0);
+        let prk = salt.extract(&self.bytes);
         let mut out = [0; N];
         // HKDF-SHA256 yields up to 255 * 32 bytes, so neither step can fail for 16 or 32.
         const { assert!(N <= 64) };
@@ -158,6 +269,40 @@ mod tests {
         assert_eq!(format!("{key:?}"), "ClusterKey(redacted)");
         assert_ne!(key.cluster_id(), [0; 16]);
         assert_ne!(key.cluster_id()[..], key.ca_seed()[..16]);
+    }
+
+    #[test]
+    fn a_rotated_key_keeps_its_id_and_detects_corruption() {
+        let first = ClusterKey::from_bytes([1; 32]);
+        let key = first.rotated(KeySecret { generation: 1, bytes: [2; 32] }, KeyPhase::Use).unwrap();
+        let bytes = key.encode();
+        assert_eq!((key.cluster_id(), ClusterKey::decode(&bytes)), (first.cluster_id(), Some(key)));
+        for at in 0..bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1;
+            assert_eq!(ClusterKey::decode(&flipped), None, "{at}");
+            assert_eq!(ClusterKey::decode(&bytes[..at]), None, "{at}");
+        }
+    }
+
+    proptest::proptest! {
+        /// Two rotations in any order of their steps, each of which may end anywhere.
+        #[test]
+        fn nodes_trust_each_other_throughout(turns in proptest::collection::vec(0..2_usize, 0..24), other in 1..3_u64) {
+            let mut nodes = vec![ClusterKey::from_bytes([9; 32]); 3];
+            let secrets = [KeySecret { generation: 1, bytes: [1; 32] }, KeySecret { generation: other, bytes: [2; 32] }];
+            let mut steps = [0, 0];
+            for turn in turns {
+                let Some(phase) = [KeyPhase::Trust, KeyPhase::Use, KeyPhase::Retire].get(steps[turn] / 3) else { continue };
+                let node = &mut nodes[(steps[turn] + turn) % 3];
+                let Ok(next) = node.rotated(secrets[turn], *phase) else { continue };
+                (*node, steps[turn]) = (next, steps[turn] + 1);
+                let trusts_all = |node: &ClusterKey| nodes.iter().all(|peer| node.secrets().any(|it| *it == peer.primary));
+                proptest::prop_assert!(nodes.iter().all(trusts_all));
+            }
+            let is_retired = nodes.iter().flat_map(ClusterKey::secrets).all(|secret| secret.generation > 0);
+            proptest::prop_assert!(is_retired || !steps.contains(&9));
+        }
     }
 
     /// On a full disk there was a file with a part of a key, or none of it, under the name of the key.

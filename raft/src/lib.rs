@@ -71,7 +71,7 @@ pub use crate::config::{Limits, RaftConfig};
 pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
 pub use crate::histogram::{Histogram, Latencies};
 pub use crate::history::refuse_diverged;
-pub use crate::key::ClusterKey;
+pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
 pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};

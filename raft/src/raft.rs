@@ -32,8 +32,8 @@ use crate::status;
 use crate::timing::Timing;
 use crate::types::{C, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{
-    AppliedState, Bulk, Commands, Committed, Latencies, LogPosition, Message, NodeId, Peer, RaftConfig,
-    RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
+    AppliedState, Bulk, ClusterKey, Commands, Committed, Latencies, LogPosition, Message, NodeId, Peer,
+    RaftConfig, RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
 };
 
 /// Limit for a change of membership, a transfer or a purge to take effect.
@@ -286,6 +286,13 @@ impl Raft {
     /// The UDP address that the endpoint is bound to.
     pub fn local_addr(&self) -> SocketAddr {
         self.inner.endpoint.local_addr()
+    }
+
+    /// Uses another key of the same cluster, which the caller has stored. Closes the connections that it doesn't trust.
+    pub fn set_key(&self, key: &ClusterKey) -> Result<(), StartError> {
+        self.inner.endpoint.set_key(&self.inner.config, key)?;
+        self.inner.links.end_untrusted();
+        Ok(())
     }
 
     /// Whether this node has a vote, a log or a membership: whether it ever was part of a cluster.

@@ -7,7 +7,7 @@ use axum::http::{Method, StatusCode};
 use std::net::IpAddr;
 use tracing::info;
 
-const PATHS: [&str; 10] = [
+const PATHS: [&str; 11] = [
     "/boot",
     "/config",
     "/db/drop",
@@ -18,6 +18,7 @@ const PATHS: [&str; 10] = [
     "/db/revert/tables",
     "/leader",
     "/remove",
+    "/rotate-key",
 ];
 
 /// A request's line in the log. It is written on drop, so also if the client leaves before the response.

@@ -1,11 +1,11 @@
-//! `/leader` and `/remove`: show the leader, transfer the lead, and remove members. Any node serves them, and
-//! asks the leader for the client.
+//! `/leader`, `/remove` and `/rotate-key`: show the leader, transfer the lead, remove members, and rotate the cluster
+//! key. Any node serves them, and asks the leader for the client.
 
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
 use super::status::{REACH, probe};
 use super::{Params, body};
-use crate::cluster::{membership, names};
+use crate::cluster::{membership, names, rotation};
 use crate::node::leader;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -42,6 +42,10 @@ pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes)
     info!(node = id, name = api.node.names.get(id), "removing a member");
     membership::remove(&api.node, id, deadline).await?;
     Ok(body(&json!({}), false))
+}
+
+pub(super) async fn rotate_key(State(api): ApiState) -> HttpResult {
+    Ok(body(&json!({ "key_generation": rotation::rotate(&api.node).await? }), false))
 }
 
 const EXPECTED: &str = "the body must name a node: {\"id\":\"2\"}";

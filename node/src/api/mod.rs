@@ -12,6 +12,7 @@
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
 //! | `/leader` | POST | has it step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
+//! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/metrics`, `/debug/vars` | GET | numbers, for Prometheus and as JSON |
 //! | `/outcome?id=ID` | GET | what became of a transaction; `db=NAME` |
@@ -95,6 +96,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/nodes", get(status::nodes))
         .route("/leader", get(members::leader).post(members::step_down))
         .route("/remove", delete(members::remove))
+        .route("/rotate-key", post(members::rotate_key))
         .route("/config", get(settings::get).post(settings::set))
         .route("/metrics", get(metrics::metrics))
         .route("/debug/vars", get(metrics::vars))

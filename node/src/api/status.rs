@@ -170,6 +170,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "node_name": config.node_name,
             "addr": config.raft_adv_addr,
             "cluster_id": node.cluster_id(),
+            "key_generation": node.key_generation(),
             "dir": config.data_dir.display().to_string(),
             "leader": { "node_id": leader.0, "addr": leader.1 },
             "nodes": nodes,

@@ -22,11 +22,17 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
         "the cluster's key is needed: run this on the machine of a node and as its user, with the node's --data-dir or \
          --cluster-key"
     })?;
+    let key = crate::node::key::newest(&directory, key);
     let client = Client::with(&args.client)?;
     let store = client.get("/status?key=store")?;
     if store["cluster_id"] != hex(&key.cluster_id()) {
         bail!("the node at {} is of another cluster than {}", client.address(), path.display());
     }
+    ensure!(
+        store["key_generation"].as_u64().is_none_or(|generation| generation <= key.generation()),
+        "{} is from before the key's last rotation: give --data-dir of a running node",
+        path.display()
+    );
     let addresses = addresses(&store);
     ensure!(!addresses.is_empty(), "the node at {} is in no cluster yet", client.address());
     let word = Invitation { key, addresses: addresses.clone() }.encode();

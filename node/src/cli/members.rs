@@ -1,7 +1,7 @@
-//! `quire leader` and `quire remove`: who leads, and changes of that and of the membership.
+//! `quire leader`, `quire remove` and `quire rotate-key`: who leads, who is a member, and who may become one.
 
 use super::client::{Client, print, text};
-use crate::config::args::{LeaderArgs, RemoveArgs};
+use crate::config::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -28,6 +28,20 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
         args.client.json,
         &json!({ "removed": id }),
         format_args!("node {id} is not a member any more; stop it, and never use its id again"),
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Rotates the cluster key; fails unless the old one is revoked on all members.
+pub fn rotate_key(args: &ClientArgs) -> anyhow::Result<ExitCode> {
+    let answer = Client::with(args)?.post_json("/rotate-key", &json!({}))?;
+    print(
+        args.json,
+        &answer,
+        format_args!(
+            "the old key and its invitations are revoked. New nodes need a new invitation, or cluster.key from a \
+             member's data directory"
+        ),
     );
     Ok(ExitCode::SUCCESS)
 }

@@ -119,6 +119,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Inspect(what) => inspect::run(&what),
         CliCommand::Bench(args) => unless_cut_off(bench::run(&args)),
         CliCommand::Remove(args) => members::remove(&args),
+        CliCommand::RotateKey(args) => members::rotate_key(&args),
         CliCommand::Leader(args) => members::leader(&args),
         CliCommand::Tx(args) => tx::run(&args),
         CliCommand::Recover(args) => recover::run(&args),

@@ -139,7 +139,7 @@ async fn ask_one_to_join(
             Ok(_) => {}
             Err(why) if complaint.elapsed() > COMPLAIN => {
                 let hint = if is_of_another_key(&why) {
-                    "; is its cluster key another?"
+                    "; is its cluster key another, or was it rotated since this invitation or key file was made?"
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
                 };

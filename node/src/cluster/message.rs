@@ -1,5 +1,6 @@
 //! Requests between nodes, and their answers, in JSON that older versions can read.
 
+use super::rotation::RotationStep;
 use crate::core::settings::SettingChange;
 use bytes::Bytes;
 use quire_raft::{Message, NodeId, RaftError};
@@ -74,6 +75,10 @@ pub enum PeerRequest {
     Configure(SettingChange),
     /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
     KnowsSettings,
+    /// Asks for the latest generation of the cluster key that a node trusts. For any node; answered as an index.
+    KeyGeneration,
+    /// A phase of the key's rotation. For any node; answered by an index without meaning.
+    RotateKey(RotationStep),
     /// Asks whether the disks have room and aren't stalled. For any node; answered by an index without meaning.
     HasRoom,
     /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
@@ -174,7 +179,11 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::Configure(_) | PeerRequest::KnowsSettings | PeerRequest::ReadsArchive { .. } => 4,
+            PeerRequest::KeyGeneration
+            | PeerRequest::RotateKey(_)
+            | PeerRequest::Configure(_)
+            | PeerRequest::KnowsSettings
+            | PeerRequest::ReadsArchive { .. } => 4,
             PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
             PeerRequest::MayJoin { .. }
             | PeerRequest::Claim { .. }

@@ -13,6 +13,7 @@
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `replacement` | on the leader: a node with a new disk takes the place of its old member |
+//! | `rotation` | all members get a new cluster key |
 //! | `names` | what the members are called |
 //! | `clocks` | what time it is by the clocks of all voters |
 //! | `report` | how far a node's databases are, for those who describe the whole cluster |
@@ -34,6 +35,7 @@ pub(crate) mod outcome;
 pub(crate) mod parting;
 mod replacement;
 pub(crate) mod report;
+pub(crate) mod rotation;
 pub mod serve;
 pub(crate) mod settings;
 

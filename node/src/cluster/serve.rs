@@ -6,6 +6,7 @@ use super::membership;
 use super::message::{PeerRequest, PeerResponse};
 use super::parting;
 use super::report;
+use super::rotation;
 use super::settings;
 use crate::core::clock;
 use crate::core::command::{Command, DbId};
@@ -80,6 +81,8 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         }
         PeerRequest::Configure(change) => return settings::serve(node, change).await,
         PeerRequest::KnowsSettings => return Ok(PeerResponse::Index(0)),
+        PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
+        PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::HasRoom => {
             return node
                 .why_not_lead()

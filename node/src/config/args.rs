@@ -53,6 +53,8 @@ pub enum CliCommand {
     Run(Box<RunArgs>),
     /// Print the command that adds a node to the cluster.
     Invite(InviteArgs),
+    /// Give all members a new cluster key, and revoke the old one and its invitations.
+    RotateKey(ClientArgs),
     /// Write the loadable SQLite extension to a file, and print its path.
     Extension(ExtensionArgs),
     /// Kill the leader of a three-node cluster while an app writes, and verify that nothing is lost.

@@ -8,15 +8,17 @@
 //!     33  u32              CRC-32 of all other bytes: a word that was cut or mistyped is no invitation
 //!     37  text             Raft addresses of the cluster's nodes, with a comma between two
 //! ```
+//!
+//! Version 2 is for a key that was rotated. In place of the 32 bytes, it has a u16 length and the key's file.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quire_raft::ClusterKey;
 
 const PREFIX: &str = "quire-";
-const VERSION: u8 = 1;
-const KEY: std::ops::Range<usize> = 1..33;
-const CRC: std::ops::Range<usize> = 33..37;
+const RAW_KEY: u8 = 1;
+const VERSION: u8 = 2;
+const RAW_KEY_BYTES: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
@@ -24,19 +26,33 @@ pub struct Invitation {
     pub addresses: Vec<String>,
 }
 
-fn checksum(bytes: &[u8]) -> [u8; 4] {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&bytes[..CRC.start]);
-    hasher.update(&bytes[CRC.end..]);
-    hasher.finalize().to_le_bytes()
+/// Of the bytes before and after the checksum.
+fn checksum(head: &[u8], addresses: &[u8]) -> [u8; 4] {
+    crc32fast::hash(&[head, addresses].concat()).to_le_bytes()
+}
+
+fn read(bytes: &[u8]) -> Option<Invitation> {
+    let (key, rest) = match bytes {
+        [RAW_KEY, rest @ ..] => rest.split_at_checked(RAW_KEY_BYTES)?,
+        [VERSION, low, high, rest @ ..] => rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?,
+        _ => return None,
+    };
+    let (crc, addresses) = rest.split_first_chunk()?;
+    if addresses.is_empty() || *crc != checksum(&bytes[..bytes.len() - rest.len()], addresses) {
+        return None;
+    }
+    let addresses = std::str::from_utf8(addresses).ok()?.split(',').map(str::to_owned).collect();
+    Some(Invitation { key: ClusterKey::decode(key)?, addresses })
 }
 
 impl Invitation {
     pub fn encode(&self) -> String {
-        let addresses = self.addresses.join(",");
-        let mut bytes = [&[VERSION], self.key.as_bytes().as_slice(), &[0; 4], addresses.as_bytes()].concat();
-        let crc = checksum(&bytes);
-        bytes[CRC].copy_from_slice(&crc);
+        let (key, addresses) = (self.key.encode(), self.addresses.join(","));
+        let head = match key.len() {
+            RAW_KEY_BYTES => [&[RAW_KEY], &key[..]].concat(),
+            len => [&[VERSION], &(len as u16).to_le_bytes()[..], &key].concat(),
+        };
+        let bytes = [&head, &checksum(&head, addresses.as_bytes())[..], addresses.as_bytes()].concat();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
@@ -45,20 +61,13 @@ impl Invitation {
     pub fn decode(word: &str) -> Option<Result<Invitation, String>> {
         let text = word.strip_prefix(PREFIX).filter(|text| !text.contains(':'))?;
         let bytes = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
-        let is_whole = bytes.len() > CRC.end;
-        if let Some(&other) = bytes.first().filter(|&&other| is_whole && other != VERSION && other < 32) {
+        let is_later = |version: &&u8| (VERSION + 1..32).contains(*version) && bytes.len() > RAW_KEY_BYTES;
+        if let Some(other) = bytes.first().filter(is_later) {
             return Some(Err(format!(
                 "the invitation has version {other}, and this build of Quire reads {VERSION}"
             )));
         }
-        let read = || {
-            let is_sound = is_whole && bytes[0] == VERSION && bytes[CRC] == checksum(&bytes);
-            let key = bytes.get(KEY).filter(|_| is_sound)?.try_into().ok()?;
-            let addresses = std::str::from_utf8(&bytes[CRC.end..]).ok()?;
-            let addresses = addresses.split(',').map(str::to_owned).collect();
-            Some(Invitation { key: ClusterKey::from_bytes(key), addresses })
-        };
-        Some(read().ok_or_else(|| {
+        Some(read(&bytes).ok_or_else(|| {
             "the invitation is damaged or cut off; copy all of what `quire invite` printed".to_owned()
         }))
     }
@@ -101,6 +110,14 @@ mod tests {
         let joined = Invitation::expand(vec!["a:1".into(), format!(" {word}\n")]).unwrap();
         assert_eq!(joined.0, ["a:1", "10.0.0.1:4002", "[::1]:4002"]);
         assert_eq!(joined.1, Some(invitation().key));
+    }
+
+    #[test]
+    fn an_invitation_holds_a_rotated_key() {
+        let secret = quire_raft::KeySecret { generation: 1, bytes: [7; 32] };
+        let key = invitation().key.rotated(secret, quire_raft::KeyPhase::Retire).unwrap();
+        let rotated = Invitation { key, ..invitation() };
+        assert_eq!(Invitation::decode(&rotated.encode()), Some(Ok(rotated)));
     }
 
     #[test]

@@ -6,6 +6,7 @@ pub(crate) mod calendar;
 pub(crate) mod claims;
 pub(crate) mod confirmed;
 pub mod identity;
+pub(crate) mod key;
 pub(crate) mod leader;
 pub mod limits;
 pub(crate) mod log_times;
@@ -32,7 +33,7 @@ use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
 use crate::node::settings::NodeSettings;
 use nix::fcntl::Flock;
-use quire_raft::{Latencies, NodeId, Peer, Raft, RaftStatus};
+use quire_raft::{ClusterKey, Latencies, NodeId, Peer, Raft, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
 use std::fs::File;
 use std::path::PathBuf;
@@ -53,7 +54,7 @@ const SHORT_PART: u32 = 1 << 20;
 pub(crate) struct Parts {
     pub(crate) config: Config,
     pub(crate) access: Access,
-    pub(crate) cluster_id: [u8; 16],
+    pub(crate) key: Mutex<ClusterKey>,
     pub(crate) context: Arc<Context>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) machine: Arc<Machine>,
@@ -84,6 +85,8 @@ pub struct Node {
     pub(crate) log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub(crate) fatal: watch::Sender<Option<String>>,
+    /// Held while the cluster key is stored.
+    rotating: Mutex<()>,
     stopping: AtomicBool,
     started: SystemTime,
     started_at: Instant,
@@ -120,6 +123,7 @@ impl Node {
             commit_latencies: Latencies::default(),
             log_times: Mutex::default(),
             fatal: watch::Sender::default(),
+            rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),
@@ -146,7 +150,7 @@ impl Node {
 
     /// In hexadecimal.
     pub fn cluster_id(&self) -> String {
-        hex(&self.parts.cluster_id)
+        hex(&lock(&self.parts.key).cluster_id())
     }
 
     /// Bounds on transactions.

@@ -110,7 +110,7 @@ impl World {
             settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
             config,
             access: Access::new(None).map_err(|e| text(&e))?,
-            cluster_id: [0; 16],
+            key: quire_raft::ClusterKey::from_bytes([0; 32]).into(),
             context: context.clone(),
             registry,
             machine: machine.clone(),

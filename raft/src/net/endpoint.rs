@@ -18,10 +18,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
+use tokio::sync::watch;
 
 use super::socket::{MAX_PACKET, Sent, Socket};
-use super::tls::Tls;
-use crate::{RaftConfig, StartError};
+use super::tls::{self, Tls};
+use crate::{ClusterKey, RaftConfig, StartError};
 
 /// Streams that one peer may have open on one connection.
 const STREAMS: u32 = 256;
@@ -48,9 +51,38 @@ pub(crate) struct Endpoint {
     current: Mutex<Option<quinn::Endpoint>>,
     addr: SocketAddr,
     sent: Arc<Sent>,
+    verifier: watch::Sender<Verifier>,
 }
 
+/// Checks a peer's certificate against the trusted secrets.
+type Verifier = Arc<dyn ClientCertVerifier>;
+
 impl Endpoint {
+    /// Uses another key for new connections.
+    pub(crate) fn set_key(&self, config: &RaftConfig, key: &ClusterKey) -> Result<(), StartError> {
+        let (server, client, verifier) = configure(config, key)?;
+        if let Some(endpoint) = &mut *self.current.lock().unwrap_or_else(|e| e.into_inner()) {
+            endpoint.set_server_config(Some(server));
+            endpoint.set_default_client_config(client);
+        }
+        self.verifier.send_replace(verifier);
+        Ok(())
+    }
+
+    /// Whether the present key still trusts a connection's peer.
+    pub(crate) fn trusts(&self, connection: &quinn::Connection) -> bool {
+        let verifier = self.verifier.borrow().clone();
+        tls::certificate(connection)
+            .is_some_and(|leaf| verifier.verify_client_cert(&leaf, &[], UnixTime::now()).is_ok())
+    }
+
+    /// Returns once it doesn't.
+    pub(crate) async fn distrusts(&self, connection: &quinn::Connection) {
+        let mut changes = self.verifier.subscribe();
+        // The sender lives as long as `self`.
+        while self.trusts(connection) && changes.changed().await.is_ok() {}
+    }
+
     /// The endpoint, unless closed.
     pub(crate) fn get(&self) -> Option<quinn::Endpoint> {
         self.current.lock().unwrap_or_else(|e| e.into_inner()).clone()
@@ -115,11 +147,15 @@ async fn bind_socket(addr: SocketAddr) -> std::io::Result<UdpSocket> {
     }
 }
 
-/// A bound endpoint: server and client in one socket.
-pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
-    let network = |what: &str, e: &dyn std::fmt::Display| StartError::Network(format!("{what}: {e}"));
-    let tls =
-        Tls::new(&config.key, config.node_id, config.protocol).map_err(|e| network("certificates", &e))?;
+fn network(what: &str, error: &dyn std::fmt::Display) -> StartError {
+    StartError::Network(format!("{what}: {error}"))
+}
+
+fn configure(
+    config: &RaftConfig,
+    key: &ClusterKey,
+) -> Result<(quinn::ServerConfig, quinn::ClientConfig, Verifier), StartError> {
+    let tls = Tls::new(key, config.node_id, config.protocol).map_err(|e| network("certificates", &e))?;
     let transport = Arc::new(transport(config)?);
     let crypto = QuicServerConfig::try_from(tls.server).map_err(|e| network("TLS", &e))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
@@ -128,6 +164,12 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let crypto = QuicClientConfig::try_from(tls.client).map_err(|e| network("TLS", &e))?;
     let mut client = quinn::ClientConfig::new(Arc::new(crypto));
     client.transport_config(transport);
+    Ok((server, client, tls.verifier))
+}
+
+/// A bound endpoint: server and client in one socket.
+pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
+    let (server, client, verifier) = configure(config, &config.key)?;
     let socket = bind_socket(config.listen).await;
     let socket = socket.map_err(|error| StartError::Address { address: config.listen, error })?;
     let runtime =
@@ -143,7 +185,7 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let endpoint = quinn::Endpoint::new_with_abstract_socket(endpoint_config, Some(server), socket, runtime);
     let mut endpoint = endpoint.map_err(|e| network(&config.listen.to_string(), &e))?;
     endpoint.set_default_client_config(client);
-    Ok(Endpoint { current: Mutex::new(Some(endpoint)), addr, sent })
+    Ok(Endpoint { current: Mutex::new(Some(endpoint)), addr, sent, verifier: watch::Sender::new(verifier) })
 }
 
 fn transport(config: &RaftConfig) -> Result<quinn::TransportConfig, StartError> {

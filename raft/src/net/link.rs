@@ -51,7 +51,7 @@ type Moved = Mutex<HashMap<NodeId, String>>;
 
 /// All links of a node.
 pub(crate) struct Links {
-    endpoint: Arc<Endpoint>,
+    pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) node: NodeId,
     connect_timeout: Duration,
     links: Mutex<HashMap<LinkKey, Arc<Link>>>,
@@ -160,19 +160,25 @@ impl Links {
 
     /// The process of a peer has ended: what is connected to it is closed, and what waits for answers gets an error.
     pub(crate) fn lost(&self, peer: NodeId) {
-        self.end(peer, |_| true);
+        self.end(Some(peer), |_| true);
     }
 
     /// A peer has connected to this node. Closes connections to an earlier process of the peer, which would
     /// get no answer.
     pub(crate) fn met(&self, peer: NodeId, connection: &Connection) {
         let process = tls::certificate(connection);
-        self.end(peer, |other| tls::certificate(other) != process);
+        self.end(Some(peer), |other| tls::certificate(other) != process);
     }
 
-    fn end(&self, peer: NodeId, is_over: impl Fn(&Connection) -> bool) {
+    /// Closes connections to peers whose key was retired.
+    pub(crate) fn end_untrusted(&self) {
+        self.end(None, |connection| !self.endpoint.trusts(connection));
+    }
+
+    /// Closes some connections to a peer, or to any.
+    fn end(&self, peer: Option<NodeId>, is_over: impl Fn(&Connection) -> bool) {
         let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
-        for link in links.values().filter(|link| link.peer == Some(peer)) {
+        for link in links.values().filter(|link| peer.is_none() || link.peer == peer) {
             let mut current = link.current.lock().unwrap_or_else(|e| e.into_inner());
             if let Some(c) = current.take_if(|c| is_over(c)) {
                 c.close(0u32.into(), b"the process has ended");
@@ -218,6 +224,9 @@ impl Link {
         }
         let attempt = tokio::time::timeout(self.connect_timeout, self.handshake(backoff.failures)).await;
         match attempt.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.connect_timeout))) {
+            Ok(c) if !self.endpoint.trusts(&c) => {
+                Err("the cluster key was rotated during the handshake".into())
+            }
             Ok(c) => {
                 *backoff = Backoff::default();
                 self.unanswered.store(0, Ordering::Relaxed);

@@ -132,8 +132,17 @@ impl Server {
                  directory, and let the machine join under a new node id"
             );
         }
+        let mut distrusted = std::pin::pin!(self.links.endpoint.distrusts(&connection));
         let reason = loop {
-            match connection.accept_bi().await {
+            let accepted = tokio::select! {
+                biased;
+                () = &mut distrusted => {
+                    connection.close(0u32.into(), b"the cluster key was rotated");
+                    Err(quinn::ConnectionError::LocallyClosed)
+                }
+                accepted = connection.accept_bi() => accepted,
+            };
+            match accepted {
                 Ok((send, recv)) => {
                     let (server, connection) = (self.clone(), connection.clone());
                     tokio::spawn(async move {

@@ -7,7 +7,7 @@
 //! from its `node-<id>.quire` name.
 //!
 //! Validity runs from 1975 to 4096: trust rests on the key alone, and a node with a wrong clock (a board without a
-//! battery starts in 1980) must still find its cluster. Revocation is a new cluster key.
+//! battery starts in 1980) must still find its cluster. Revocation is a rotation of the cluster key.
 //!
 //! TLS 1.3 only, no session resumption, no early data: nothing is ever replayed.
 
@@ -19,6 +19,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 
 use quinn::crypto::rustls::HandshakeData;
 
@@ -53,6 +54,7 @@ pub(crate) fn node_name(id: NodeId) -> String {
 pub(crate) struct Tls {
     pub(crate) server: Arc<rustls::ServerConfig>,
     pub(crate) client: Arc<rustls::ClientConfig>,
+    pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
 fn text(e: impl std::fmt::Display) -> String {
@@ -65,18 +67,21 @@ impl Tls {
         let spoken = ALPN.iter().filter(|name| number_of(name) <= newest).map(|name| name.to_vec());
         let spoken: Vec<Vec<u8>> = spoken.collect();
         let validity = (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
-        let mut der = PKCS8_ED25519.to_vec();
-        der.extend_from_slice(&key.ca_seed());
-        let ca_key =
-            KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &rcgen::PKCS_ED25519);
-        let ca_key = ca_key.map_err(text)?;
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.distinguished_name.push(DnType::CommonName, "quire cluster");
-        (params.not_before, params.not_after) = validity;
-        let ca = params.self_signed(&ca_key).map_err(text)?;
-        let issuer = Issuer::new(params, ca_key);
+        let authority = |seed: [u8; 32]| {
+            let mut der = PKCS8_ED25519.to_vec();
+            der.extend_from_slice(&seed);
+            let ca_key =
+                KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &rcgen::PKCS_ED25519);
+            let ca_key = ca_key.map_err(text)?;
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            params.distinguished_name.push(DnType::CommonName, "quire cluster");
+            (params.not_before, params.not_after) = validity;
+            let ca = params.self_signed(&ca_key).map_err(text)?;
+            Ok::<_, String>((ca, Issuer::new(params, ca_key)))
+        };
+        let (_, issuer) = authority(key.ca_seed())?;
 
         let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(text)?;
         let mut params = CertificateParams::new(vec![node_name(id), ANY_NODE.to_string()]).map_err(text)?;
@@ -89,15 +94,18 @@ impl Tls {
         let chain = vec![leaf.der().clone()];
         let private = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(leaf_key.serialize_der()));
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(ca.der().clone()).map_err(text)?;
+        for secret in key.secrets() {
+            roots.add(authority(secret.ca_seed())?.0.der().clone()).map_err(text)?;
+        }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let verifier = verifier.build().map_err(text)?;
         let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(text)?
-            .with_client_cert_verifier(verifier.build().map_err(text)?)
+            .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.clone(), private())
             .map_err(text)?;
         server.alpn_protocols.clone_from(&spoken);
@@ -113,7 +121,7 @@ impl Tls {
         client.alpn_protocols = spoken;
         client.resumption = rustls::client::Resumption::disabled();
         client.enable_early_data = false;
-        Ok(Tls { server: Arc::new(server), client: Arc::new(client) })
+        Ok(Tls { server: Arc::new(server), client: Arc::new(client), verifier })
     }
 }
 

@@ -51,6 +51,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("DELETE", "/remove", &["remove"]),
     ("GET", "/config", &["status"]),
     ("POST", "/config", &["all"]),
+    ("POST", "/rotate-key", &["all"]),
 ];
 
 /// Methods and paths of all `.route("PATH", get(…).post(…))` in the sources of the API.

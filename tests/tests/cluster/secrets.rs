@@ -1,9 +1,10 @@
 //! What users of the HTTP API must not learn, and what the log records of them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::archive_history::write;
 use nix::sys::signal::Signal;
-use quire_tests::admin::quire;
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::feed::Lines;
 use quire_tests::http::{Answer, get, request};
 use serde_json::{Value, json};
@@ -33,21 +34,19 @@ fn post_as(test: &TestCluster, user: &str, path: &str, body: &str) -> Answer {
     request(&test.node(1).http, "POST", path, &[user], body.as_bytes()).unwrap()
 }
 
+fn invite(test: &TestCluster) -> String {
+    let (node, key) = (test.node(1), test.dir.path().join("cluster.key"));
+    let files = ["--cluster-key", key.to_str().unwrap(), "--data-dir", node.dir.to_str().unwrap()];
+    let invited = quire(&[&["invite", "--token", "--http-addr", &node.http][..], &files].concat());
+    assert!(invited.status.success(), "{invited:?}");
+    String::from_utf8(invited.stdout).unwrap().trim().to_owned()
+}
+
 /// A user with only `status` read the cluster key in `/debug/vars`.
 #[test]
 fn invitations_and_passwords_in_flags_are_not_shown() {
     let mut test = TestCluster::start(1, &[]);
-    let key = test.dir.path().join("cluster.key");
-    let invited = quire(&[
-        "invite",
-        "--token",
-        "--cluster-key",
-        key.to_str().unwrap(),
-        "--http-addr",
-        &test.node(1).http,
-    ]);
-    let invitation = String::from_utf8(invited.stdout).unwrap().trim().to_owned();
-    assert!(invitation.starts_with("quire-"), "{}", String::from_utf8_lossy(&invited.stderr));
+    let invitation = invite(&test);
     let archive = format!("file://{}/archive?sig=hunter2", test.dir.path().display());
     let id = test.cluster.add().unwrap();
     test.node_mut(id).set_flags(&[
@@ -98,4 +97,60 @@ fn a_drop_is_logged_with_its_user_and_address() {
     };
     test.wait("the audit line", || test.node(1).log().lines().any(is_logged));
     assert_eq!(test.node(1).log().matches("audit user").count(), 1);
+}
+
+#[test]
+fn a_rotation_revokes_the_old_key_while_clients_write() {
+    let mut test = TestCluster::start(3, &[]);
+    let (old, id) = (invite(&test), test.node(1).store()["cluster_id"].take());
+    write(&test, "main", 0);
+    let http = test.node(2).http.clone();
+    let acknowledged = std::thread::scope(|scope| {
+        let rotations = scope.spawn(|| [(); 2].map(|()| quire_json(&["rotate-key", "--http-addr", &http])));
+        let mut acknowledged = 0;
+        while !rotations.is_finished() {
+            let insert = r#"["INSERT INTO t VALUES (1)"]"#;
+            acknowledged +=
+                u64::from(quire_tests::http::post(&test.node(3).http, "/db/execute", insert).is_done());
+        }
+        assert_eq!(rotations.join().unwrap()[1]["key_generation"], 2);
+        acknowledged
+    });
+    // Its --cluster-key still names the old one.
+    test.stop(3);
+    test.start_node(3);
+
+    let late = test.cluster.add().unwrap();
+    test.node_mut(late).set_flags(&["--join", &old]);
+    test.start_node(late);
+    test.wait("the old key to be refused", || test.node(late).log().contains("was it rotated"));
+    test.kill(late);
+    let new = invite(&test);
+    test.node_mut(late).set_flags(&["--join", &new]);
+    test.start_node(late);
+    test.wait_voters(&[1, 2, 3, late]);
+    assert_eq!(test.node(late).store()["cluster_id"], id);
+    test.assert_identical("main", &["SELECT * FROM t"]);
+    let rows = get(&http, "/db/query?q=SELECT+sum(n)+FROM+t").json()["results"][0]["values"][0][0].as_u64();
+    assert!(rows >= Some(acknowledged), "{rows:?} of {acknowledged}");
+}
+
+#[test]
+fn a_rotation_needs_all_members_and_locks_removed_ones_out() {
+    let mut test = TestCluster::start(3, &[]);
+    let http = test.node(1).http.clone();
+    test.kill(3);
+    let said = quire_fails(&["rotate-key", "--http-addr", &http]);
+    assert!(said.contains("node 3 didn't take part"), "{said}");
+    assert_eq!(test.node(1).store()["key_generation"], 0);
+    test.start_node(3);
+    let reaches_leader =
+        |test: &TestCluster| get(&test.node(3).http, "/nodes").json()["1"]["reachable"] == true;
+    test.wait("node 3 to be back", || test.node(3).answers() && reaches_leader(&test));
+    quire_json(&["remove", "3", "--http-addr", &http]);
+    test.wait("node 3 to be connected still", || reaches_leader(&test));
+    quire_json(&["rotate-key", "--http-addr", &http]);
+    assert!(!reaches_leader(&test));
+    test.cluster.forget(3).unwrap();
+    write(&test, "main", 1);
 }

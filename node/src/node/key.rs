@@ -1,0 +1,47 @@
+//! The cluster key of a running node. A rotation ([`crate::cluster::rotation`]) stores it as `DIR/cluster.key`, also if
+//! `--cluster-key` names another file, which may be read-only and so outdated.
+
+use crate::core::files::replace_file;
+use crate::core::lock::lock;
+use crate::node::Node;
+use quire_raft::{ClusterKey, KeyPhase, KeySecret};
+use std::path::Path;
+use tracing::info;
+
+/// The name of its file in a data directory.
+pub(crate) const KEY_FILE: &str = "cluster.key";
+
+/// The key in a data directory, if that is of the same cluster as `given` and not older; else `given`.
+pub(crate) fn newest(data_dir: &Path, given: ClusterKey) -> ClusterKey {
+    let own = ClusterKey::load(data_dir.join(KEY_FILE)).ok();
+    own.filter(|own| own.cluster_id() == given.cluster_id() && own.generation() >= given.generation())
+        .unwrap_or(given)
+}
+
+impl Node {
+    /// The generation of the secret that this node signs with.
+    pub(crate) fn key_generation(&self) -> u64 {
+        lock(&self.parts.key).generation()
+    }
+
+    /// The latest generation that it trusts.
+    pub(crate) fn latest_key_generation(&self) -> u64 {
+        lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
+    }
+
+    /// Takes a phase of a rotation, durably. Blocks.
+    pub(crate) fn rotate_key(&self, secret: KeySecret, phase: KeyPhase) -> Result<(), String> {
+        // Not the key's own lock, which must not wait for a disk.
+        let _one = lock(&self.rotating);
+        let before = lock(&self.parts.key).clone();
+        let key = before.rotated(secret, phase)?;
+        if key != before {
+            let path = self.config().data_dir.join(KEY_FILE);
+            replace_file(&path, &key.encode()).map_err(|error| format!("{}: {error}", path.display()))?;
+            self.raft().set_key(&key).map_err(|error| error.to_string())?;
+            *lock(&self.parts.key) = key;
+            info!(generation = secret.generation, ?phase, "rotating the cluster key");
+        }
+        Ok(())
+    }
+}
