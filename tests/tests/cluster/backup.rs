@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_node::dump;
 use quire_tests::admin::{quire, quire_fails, quire_json};
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
@@ -423,17 +423,12 @@ fn a_dropped_database_stays_dropped() {
     }
     import(&new, "again");
     // The log up to here is purged.
-    let first = |scene: &Scene| {
-        let segments = scene.test.node(leader).dir.join("raft/log").read_dir().unwrap();
-        let names = segments.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        names.filter(|name| name.ends_with(".seg")).min()
-    };
-    let (before, mut imports) = (first(&scene), 0);
-    while first(&scene) == before {
-        import(&large, "large");
-        imports += 1;
-        assert!(imports < 40, "the log is not purged after 400 MB\n{}", scene.test.cluster.logs(20));
-    }
+    let missed = scene.test.node(leader).raft()["last_log_index"].as_u64();
+    import(&large, "large");
+    scene.test.wait("the log to be purged", || {
+        quire_tests::http::snapshot(&address, "");
+        scene.test.node(leader).raft()["purged_index"].as_u64() >= missed
+    });
     scene.test.kill(followers[0]);
     scene.restart(followers[0]);
     scene.restart(followers[1]);
