@@ -13,13 +13,14 @@ use super::tally::Tally;
 use nix::libc::{EIO, ENOSPC};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long a node may end by a disk's fault, unless the fault goes sooner.
 const ENDS_WITHIN: Duration = Duration::from_secs(120);
 /// After a disk's fault has gone, its node may still end by what it met.
 const AFTERMATH: Duration = Duration::from_secs(30);
+const ASK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a step has begun.
 #[derive(Debug)]
@@ -34,6 +35,11 @@ enum Begun {
         id: u64,
         slot: usize,
     },
+    Wiped {
+        name: String,
+        slot: usize,
+    },
+    Rotating,
     Replica(u64),
     /// A disk of which so many operations had failed before.
     Disk {
@@ -143,6 +149,13 @@ impl<'a> Nemesis<'a> {
                 let time = Duration::from_millis(ms);
                 self.disk(whom)?.1.slow(time, time / 10)?;
             }
+            Fault::FrozenDisk(whom) => self.disk(whom)?.1.hang(true)?,
+            Fault::Wipe(whom) => return self.wipe(whom),
+            Fault::RotateKey => {
+                // Other faults may interrupt it.
+                rotate_key(&self.nodes, Duration::from_secs(2));
+                return Ok(Begun::Rotating);
+            }
             Fault::BadDisk(whom, count) => return self.fail(fault.kind(), whom, EIO, Some(count as i32)),
             Fault::FullDisk(whom) => return self.fail(fault.kind(), whom, ENOSPC, None),
             Fault::Corrupt(whom, database, pick) => {
@@ -223,6 +236,27 @@ impl<'a> Nemesis<'a> {
         Ok(Begun::Removing { id, slot })
     }
 
+    fn wipe(&mut self, whom: Whom) -> anyhow::Result<Begun> {
+        let id = self.whom(whom)?;
+        let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
+        let name = self.nodes.cluster.node(id)?.store()["node_name"].take();
+        for other in self.nodes.cluster.nodes.iter().filter(|other| other.id != id) {
+            let names: Value = serde_json::from_slice(&std::fs::read(other.dir.join("names"))?)?;
+            anyhow::ensure!(name.is_string() && names[id.to_string()] == name, "its name is not known yet");
+        }
+        // With a voter that still catches up, two of three would have lost entries.
+        self.nodes.until("all nodes to have the log", |nodes| {
+            nodes.cluster.nodes.iter().all(|node| {
+                nodes
+                    .ask(node.id, "GET", "/readyz?sync", "", ASK_TIMEOUT)
+                    .is_ok_and(|answer| answer.status == 200)
+            })
+        })?;
+        self.shared.set_place(slot, None);
+        self.nodes.forget(id)?;
+        Ok(Begun::Wiped { name: name.as_str().unwrap_or_default().to_owned(), slot })
+    }
+
     /// Ends all faults, and completes what was begun.
     fn heal(&mut self, begun: Vec<Begun>) -> anyhow::Result<()> {
         self.store.heal()?;
@@ -244,7 +278,16 @@ impl<'a> Nemesis<'a> {
                 }
                 Begun::AbandonedLarge(large) => large.abandon(self.shared),
                 Begun::OfflineChange(change) => offline_change = Some(change),
-                Begun::Removing { id, slot } => self.replace(id, slot)?,
+                Begun::Removing { id, slot } => {
+                    self.shared.set_place(slot, None);
+                    self.gone(id)?;
+                    self.fill(slot, &[])?;
+                }
+                Begun::Wiped { name, slot } => self.fill(slot, &["--node-name", &name])?,
+                Begun::Rotating => {
+                    self.nodes.until("the key to be rotated", |nodes| rotate_key(nodes, ASK_TIMEOUT))?;
+                    self.nodes.share_key(self.nodes.cluster.ids()[0])?;
+                }
                 Begun::Replica(id) => {
                     self.nodes
                         .until("a read replica to be a member", |nodes| is_member(nodes, id) == Some(true))?;
@@ -267,13 +310,18 @@ impl<'a> Nemesis<'a> {
         self.nodes.forget(id)
     }
 
-    fn replace(&mut self, id: u64, slot: usize) -> anyhow::Result<()> {
-        self.shared.set_place(slot, None);
-        self.gone(id)?;
-        let new = self.nodes.add(&[])?;
+    /// Starts a new node for the clients of a slot, and waits until the running nodes are the voters.
+    fn fill(&mut self, slot: usize, flags: &[&str]) -> anyhow::Result<()> {
+        let new = self.nodes.add(flags)?;
         self.nodes.start(new)?;
         self.shared.set_place(slot, Some(self.nodes.place(new)?));
-        let ids = self.nodes.cluster.ids();
+        let voters = self
+            .nodes
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| !node.flags.iter().any(|flag| flag == "--non-voter"));
+        let ids: Vec<_> = voters.map(|node| node.id).collect();
         self.nodes.until("the new member to vote", |nodes| {
             nodes.cluster.node(new).is_ok_and(|node| node.voters().is_some_and(|voters| voters == ids))
         })
@@ -291,7 +339,13 @@ fn ask_to_remove(nodes: &Nodes, id: u64) {
     let other = nodes.up().into_iter().find(|other| *other != id);
     let body = json!({ "id": id.to_string() }).to_string();
     // What came of it is seen in the membership.
-    let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, Duration::from_secs(20)));
+    let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, ASK_TIMEOUT));
+}
+
+fn rotate_key(nodes: &Nodes, timeout: Duration) -> bool {
+    let rotate =
+        |id| nodes.ask(id, "POST", "/rotate-key", "", timeout).is_ok_and(|answer| answer.status == 200);
+    nodes.up().last().copied().is_some_and(rotate)
 }
 
 /// Whether a node is a member, as the leader has it. `None` while no leader answers.

@@ -125,6 +125,9 @@ impl Nodes {
         let node = self.cluster.node_mut(id)?;
         let flags = FLAGS.split_whitespace().chain(self.variant.iter().chain(flags).copied());
         node.flags = flags.map(str::to_owned).chain(self.flags.iter().cloned()).collect();
+        if !node.flags.iter().any(|flag| flag == "--node-name") {
+            node.flags.extend(["--node-name".into(), format!("node{id}")]);
+        }
         node.flags.extend(["--part-kib".into(), self.part_kib.to_string()]);
         if self.has_lease_timeout {
             node.flags.extend(["--lease-timeout-ms".into(), "3000".into()]);
@@ -156,6 +159,13 @@ impl Nodes {
             std::fs::remove_dir_all(copy)?;
         }
         Ok(())
+    }
+
+    /// Gives new nodes the key that a member has now.
+    pub fn share_key(&self, id: u64) -> anyhow::Result<()> {
+        let new = self.dir.join("cluster.key.new");
+        std::fs::copy(self.cluster.node(id)?.dir.join("cluster.key"), &new)?;
+        Ok(std::fs::rename(new, self.dir.join("cluster.key"))?)
     }
 
     /// Where an older copy of a node's directory is kept.

@@ -45,6 +45,12 @@ pub enum Fault {
     Clock(Whom, i64),
     /// Syncs and writes take longer, so many milliseconds.
     SlowDisk(Whom, u64),
+    /// No write or sync ends, for longer than a node takes to notice.
+    FrozenDisk(Whom),
+    /// A node loses its disk, and returns under its name.
+    Wipe(Whom),
+    /// The cluster key is rotated.
+    RotateKey,
     /// So many operations on the disk fail with EIO.
     BadDisk(Whom, u64),
     /// Writes fail with ENOSPC.
@@ -96,6 +102,9 @@ impl Fault {
             Fault::Disorder => "duplicated and reordered packets",
             Fault::Clock(..) => "clock step",
             Fault::SlowDisk(..) => "slow disk",
+            Fault::FrozenDisk(_) => "frozen file system",
+            Fault::Wipe(_) => "wiped node",
+            Fault::RotateKey => "key rotation",
             Fault::BadDisk(..) => "EIO",
             Fault::FullDisk(_) => "ENOSPC",
             Fault::Corrupt(..) => "corrupted page",
@@ -121,14 +130,15 @@ impl Fault {
             Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 1,
             Fault::Loss(_) | Fault::Delay(_) | Fault::Disorder => 2,
             Fault::Clock(..) => 3,
-            Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) => 4,
+            Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::FrozenDisk(_) => 4,
             // In the lane of the disks, so that only one node's copies are bad at a time.
             Fault::Corrupt(..)
             | Fault::CorruptAndRestart(..)
             | Fault::RemoveFile(..)
             | Fault::OfflineChange(..)
+            | Fault::Wipe(_)
             | Fault::RollBack(..) => 4,
-            Fault::Transfer | Fault::Replace(_) | Fault::Replica => 5,
+            Fault::Transfer | Fault::Replace(_) | Fault::Replica | Fault::RotateKey => 5,
             Fault::KillApp(_) | Fault::PauseApp(_) => 6,
             Fault::Store(_) => 7,
             Fault::Large(..) | Fault::AbandonedLarge(..) => 8,
@@ -138,7 +148,7 @@ impl Fault {
     /// When it begins within its step. Those that need a commit come before the faults that may prevent one.
     fn rank(&self) -> u8 {
         match self {
-            Fault::OfflineChange(..) | Fault::RollBack(..) => 0,
+            Fault::OfflineChange(..) | Fault::RollBack(..) | Fault::Wipe(_) => 0,
             Fault::Large(..) | Fault::AbandonedLarge(..) => 1,
             _ => 2,
         }
@@ -146,7 +156,11 @@ impl Fault {
 
     /// Whether it changes a node's files.
     pub fn changes_files(&self) -> bool {
-        self.lane() == 4 && !matches!(self, Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_))
+        self.lane() == 4
+            && !matches!(
+                self,
+                Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::FrozenDisk(_)
+            )
     }
 
     /// Whether it is a large transaction.
@@ -184,7 +198,9 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
             faults.push(Fault::Large(Whom::Any(rng.below(1 << 20)), rng.below(1 << 20)));
         }
         faults.sort_by_key(Fault::rank);
-        Step { faults, lasts: rng.millis(300, 3500), rest: rng.millis(100, 1500), settle: rng.below(3) == 0 }
+        let is_frozen = faults.iter().any(|fault| matches!(fault, Fault::FrozenDisk(_)));
+        let lasts = if is_frozen { rng.millis(7000, 10_000) } else { rng.millis(300, 3500) };
+        Step { faults, lasts, rest: rng.millis(100, 1500), settle: rng.below(3) == 0 }
     })
 }
 
@@ -236,6 +252,9 @@ fn every(rng: &mut Rng) -> Vec<Fault> {
         Fault::AbandonedLarge(Whom::Any(pick()), pick()),
         Fault::Replace(Whom::Any(pick())),
         Fault::Replica,
+        Fault::FrozenDisk(if pick() % 2 == 0 { Whom::Leader } else { Whom::Any(pick()) }),
+        Fault::Wipe(Whom::Any(pick())),
+        Fault::RotateKey,
         Fault::PauseApp(pick()),
     ]);
     all
@@ -287,9 +306,9 @@ mod tests {
 
     #[test]
     fn every_kind_comes_soon_and_faults_of_a_step_go_together() {
-        let steps: Vec<Step> = plan(3).take(40).collect();
+        let steps: Vec<Step> = plan(3).take(45).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 30, "{kinds:#?}");
+        assert_eq!(kinds.len(), 33, "{kinds:#?}");
         for step in &steps {
             let lanes: BTreeSet<u8> = step.faults.iter().map(Fault::lane).collect();
             assert_eq!(lanes.len(), step.faults.len(), "{step:?}");
