@@ -105,6 +105,28 @@ pub fn needs_a_connection(sql: &str) -> bool {
     false
 }
 
+/// Whether an `IN` list has more than `max` items.
+pub(super) fn has_list_beyond(sql: &str, max: usize) -> bool {
+    /// SQLite refuses deeper expressions.
+    const MAX_DEPTH: usize = 2500;
+    // The items so far of each open parenthesis that follows `IN`.
+    let (mut open, mut is_after_in) = (Vec::<Option<usize>>::new(), false);
+    for word in words(sql) {
+        match (word, open.last_mut()) {
+            (Word::Sign(b','), Some(Some(items))) if *items == max => return true,
+            (Word::Sign(b','), Some(Some(items))) => *items += 1,
+            (Word::Sign(b'('), _) => open.push(is_after_in.then_some(1)),
+            (Word::Sign(b')'), _) => _ = open.pop(),
+            _ => {}
+        }
+        if open.len() > MAX_DEPTH {
+            break;
+        }
+        is_after_in = word.is("in");
+    }
+    false
+}
+
 /// Whether it is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
 pub(super) fn asks_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();
