@@ -170,8 +170,8 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
             "node {id} is the only voter, and a cluster needs one: let another node join first"
         )));
     }
-    check_quorum_without(node, id).await?;
     if id == node.id() {
+        check_quorum_without(node, id).await?;
         let to = raft.hand_over(None).await.map_err(|error| match error {
             RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
             error => error,
@@ -179,17 +179,23 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
         info!(to, "has handed over, in order to be removed");
         return Ok(PeerResponse::NotLeader(None));
     }
-    raft.remove(id).await?;
+    remove_other(node, id).await?;
     info!(node = id, "removed from the cluster");
     Ok(PeerResponse::Index(0))
 }
 
+/// On the leader: removes another member, unless that would cost the quorum.
+pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    // The check holds only for the voters that it has seen.
+    let _one = node.removing.lock().await;
+    node.raft().leave_joint().await?;
+    check_quorum_without(node, id).await?;
+    node.raft().remove(id).await
+}
+
 /// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
 /// as one with a full or stalled disk may still answer.
-pub(crate) async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
-    if !node.raft_status().voters.contains(&id) {
-        return Ok(());
-    }
+async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
     let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
     let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
     let lagging = |status: &RaftStatus| -> Vec<NodeId> {

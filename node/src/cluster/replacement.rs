@@ -5,7 +5,7 @@
 //! removed when it returns.
 
 use super::client::{ask, ask_address};
-use super::membership::{PROBE_TIMEOUT, check_quorum_without};
+use super::membership::{PROBE_TIMEOUT, remove_other};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use quire_raft::{NodeId, Peer, RaftError};
@@ -44,8 +44,7 @@ pub(super) async fn remove_predecessor(
         return Ok(());
     }
     let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
-    check_quorum_without(node, old).await.map_err(retry)?;
-    node.raft().remove(old).await?;
+    remove_other(node, old).await.map_err(retry)?;
     warn!(node = old, by = id, name, "replaced a member that doesn't answer");
     Ok(())
 }

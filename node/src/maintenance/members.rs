@@ -1,10 +1,10 @@
 //! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is set to.
 
-use crate::cluster::membership::check_quorum_without;
+use crate::cluster::membership::remove_other;
 use crate::core::lock::lock;
 use crate::node::Node;
 use crate::node::log_times::LogTimes;
-use quire_raft::{NodeId, RaftError, ServerState};
+use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,7 +47,7 @@ pub(crate) async fn remove_dead(node: Arc<Node>) {
             .collect();
         let may_go = |id| status.voters.len() > MIN_VOTERS || !status.voters.contains(id);
         if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && may_go(*id)) {
-            match remove(&node, id).await {
+            match remove_other(&node, id).await {
                 Ok(()) => warn!(
                     node = id,
                     name = node.names.get(id),
@@ -57,9 +57,4 @@ pub(crate) async fn remove_dead(node: Arc<Node>) {
             }
         }
     }
-}
-
-async fn remove(node: &Node, id: NodeId) -> Result<(), RaftError> {
-    check_quorum_without(node, id).await?;
-    node.raft().remove(id).await
 }

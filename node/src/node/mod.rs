@@ -85,6 +85,8 @@ pub struct Node {
     pub(crate) log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub(crate) fatal: watch::Sender<Option<String>>,
+    /// Held from the check of a removal to its end.
+    pub(crate) removing: tokio::sync::Mutex<()>,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
     stopping: AtomicBool,
@@ -123,6 +125,7 @@ impl Node {
             commit_latencies: Latencies::default(),
             log_times: Mutex::default(),
             fatal: watch::Sender::default(),
+            removing: tokio::sync::Mutex::default(),
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),

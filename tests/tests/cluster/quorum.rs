@@ -3,7 +3,7 @@
 
 use crate::archive_history::write;
 use nix::sys::signal::Signal;
-use quire_tests::admin::{quire_fails, quire_json};
+use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::feed::Lines;
 use serde_json::{Value, json};
@@ -102,4 +102,18 @@ fn dead_members_are_removed_until_three_voters_remain() {
     test.cluster.forget(replica).unwrap();
     test.wait("the read replica to be removed", || members(&test) == Some(3));
     assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3]);
+}
+
+/// Each passed its check against the same four voters.
+#[test]
+fn of_two_removals_at_once_the_unsafe_one_is_refused() {
+    let mut test = TestCluster::start(4, &[]);
+    test.cluster.forget(4).unwrap();
+    let http = &test.node(1).http;
+    let removed = std::thread::scope(|scope| {
+        let removals = ["2", "3"].map(|id| scope.spawn(move || quire(&["remove", id, "--http-addr", http])));
+        removals.map(|removal| removal.join().unwrap().status.success())
+    });
+    assert_ne!(removed[0], removed[1]);
+    write(&test, "main", 1);
 }
