@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// With fewer, no voter may fail either way, and a dead one might still come back.
+/// With fewer, no voter may fail either way, and a dead one might still come back. And a learner may be one of two
+/// voters that has lent its vote.
 const MIN_VOTERS: usize = 3;
 
 /// Samples the log's progress, for as long as the node runs.
@@ -45,7 +46,7 @@ pub(crate) async fn remove_dead(node: Arc<Node>) {
         silent = now
             .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
             .collect();
-        let may_go = |id| status.voters.len() > MIN_VOTERS || !status.voters.contains(id);
+        let may_go = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
         if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && may_go(*id)) {
             match remove_other(&node, id).await {
                 Ok(()) => warn!(
