@@ -15,8 +15,8 @@
 
 use super::client::{ATTEMPT, ask_address};
 use super::message::{PeerRequest, PeerResponse};
-use super::parting;
 use super::serve::serve;
+use super::{membership, parting};
 use crate::node::Node;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -69,6 +69,12 @@ enum Answer {
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
+    // Without a leader nobody else would tell a copy, and it might be elected.
+    node.raft().stand_for_election(false);
+    if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
+        return Err(duplicate(&node, &address));
+    }
+    node.raft().stand_for_election(true);
     let config = node.config();
     let mut has_lent = parting::has_lent(&node);
     let wants_vote = !config.non_voter && (has_lent || !config.join.is_empty());
@@ -164,6 +170,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer 
     if status.state == ServerState::Leader {
         return match serve(node, request).await {
             PeerResponse::Index(_) => Answer::Heard,
+            PeerResponse::Duplicate(member) => Answer::Duplicate(member),
             other => Answer::Not(format!("{other:?}")),
         };
     }

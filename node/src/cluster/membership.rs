@@ -144,9 +144,11 @@ pub(crate) async fn announced(
 }
 
 /// The address of a member that seems to have moved, if another process with its id still answers there.
-async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
-    let known = node.raft_status().peers.remove(&id)?.raft_addr;
-    if known == moved.raft_addr {
+pub(super) async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
+    let mut status = node.raft_status();
+    let known = status.peers.remove(&id)?.raft_addr;
+    // The copy of a lone node is a cluster of its own.
+    if known == moved.raft_addr || status.peers.is_empty() {
         return None;
     }
     match ask_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {

@@ -31,10 +31,10 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
     assert_eq!(test.node(leader).voters().unwrap(), [leader]);
 }
 
-/// The membership flipped between the member and its clone every few seconds.
+/// The membership flipped between the member and its clone every few seconds. Without a leader, the clone was elected.
 #[test]
 fn a_copy_of_a_running_member_stops() {
-    let test = TestCluster::start(2, &[]);
+    let mut test = TestCluster::start(2, &[]);
     write(&test, "main", 1);
     test.wait_applied("main");
     let (leader, member) = (test.node(1), test.node(2));
@@ -47,21 +47,43 @@ fn a_copy_of_a_running_member_stops() {
     let (http, raft) = test.cluster.unused_ports().unwrap();
     let key = test.dir.path().join("cluster.key");
     let (copy, key) = (copy.to_str().unwrap(), key.to_str().unwrap());
-    let said = quire_fails(&[
-        "node",
-        "--data-dir",
-        copy,
-        "--cluster-key",
-        key,
-        "--http-addr",
-        &http,
-        "--raft-addr",
-        &raft,
-    ]);
-    assert!(said.contains(&format!("node 2 is already running at {}", member.raft)), "{said}");
+    let start_copy = || {
+        quire_fails(&[
+            "node",
+            "--data-dir",
+            copy,
+            "--cluster-key",
+            key,
+            "--http-addr",
+            &http,
+            "--raft-addr",
+            &raft,
+        ])
+    };
+    let (said, why) = (start_copy(), format!("node 2 is already running at {}", member.raft));
+    assert!(said.contains(&why), "{said}");
     // It has not lent the member's vote either, as one of two voters does when it stops.
     assert_eq!(leader.store()["nodes"][1], json!({ "id": "2", "addr": member.raft, "suffrage": "voter" }));
     write(&test, "main", 2);
+    test.kill(1);
+    let said = start_copy();
+    assert!(said.contains(&why), "{said}");
+}
+
+#[test]
+fn a_copy_of_a_lone_node_runs_beside_it() {
+    let mut test = TestCluster::start(1, &[]);
+    write(&test, "main", 1);
+    test.stop(1);
+    let mut copy = TestCluster::prepare(1, &[]);
+    let copied = Command::new("cp").arg("-aT").args([test.dir.path(), copy.dir.path()]).status().unwrap();
+    assert!(copied.success());
+    test.start_node(1);
+    test.leader();
+    copy.start_node(1);
+    let node = copy.node(1);
+    copy.wait("the copy to have its own address", || node.store()["nodes"][0]["addr"] == node.raft.as_str());
+    write(&copy, "main", 2);
 }
 
 /// Its readers got a line every ten seconds, as if nothing were written.
