@@ -13,11 +13,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::lookup_host;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 /// Limit for a node to say which cluster it belongs to.
 const GLANCE: Duration = Duration::from_secs(2);
+/// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
+const JOIN_ROUND: Duration = Duration::from_secs(10);
+const OTHER_KEY: &str =
+    "; is its cluster key another, or was it rotated since this invitation or key file was made?";
 /// Pause between log lines about the same fact.
 const COMPLAIN: Duration = Duration::from_secs(5);
 
@@ -139,7 +143,7 @@ async fn ask_one_to_join(
             Ok(_) => {}
             Err(why) if complaint.elapsed() > COMPLAIN => {
                 let hint = if is_of_another_key(&why) {
-                    "; is its cluster key another, or was it rotated since this invitation or key file was made?"
+                    OTHER_KEY
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
                 };
@@ -204,6 +208,9 @@ pub async fn bootstrap(
                 // A node that is starting answers so, and is asked again in a moment.
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
                 Ok(other) => return Err(format!("{address} answered {other:?}")),
+                Err(why) if is_of_another_key(&why) && complaint.elapsed() > COMPLAIN => {
+                    warn!(address, "not met yet: {why}{OTHER_KEY}");
+                }
                 Err(why) => debug!(address, "not met yet: {why}"),
             }
         }
@@ -211,17 +218,19 @@ pub async fn bootstrap(
             return Ok(());
         }
         if exists {
-            if !node.raft().is_admitted() {
-                return join_cluster(node, addresses, voter).await;
-            }
             // Either the node with the lowest id has just started the cluster, or there was one before.
             let mut status = node.raft().watch();
-            let met = tokio::time::timeout(ATTEMPT, status.wait_for(|s| !s.voters.is_empty())).await;
-            return if matches!(met, Ok(Ok(_))) {
-                Ok(())
-            } else {
-                join_cluster(node, addresses, voter).await
-            };
+            if node.raft().is_admitted()
+                && matches!(timeout(ATTEMPT, status.wait_for(|s| !s.voters.is_empty())).await, Ok(Ok(_)))
+            {
+                return Ok(());
+            }
+            info!("joining the cluster that another node has; that takes a majority of its voters");
+            // A cluster without a quorum takes nobody in, and its last nodes may lose their disks, too.
+            match timeout(JOIN_ROUND, join_cluster(node, addresses, voter)).await {
+                Ok(joined) => return joined,
+                Err(_) => continue,
+            }
         }
         if met.len() >= expect && !node.raft().is_admitted() {
             admit(node).await?;

@@ -76,3 +76,29 @@ fn no_member_is_replaced_that_answers_or_shares_its_name() {
     test.start_node(third);
     test.wait_voters(&[1, 2, 3, twin, third]);
 }
+
+/// The first two had begun to join the third, and waited for it for ever.
+#[test]
+fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
+    let mut test = start(&["a", "b", "c"]);
+    let addresses: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
+    for id in [2, 3] {
+        test.cluster.forget(id).unwrap();
+    }
+    let restart_empty = |test: &mut TestCluster, address: &String| {
+        let id = test.cluster.add().unwrap();
+        let node = test.node_mut(id);
+        node.set_flags(&["--bootstrap-expect 3 --join", &addresses.join(",")]);
+        node.raft.clone_from(address);
+        test.start_node(id);
+    };
+    for address in &addresses[1..] {
+        restart_empty(&mut test, address);
+    }
+    test.wait("both to ask the survivor", || {
+        [4, 5].iter().all(|id| test.node(*id).log().contains("joining the cluster"))
+    });
+    test.cluster.forget(1).unwrap();
+    restart_empty(&mut test, &addresses[0]);
+    test.wait_voters(&[4, 5, 6]);
+}
