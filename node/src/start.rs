@@ -463,7 +463,7 @@ pub(crate) fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
 
 /// The key: from the file named, from the directory, or from an invitation; made anew only where a new cluster of one starts.
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
-    let key = key::newest(&config.data_dir, find_key(config)?);
+    let key = key::newest(&config.data_dir, find_key(config)?)?;
     if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
         let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join("cluster.key"));
         let reason =

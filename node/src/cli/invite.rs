@@ -22,7 +22,7 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
         "the cluster's key is needed: run this on the machine of a node and as its user, with the node's --data-dir or \
          --cluster-key"
     })?;
-    let key = crate::node::key::newest(&directory, key);
+    let key = crate::node::key::newest(&directory, key)?;
     let client = Client::with(&args.client)?;
     let store = client.get("/status?key=store")?;
     if store["cluster_id"] != hex(&key.cluster_id()) {

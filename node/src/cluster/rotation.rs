@@ -81,8 +81,8 @@ async fn ask_all(
             }
         };
         Err(LeaderError::Unavailable(format!(
-            "the old key may still be valid, as node {id} didn't take part: {failed}. Start, upgrade or remove that \
-             node, and rotate the key again"
+            "the old key may still be valid, as node {id} didn't take part: {failed}. Rotate the key again when all \
+             members are up and run this version"
         )))
     };
     try_join_all(members.iter().copied().map(ask_one)).await

@@ -4,18 +4,28 @@
 use crate::core::files::replace_file;
 use crate::core::lock::lock;
 use crate::node::Node;
-use quire_raft::{ClusterKey, KeyPhase, KeySecret};
+use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret};
+use std::io::ErrorKind::NotFound;
 use std::path::Path;
 use tracing::info;
 
 /// The name of its file in a data directory.
 pub(crate) const KEY_FILE: &str = "cluster.key";
 
-/// The key in a data directory, if that is of the same cluster as `given` and not older; else `given`.
-pub(crate) fn newest(data_dir: &Path, given: ClusterKey) -> ClusterKey {
-    let own = ClusterKey::load(data_dir.join(KEY_FILE)).ok();
-    own.filter(|own| own.cluster_id() == given.cluster_id() && own.generation() >= given.generation())
-        .unwrap_or(given)
+/// The rotated key in a data directory, if that is of the same cluster as `given` and not older; else `given`. Fails
+/// if it can't be read, as `given` may be revoked.
+pub(crate) fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError> {
+    const UNROTATED_BYTES: u64 = 32;
+    let path = data_dir.join(KEY_FILE);
+    if path.metadata().map_or_else(|error| error.kind() == NotFound, |found| found.len() == UNROTATED_BYTES) {
+        return Ok(given);
+    }
+    let own = ClusterKey::load(path)?;
+    Ok(if own.cluster_id() == given.cluster_id() && own.generation() >= given.generation() {
+        own
+    } else {
+        given
+    })
 }
 
 impl Node {

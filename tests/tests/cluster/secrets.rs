@@ -118,6 +118,12 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
     });
     // Its --cluster-key still names the old one.
     test.stop(3);
+    let file = test.node(3).dir.join("cluster.key");
+    let key = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &key[..40]).unwrap();
+    test.start_node(3);
+    assert!(!test.wait_exit(3).success(), "it must not fall back to the revoked key");
+    std::fs::write(&file, key).unwrap();
     test.start_node(3);
 
     let late = test.cluster.add().unwrap();
