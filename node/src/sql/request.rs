@@ -4,7 +4,7 @@
 //! A value is a number as in SQL, a bool (0 or 1 in SQLite), a string, null, or an array of bytes, which is a
 //! BLOB. No tree is built, so a body needs about as much memory as its strings, however it is nested.
 
-use super::words::has_list_beyond;
+use super::words::has_lists_beyond;
 use crate::sql::splitter;
 use rusqlite::types::Value;
 use serde::de::{
@@ -19,8 +19,8 @@ pub const MAX_STATEMENTS: usize = 100_000;
 /// The most parameters of one statement: SQLite's own limit.
 pub const MAX_PARAMETERS: usize = 32_766;
 
-/// The most items of an `IN` list. SQLite limits its other lists by itself.
-const MAX_IN_LIST: usize = 1_000_000;
+/// The most items in a statement's `IN` lists. SQLite limits its other lists by itself.
+const MAX_IN_ITEMS: usize = 1_000_000;
 
 /// The endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,9 +177,9 @@ fn check_sql(sql: &str) -> Result<(), &'static str> {
         return Err("the SQL contains a NUL character");
     }
     // SQLite takes 200 bytes for each item before anything can interrupt it.
-    if sql.len() > 2 * MAX_IN_LIST && has_list_beyond(sql, MAX_IN_LIST) {
+    if sql.len() > 2 * MAX_IN_ITEMS && has_lists_beyond(sql, MAX_IN_ITEMS) {
         return Err(
-            "an IN list has more than 1000000 items; put them into a table, or pass them to json_each()",
+            "a statement's IN lists have more than 1000000 items; put them into a table, or pass them to json_each()",
         );
     }
     Ok(())
@@ -479,9 +479,9 @@ mod tests {
     fn a_huge_in_list_is_refused_before_sqlite_parses_it() {
         let items = |n: usize| format!("f(1,2){}", ",1".repeat(n - 1));
         let parses = |sql: String| parse_text(sql.as_bytes(), false).is_ok();
-        assert!(!parses(format!("SELECT 1 WHERE 2 IN (3) OR 1 in /**/ ({})", items(MAX_IN_LIST + 1))));
-        assert!(parses(format!("SELECT 1 IN ({}), 2", items(MAX_IN_LIST))));
-        assert!(parses(format!("SELECT 1 IN ('{}')", items(MAX_IN_LIST + 1))));
+        assert!(!parses(format!("SELECT 1 WHERE 2 IN (3) OR 1 in /**/ ({})", items(MAX_IN_ITEMS))));
+        assert!(parses(format!("SELECT 1 IN ({}), 2; SELECT 1 IN (2)", items(MAX_IN_ITEMS))));
+        assert!(parses(format!("SELECT 1 IN ('{}')", items(MAX_IN_ITEMS + 1))));
     }
 
     #[test]

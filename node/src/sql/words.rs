@@ -105,22 +105,20 @@ pub fn needs_a_connection(sql: &str) -> bool {
     false
 }
 
-/// Whether an `IN` list has more than `max` items.
-pub(super) fn has_list_beyond(sql: &str, max: usize) -> bool {
-    /// SQLite refuses deeper expressions.
-    const MAX_DEPTH: usize = 2500;
-    // The items so far of each open parenthesis that follows `IN`.
-    let (mut open, mut is_after_in) = (Vec::<Option<usize>>::new(), false);
-    for word in words(sql) {
-        match (word, open.last_mut()) {
-            (Word::Sign(b','), Some(Some(items))) if *items == max => return true,
-            (Word::Sign(b','), Some(Some(items))) => *items += 1,
-            (Word::Sign(b'('), _) => open.push(is_after_in.then_some(1)),
-            (Word::Sign(b')'), _) => _ = open.pop(),
+/// Whether the `IN` lists of a statement have more than `max` items together.
+pub(super) fn has_lists_beyond(sql: &str, max: usize) -> bool {
+    // Whether each open parenthesis follows `IN`.
+    let (mut open, mut is_after_in, mut items) = (Vec::new(), false, 0);
+    for word in Words(sql.as_bytes()) {
+        match word {
+            Word::Sign(b'(') => open.push(is_after_in),
+            Word::Sign(b')') => _ = open.pop(),
+            Word::Sign(b';') => items = 0,
             _ => {}
         }
-        if open.len() > MAX_DEPTH {
-            break;
+        items += usize::from(matches!(word, Word::Sign(b'(' | b',')) && open.last() == Some(&true));
+        if items > max {
+            return true;
         }
         is_after_in = word.is("in");
     }
