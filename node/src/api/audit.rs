@@ -39,6 +39,9 @@ impl AuditRecord {
             return None;
         }
         let params = Params::parse(request.uri.query().unwrap_or_default());
+        if params.flag("preview") && path.ends_with("/rows") {
+            return None;
+        }
         let from = sender(&request.extensions);
         let user = match auth {
             Some(auth) => auth.rights(from, &request.headers).await.ok().and_then(|(user, _)| user),

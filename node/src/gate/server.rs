@@ -42,6 +42,7 @@ pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
 pub async fn serve(listener: UnixListener, node: Arc<Node>) {
     let places = Arc::new(Semaphore::new(MAX_SESSIONS));
     let pasts = Arc::new(Pasts::default());
+    let mut is_short = false;
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -51,10 +52,13 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>) {
                 continue;
             }
         };
-        if !limits::leaves_descriptors(&stream, 4) {
-            warn!(
-                "an app's connection was refused, as the node is short of file descriptors: does an app leak them?"
-            );
+        let was_short = std::mem::replace(&mut is_short, !limits::leaves_descriptors(&stream, 4));
+        if is_short {
+            if !was_short {
+                warn!(
+                    "refusing apps' connections, as file descriptors are running out: does an app leak connections?"
+                );
+            }
             continue;
         }
         let Ok(place) = places.clone().try_acquire_owned() else {
