@@ -1,12 +1,13 @@
 """The test's app: an ordinary SQLite program that inserts rows, and notes each commit that succeeds."""
 
 import os
+import socket
 import sqlite3
 import time
 import uuid
 from pathlib import Path
 
-with Path("/archive/acknowledged").open("a", buffering=1) as notes:
+with socket.create_server(("", 8000)), Path("/archive/acknowledged").open("a", buffering=1) as notes:
     while True:
         row = f"{os.environ['QUIRE_NODE_NAME']}/{uuid.uuid4()}"
         database = sqlite3.connect("/tmp/app.db", timeout=10, isolation_level=None)

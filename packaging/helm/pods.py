@@ -9,6 +9,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import time
 import urllib.error
@@ -66,6 +67,7 @@ class Pod:
         shutil.rmtree(Path("/pods", self.name), ignore_errors=True)
         volumes = {volume["name"]: self.prepare(volume) for volume in SPEC["volumes"]}
         self.claim.mkdir(parents=True, exist_ok=True)
+        self.claim.chmod(0o777)
         volumes["data"] = self.give_to_group(self.claim, "g+rwX")
         for container in SPEC["initContainers"]:
             assert self.run(container, volumes).wait() == 0, container["name"]
@@ -147,9 +149,15 @@ class Pod:
             return 0
 
     def is_ready(self) -> bool:
-        """Its readiness probe."""
+        """Its startup and readiness probes."""
         assert self.process and self.process.poll() is None, f"{self.name} has ended"
-        return self.status(SPEC["containers"][0]["readinessProbe"]["httpGet"]["path"]) == http.HTTPStatus.OK
+        container = SPEC["containers"][0]
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        with socket.socket() as probe:
+            probe.settimeout(5)
+            if probe.connect_ex((self.address, ports[container["startupProbe"]["tcpSocket"]["port"]])):
+                return False
+        return self.status(container["readinessProbe"]["httpGet"]["path"]) == http.HTTPStatus.OK
 
 
 def acknowledged() -> list[str]:

@@ -16,7 +16,7 @@ app:
   command: []
   # The paths at which the app opens its databases. Their directories must be writable.
   databases: []
-  # The app's port, for the service.
+  # The app's port, for the service. A new pod isn't ready before the app listens there.
   port: null
 
 # URL of the archive, such as s3://bucket/prefix. Without one, nothing survives the loss of all volumes.
@@ -35,6 +35,10 @@ storage:
 volumes: []
 volumeMounts: []
 
+readinessProbe:
+  httpGet: {path: /readyz, port: quire}
+  periodSeconds: 5
+  timeoutSeconds: 5
 resources: {}
 podSecurityContext:
   runAsNonRoot: true

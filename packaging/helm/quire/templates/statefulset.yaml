@@ -69,7 +69,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: QUIRE_USER
               valueFrom: {secretKeyRef: {name: {{ include "quire.secret" . }}, key: admin}}
-            - {name: QUIRE_DATA_DIR, value: /var/lib/quire}
+            # Below the volume's root, which some provisioners leave writable for everyone.
+            - {name: QUIRE_DATA_DIR, value: /var/lib/quire/data}
             - {name: QUIRE_CLUSTER_KEY, value: /etc/quire/cluster.key}
             - {name: QUIRE_AUTH, value: /etc/quire/users.json}
             - {name: QUIRE_HTTP_ADDR, value: "0.0.0.0:4001"}
@@ -98,11 +99,15 @@ spec:
             {{- with $app.port }}
             - {name: app, containerPort: {{ . }}}
             {{- end }}
+          {{- if $app.port }}
+          # Halts an update to an app that doesn't come up. It has a day, as a restore may come first.
+          startupProbe:
+            tcpSocket: {port: app}
+            periodSeconds: 2
+            failureThreshold: 43200
+          {{- end }}
           # No liveness probe: a node ends by itself when it can't go on, and a restart doesn't bring back a quorum.
-          readinessProbe:
-            httpGet: {path: /readyz, port: quire}
-            periodSeconds: 5
-            timeoutSeconds: 5
+          readinessProbe: {{- toYaml .Values.readinessProbe | nindent 12 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
