@@ -1,4 +1,4 @@
-# For `promtool test rules`: each alert fires for its fault, and not for a brief one or a healthy cluster beside it.
+# For `promtool test rules`: each alert fires for its fault, and for no other series in its test.
 rule_files: [quire/alerts.yaml]
 tests:
   - interval: 1m
@@ -220,3 +220,15 @@ tests:
             exp_annotations:
               summary: a has kept a different copy of app.
               runbook_url: docs/alerts.md#quirefilekeptaside
+  - interval: 1m
+    input_series:
+      - {series: 'quire_removed{job="quire",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireNodeRemoved}
+      - eval_time: 15m
+        alertname: QuireNodeRemoved
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: a was removed from its cluster, and still runs.
+              runbook_url: docs/alerts.md#quirenoderemoved

@@ -57,6 +57,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.follower }} of {{ $labels.job }} does not answer."
           runbook_url: docs/alerts.md#quirememberdown
+      - alert: QuireNodeRemoved
+        expr: quire_removed == 1
+        for: 5m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.instance }} was removed from its cluster, and still runs."
+          runbook_url: docs/alerts.md#quirenoderemoved
       - alert: QuireReplicationLag
         expr: quire_raft_replication_lag_seconds > 30 and quire_raft_member_up == 1
         for: 5m
