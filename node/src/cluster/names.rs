@@ -54,9 +54,7 @@ pub(crate) fn resolve(node: &Node, text: &str) -> Result<NodeId, String> {
     }
     match node.names.find(text, node.raft_status().peers.into_keys())[..] {
         [id] => Ok(id),
-        [] => {
-            Err(format!("{text:?} is neither a node id nor the name of a member; `quire status` lists them"))
-        }
+        [] => Err(format!("{text:?} is no node id, nor the name of a member; `quire status` lists them")),
         ref ids => Err(format!("the nodes {ids:?} are all named {text:?}: give an id")),
     }
 }

@@ -30,7 +30,7 @@ fn commands_take_names_also_of_members_that_are_down() {
     test.make_leader(1);
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");
-    for (node, why) in [("twin", "[3, 4] are all named"), ("c", "nor the name"), ("0", "neither a node id")] {
+    for (node, why) in [("twin", "[3, 4] are all named"), ("c", "nor the name"), ("0", "no node id")] {
         let said = quire_fails(&["remove", node, "--http-addr", http]);
         assert!(said.contains(why), "{said}");
     }
