@@ -12,6 +12,7 @@ use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::core::lease::Who;
 use crate::node::Node;
+use futures_util::FutureExt as _;
 use quire_raft::{LogPosition, NodeId, Peer, ProposeError, ServerState};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
@@ -58,7 +59,8 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             });
         }
         PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {
-            membership::join(node, node_id, Peer { raft_addr, http_addr }, voter).await?;
+            // Changes of membership are boxed, as their futures nest deeper than the compiler allows in callers.
+            membership::join(node, node_id, Peer { raft_addr, http_addr }, voter).boxed().await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::MayJoin { node_id, raft_addr, http_addr } => {
@@ -68,9 +70,11 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Announce { node_id, raft_addr, http_addr, voter, committed } => {
             let peer = Peer { raft_addr, http_addr };
             let committed = committed.map(|(term, leader, index)| LogPosition { term, leader, index });
-            return Ok(membership::announced(node, node_id, peer, voter, committed).await?);
+            return Ok(membership::announced(node, node_id, peer, voter, committed).boxed().await?);
         }
-        PeerRequest::Remove { node_id } => return Ok(membership::serve_remove(node, node_id).await?),
+        PeerRequest::Remove { node_id } => {
+            return Ok(membership::serve_remove(node, node_id).boxed().await?);
+        }
         PeerRequest::LendVote { node_id } => {
             parting::serve(node, node_id).await?;
             return Ok(PeerResponse::Index(0));
