@@ -53,6 +53,8 @@ pub use position::{AppliedState, LogPosition, NodeId, Peer};
 mod encode;
 #[path = "../../raft/src/error.rs"]
 mod error;
+#[path = "../../raft/src/histogram.rs"]
+mod histogram;
 #[path = "../../raft/src/log/mod.rs"]
 mod log;
 #[path = "../../raft/src/message.rs"]
@@ -71,6 +73,7 @@ mod wire_codec;
 mod wire_pack;
 
 pub use error::{LogError, RequestError};
+pub use histogram::Latencies;
 pub use message::Message;
 
 // ---- from node/ -------------------------------------------------------------------------------------

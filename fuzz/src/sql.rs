@@ -10,3 +10,5 @@ pub mod params;
 pub mod request;
 #[path = "../../node/src/sql/splitter.rs"]
 pub mod splitter;
+#[path = "../../node/src/sql/words.rs"]
+mod words;
