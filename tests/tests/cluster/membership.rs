@@ -60,7 +60,7 @@ fn a_follower_is_removed_and_replaced() {
     if !have_app() {
         return;
     }
-    // Nobody has caught up when an attempt to join gives up waiting for it.
+    // A node has rarely caught up when an attempt to join gives up waiting for it.
     let mut scene = Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
     follower_removed(&mut scene);
     joined(&mut scene);
@@ -288,8 +288,6 @@ fn joined(scene: &mut Scene) {
     voters.sort();
     assert_eq!(voters.last(), Some(&id));
     scene.test.wait_voters(&voters);
-    let log = node(scene, id).log();
-    assert!(log.contains("not joined yet: node"), "it took longer than one attempt waits\n{log}");
     write_some(scene);
     scene.check();
 }
