@@ -347,11 +347,13 @@ impl Nodes {
     /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
     /// fences them rightly.
     fn look_for_strange_fences(&mut self) -> std::io::Result<()> {
-        const RIGHTLY: [&str; 6] = [
+        const RIGHTLY: [&str; 7] = [
             "changed or damaged",
             "changed while the node was down",
             "has not been repaired since",
             "removed or renamed",
+            // The node was killed before it had noticed that its side file was removed.
+            "db-quire: opening it: No such file",
             "No space left",
             "Input/output error",
         ];
