@@ -24,7 +24,7 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for a voter to answer whether it has room.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Free bytes below which the databases' disk counts as full.
 const ROOM: u64 = 1 << 20;
 
@@ -121,7 +121,7 @@ async fn with_room(node: &Arc<Node>) -> Option<NodeId> {
     voters.retain(|id| node.raft().answers(*id));
     voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
     for id in voters {
-        match cluster::ask(node, id, &PeerRequest::HasRoom, PATIENCE).await {
+        match cluster::ask(node, id, &PeerRequest::HasRoom, ASK_TIMEOUT).await {
             PeerResponse::Index(_) => return Some(id),
             other => debug!(peer = id, ?other, "can't lead"),
         }
