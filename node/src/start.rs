@@ -465,7 +465,7 @@ pub(crate) fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
     let key = key::newest(&config.data_dir, find_key(config)?)?;
     if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
-        let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join("cluster.key"));
+        let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join(key::KEY_FILE));
         let reason =
             "this is the key of another cluster than the invitation's; use an empty data directory".into();
         return Err(NodeError::Identity { path, reason });
@@ -485,7 +485,7 @@ fn find_key(config: &Config) -> Result<ClusterKey, NodeError> {
     if let Some(path) = &config.cluster_key {
         return Ok(ClusterKey::load(path)?);
     }
-    let path = config.data_dir.join("cluster.key");
+    let path = config.data_dir.join(key::KEY_FILE);
     if path.exists() {
         return Ok(ClusterKey::load(&path)?);
     }

@@ -5,6 +5,7 @@ use crate::config::args::InviteArgs;
 use crate::config::invitation::Invitation;
 use crate::core::files;
 use crate::core::text::hex;
+use crate::node::key::{self, KEY_FILE};
 use anyhow::{Context as _, bail, ensure};
 use quire_raft::ClusterKey;
 use serde_json::Value;
@@ -17,12 +18,12 @@ const SECRET: &str = "quire: this is a secret: whoever has it can read and chang
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     let directory = args.data_dir.clone().map_or_else(super::configure::serving_dir, Ok)?;
-    let path = args.cluster_key.clone().unwrap_or_else(|| directory.join("cluster.key"));
+    let path = args.cluster_key.clone().unwrap_or_else(|| directory.join(KEY_FILE));
     let key = ClusterKey::load(&path).with_context(|| {
         "the cluster's key is needed: run this on the machine of a node and as its user, with the node's --data-dir or \
          --cluster-key"
     })?;
-    let key = crate::node::key::newest(&directory, key)?;
+    let key = key::newest(&directory, key)?;
     let client = Client::with(&args.client)?;
     let store = client.get("/status?key=store")?;
     if store["cluster_id"] != hex(&key.cluster_id()) {
