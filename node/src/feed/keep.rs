@@ -75,6 +75,10 @@ struct All {
     gaps: BTreeMap<DbId, u64>,
     /// Feeds that were turned on or off while the node ran.
     switched: BTreeSet<DbId>,
+    /// The last transaction of each database that was read from the log, with or without a feed.
+    last_read: BTreeMap<DbId, u64>,
+    /// The last entry that was purged before it was read. It may have been a transaction of any database.
+    purged: u64,
 }
 
 /// The feeds in `/status`.
@@ -123,6 +127,13 @@ impl Feeds {
         });
     }
 
+    /// Records that a transaction of a database was read from the log.
+    pub(super) fn record_read(&self, id: DbId, index: u64) {
+        let mut all = lock(&self.all);
+        let last = all.last_read.entry(id).or_default();
+        *last = index.max(*last);
+    }
+
     /// Opens the feed of a database, which has these files now. Fails if no changes can be stored. Blocks.
     pub(crate) fn of(&self, id: DbId, stored: &Durable) -> Result<Arc<Kept>, String> {
         let mut all = lock(&self.all);
@@ -154,10 +165,11 @@ impl Feeds {
                     *all.gaps.entry(id).or_default() += 1;
                     warn!(%id, from, "{MISSING} in the change feed: it begins anew");
                 }
-                // After a gap, the feed may have passed over what it has read since.
+                // After a gap, the feed may have skipped the transactions that were read since. Other entries
+                // don't count: a reader that has the last transaction has missed nothing.
                 let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);
-                let read = if has_skipped { *self.position.borrow() } else { 0 };
-                Kept::begin(id, &directory, from.max(read))
+                let read = all.last_read.get(&id).copied().unwrap_or_default().max(all.purged);
+                Kept::begin(id, &directory, if has_skipped { from.max(read) } else { from })
             }
         };
         let kept = Arc::new(kept);
@@ -200,6 +212,7 @@ impl Feeds {
             *all.gaps.entry(id).or_default() += 1;
             kept.end_with(Over::Gap);
         }
+        all.purged = index;
         self.sweep(|_| false);
         self.moved_to(index);
     }
@@ -213,6 +226,7 @@ impl Feeds {
     pub(super) fn dropped(&self, id: DbId, index: u64) {
         let mut all = lock(&self.all);
         all.troubles.remove(&id);
+        all.last_read.remove(&id);
         if let Some(kept) = all.kept.remove(&id) {
             kept.end_with(Over::Dropped(index));
         }
@@ -415,7 +429,7 @@ mod tests {
         let mut writer = FeedWriter::new(kept.clone(), &feeds);
         write(&mut writer, 7, 10);
         writer.sync().unwrap();
-        feeds.moved_to(7);
+        feeds.record_read(ID, 7);
         remove_dir_all(dir.path().join("changes")).unwrap();
         write(&mut writer, 8, 10);
         assert!(writer.sync().unwrap_err().to_string().contains("removed"));
@@ -423,13 +437,16 @@ mod tests {
         assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, TailItem::Over(Over::Gap));
         assert!(writer.sync().is_err() && feeds.of(ID, &stored(4)).is_err());
         assert_eq!(feeds.lost(), [ID]);
-        feeds.moved_to(8);
+        feeds.record_read(ID, 8);
+        // A transaction of another database is no loss to this one's readers.
+        feeds.record_read(DbId(5), 9);
+        feeds.moved_to(9);
         feeds.gap(ID, MISSING);
         feeds.retry();
         let kept = feeds.of(ID, &stored(4)).unwrap();
         assert_eq!((kept.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
-        write(&mut FeedWriter::new(kept.clone(), &feeds), 9, 10);
-        assert_eq!(read(&mut Tail::new(kept, 8)), (vec![9], TailItem::Wait));
+        write(&mut FeedWriter::new(kept.clone(), &feeds), 10, 10);
+        assert_eq!(read(&mut Tail::new(kept, 8)), (vec![10], TailItem::Wait));
     }
 
     /// Status and metrics left out a feed between its gap and its next transaction, and the gap with it.

@@ -198,6 +198,7 @@ impl Reader {
                 self.with(head.database, open, |chain, database| {
                     chain.transaction((&node, database), (position, time), &head, &body)
                 });
+                self.feeds.record_read(head.database, position.index);
             }
             Command::Part { head, body } => {
                 let decision = self.node.decision(position.index);

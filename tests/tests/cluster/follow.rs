@@ -174,6 +174,8 @@ fn readers_go_on_after_somebody_has_removed_the_files() {
     follower.begin();
     // Only then does the feed have a file to lose.
     follower.until(shop.write("INSERT INTO item VALUES (1, 'tea')"));
+    // An entry without a transaction, after which the reader still has all changes.
+    quire_json(&["verify", "--http-addr", shop.address(1)]);
 
     // While nothing is written, a new reader notices, and one that has all changes goes on.
     remove();
