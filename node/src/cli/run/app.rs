@@ -1,47 +1,23 @@
 //! The app's process: started on the node, sent the signals that come, started again if that was asked for.
 
-use super::super::node::PARENT;
 use super::claim::ClaimRequest;
 use super::course::{Course, code};
-use super::hooks::{self, Way};
 use super::keeper::{FIRST_PAUSE, Keeper, MAX_PAUSE};
+use super::launcher::Launcher;
 use super::left::Left;
-use super::look;
 use super::signals::{Signals, is_from_terminal};
-use crate::db::side_file::side_path;
-use crate::db::sql;
-use crate::supervisor::{self, Launch, SupervisorSettings};
-use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_vfs::gate::client::CLAIM_VARIABLE;
-use quire_vfs::shim::report;
-use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
-use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// After so long a run, the app is restarted without a pause.
 const STEADY: Duration = Duration::from_secs(10);
-/// First interval between two looks at the app's open files. Each later one is longer by a quarter, up to
-/// `MAX_LOOK`.
-const FIRST_LOOK: Duration = Duration::from_millis(100);
-const MAX_LOOK: Duration = Duration::from_secs(5);
 
 pub(super) struct App<'a> {
-    pub command: &'a [OsString],
-    pub program: PathBuf,
-    /// How its writes reach the node.
-    pub way: Way,
-    /// The links to its databases.
-    pub links: Vec<PathBuf>,
-    pub environment: Vec<(&'static str, OsString)>,
-    /// The databases of the node.
-    pub databases: PathBuf,
-    pub extension: PathBuf,
+    pub launcher: Launcher<'a>,
     pub restarts: bool,
     /// Timeout of its end.
     pub patience: Duration,
@@ -62,7 +38,6 @@ pub(super) enum AppExit {
 pub(super) struct Restarts {
     /// The last pause.
     pause: Duration,
-    has_warned: bool,
 }
 
 /// Returns once a claim is lost, if the app has one.
@@ -88,22 +63,11 @@ impl App<'_> {
         keeper: &mut Keeper,
         signals: &mut Signals,
         mut claim: Option<&mut ClaimRequest>,
-        Restarts { pause, has_warned }: &mut Restarts,
+        Restarts { pause }: &mut Restarts,
     ) -> anyhow::Result<AppExit> {
-        if let Way::Extension(why) = &self.way
-            && !*has_warned
-            && hooks::is_out_of_reach(&self.program)
-        {
-            *has_warned = true;
-            note!(
-                "{} has a SQLite that only the app itself can load the extension into: {why}. {}",
-                self.program.display(),
-                self.way_out()
-            );
-        }
         loop {
             let began = Instant::now();
-            let (status, course) = self.once(keeper, signals, &mut claim, has_warned).await?;
+            let (status, course) = self.once(keeper, signals, &mut claim).await?;
             let was_asked = course.wish(self.patience).is_some();
             if let Some(fault) = course.fault {
                 return Err(fault);
@@ -129,47 +93,17 @@ impl App<'_> {
         }
     }
 
-    /// Starts the app, by way of [`super::become_app`].
-    fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
-        let mut command = Command::new("/proc/self/exe");
-        command.args(["app", "--"]).args(self.command).envs(self.environment.iter().cloned());
-        // Only the node may see the invitation.
-        command.env_remove("QUIRE_JOIN").env(PARENT, std::process::id().to_string());
-        // The claim of an outer `quire run` isn't this app's.
-        command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
-        if self.way != Way::Supervisor {
-            command.env_remove(supervisor::VARIABLE);
-            return command.spawn().context("can't start the app");
-        }
-        let offer = Launch::new(command.as_std_mut()).context("can't start the app")?;
-        let child = command.spawn().context("can't start the app")?;
-        // Database drivers often hide the reason of an error, so the extension prints it.
-        report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
-        let settings = SupervisorSettings {
-            api: sql::api(),
-            claim,
-            links: self.links.clone(),
-            tell: |text| note!("{text}"),
-        };
-        let (program, way_out) = (self.program.display().to_string(), self.way_out());
-        offer.supervise(settings, move |why| {
-            note!("{program} can read databases, and not write them: {why}. {way_out}");
-        });
-        Ok(child)
-    }
-
     /// Runs the app once, until it has ended, and what it has left.
     async fn once(
         &self,
         keeper: &mut Keeper,
         signals: &mut Signals,
         claim: &mut Option<&mut ClaimRequest>,
-        has_warned: &mut bool,
     ) -> anyhow::Result<(ExitStatus, Course)> {
         let mut left = Left::new()?;
-        let mut child = self.spawn(claim.as_ref().map(|claim| claim.number))?;
         let mut course = Course::default();
-        let mut look = Some(FIRST_LOOK);
+        let mut diagnosis = self.launcher.diagnosis();
+        let mut child = self.launcher.spawn(claim.as_ref().map(|claim| claim.number))?;
         let has_terminal = std::io::stdin().is_terminal();
         loop {
             let app = child.id();
@@ -221,17 +155,14 @@ impl App<'_> {
                         left.names()
                     );
                 }
-                () = sleep(look.unwrap_or_default()), if look.is_some() => {
-                    let all: Vec<u32> = app.into_iter().chain(left.pids()).collect();
-                    look = match self.look(&all, has_warned) {
-                        true => None,
-                        false => look.map(|pause| (pause + pause / 4).min(MAX_LOOK)),
-                    };
-                }
+                () = diagnosis.due() => diagnosis.inspect(&app.into_iter().chain(left.pids()).collect::<Vec<_>>()),
             }
             left.update(&[child.id(), keeper.pid()]);
             match course.status {
-                Some(status) if left.is_empty() => return Ok((status, course)),
+                Some(status) if left.is_empty() => {
+                    diagnosis.conclude(status);
+                    return Ok((status, course));
+                }
                 _ => {}
             }
             if let Some(signal) = course.last_signal(self.patience, has_terminal && !self.restarts) {
@@ -243,34 +174,5 @@ impl App<'_> {
                 }
             }
         }
-    }
-
-    /// Looks whether the app has opened a database, and tells the user if it did so without the extension.
-    fn look(&self, app: &[u32], has_warned: &mut bool) -> bool {
-        if self.way == Way::Supervisor {
-            return true; // It needs no extension.
-        }
-        let name = self.extension.file_name().unwrap_or_default().to_string_lossy();
-        // `watch` reports an ordinary file in the place of the link.
-        let found =
-            look::opened(app, &self.databases, &name).filter(|found| side_path(&found.database).exists());
-        let Some(found) = found else { return false };
-        if !found.is_loaded && !std::mem::replace(has_warned, true) {
-            let (process, database) = (found.process, found.database.display());
-            note!(
-                "{process} has opened {database} without the extension: it can read, and its writes fail with \
-                 \"database is locked\". {}",
-                self.way_out()
-            );
-        }
-        true
-    }
-
-    fn way_out(&self) -> String {
-        format!(
-            "Before the app opens a database, have it load {}, as docs/hosts.md shows for each language; QUIRE_EXTENSION in its \
-             environment has that path",
-            self.extension.display()
-        )
     }
 }

@@ -25,9 +25,12 @@ mod adopt;
 mod app;
 mod claim;
 mod course;
+mod diagnosis;
 mod forward;
 mod hooks;
+mod ignore;
 mod keeper;
+mod launcher;
 mod left;
 mod look;
 pub(super) mod manager;
@@ -38,7 +41,6 @@ mod watch;
 
 use super::node::{PARENT, end_with_parent};
 use crate::backup::stop::Stop;
-use crate::cli::local::find_extension;
 use crate::config::Config;
 use crate::config::args::RunArgs;
 use crate::supervisor;
@@ -47,9 +49,9 @@ use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
 use hooks::Way;
 use keeper::Keeper;
+use launcher::Launcher;
 use manager::Relay;
 use nix::sys::signal::Signal;
-use paths::{AppPath, follow};
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use signals::Signals;
 use std::ffi::OsString;
@@ -185,29 +187,10 @@ async fn prepare(
 }
 
 fn app<'a>(args: &'a RunArgs, config: &Config, program: PathBuf, way: Way) -> anyhow::Result<App<'a>> {
-    let unpacked = hooks::unpack(&config.data_dir, hooks::libc(&program))
-        .with_context(|| program.display().to_string())?;
-    let extension =
-        if args.extension.is_some() { find_extension(args.extension.as_deref())? } else { unpacked.clone() };
-    let directory = unpacked.parent().context("the extension has no directory")?;
-    let mut environment = hooks::environment(&extension, directory)?;
+    let mut launcher = Launcher::new(args, config, program, way)?;
     if let Some(relay) = Relay::new()? {
-        environment.push(relay.variable());
+        launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());
     }
-    let links = args.db.iter().filter_map(|file| match follow(file) {
-        Ok(AppPath::Replicated { link, .. }) => link,
-        _ => None,
-    });
-    Ok(App {
-        command: &args.app,
-        program,
-        way,
-        links: links.collect(),
-        environment,
-        databases: config.data_dir.join("db").canonicalize()?,
-        extension,
-        restarts: args.restart,
-        patience: Duration::from_secs(args.stop_timeout),
-    })
+    Ok(App { launcher, restarts: args.restart, patience: Duration::from_secs(args.stop_timeout) })
 }

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 fn name(args: &RunArgs) -> String {
     let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     let given = args.single.clone().filter(|name| !name.is_empty());
-    let database = || args.name.clone().or_else(|| stem(args.db.first()?));
+    let database = || args.name.clone().or_else(|| stem(args.db.first().or(args.dir.as_ref())?));
     let program = || Path::new(args.app.first()?).file_name().map(|name| name.to_string_lossy().into_owned());
     given.or_else(database).or_else(program).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! Flags of `quire run`, `quire invite` and `quire extension`.
 
 use super::{ClientArgs, NodeArgs};
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,16 +10,30 @@ const SINGLE: &str = "On one node at a time";
 
 /// Flags of `quire run`.
 #[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("databases").args(["db", "dir"]).multiple(true))]
 pub struct RunArgs {
     /// The app's database: import it, and link its path to the replicated one. May be given several times.
     #[arg(long, value_name = "FILE")]
     pub db: Vec<PathBuf>,
-    /// Name of the replicated database [default: the file's name without its extension].
-    #[arg(long, value_name = "NAME", requires = "db")]
+    /// Replicate every SQLite database below this directory, including those that the app creates later.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Paths that belong to this machine alone, such as 'cache' or '*.log': --dir skips them, and they aren't
+    /// reported as unreplicated. May be given several times.
+    #[arg(long, value_name = "PATTERN")]
+    pub ignore: Vec<String>,
+    /// Name of the replicated database, or of the directory [default: the file's name without its extension,
+    /// or the directory's name].
+    #[arg(long, value_name = "NAME", requires = "databases")]
     pub name: Option<String>,
-    /// Replace the link at the path of --db by an ordinary file with the current content.
-    #[arg(long, requires = "db", conflicts_with_all = ["app", "name", "restart"])]
+    /// Replace the link at the path of --db, or the links below --dir, by ordinary files with the current
+    /// content.
+    #[arg(long, requires = "databases", conflicts_with_all = ["app", "restart"])]
     pub undo: bool,
+    /// Intercept the app's writes instead of loading the extension into it. For Python, Node.js and other
+    /// runtimes whose driver has its own SQLite, such as libsql.
+    #[arg(long, conflicts_with = "undo")]
+    pub supervise: bool,
     /// Restart the app and the node when they fail.
     #[arg(long)]
     pub restart: bool,
