@@ -133,6 +133,8 @@ impl TestCluster {
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();
         let mut cluster = LocalCluster::on(own_address(), &programs().quire, dir.path(), count).unwrap();
         cluster.nodes.iter_mut().for_each(|node| node.set_flags(flags));
+        // A pause of a busy machine causes no checkpoint either, unless the flags have `--checkpoint-idle-s`.
+        cluster.env.push(("QUIRE_CHECKPOINT_IDLE_S".into(), "0".into()));
         TestCluster { cluster, dir }
     }
 

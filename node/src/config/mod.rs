@@ -211,6 +211,13 @@ impl Config {
             limits: Limits { commit_deadline, part_bytes: part_kib << 10 },
             databases: Settings {
                 checkpoint_bytes: mib("--checkpoint-mib", 1..=65_536, args.checkpoint_mib, 16)?,
+                checkpoint_idle: Some(within(
+                    0..=3600,
+                    "--checkpoint-idle-s",
+                    args.checkpoint_idle_s.unwrap_or(5),
+                )?)
+                .filter(|seconds| *seconds > 0)
+                .map(Duration::from_secs),
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
                 lease_timeout,
             },

@@ -77,6 +77,8 @@ pub struct Context {
 pub struct Settings {
     /// Bytes of pages after which a WAL counts as long.
     pub checkpoint_bytes: u64,
+    /// How long after its last commit a database is checkpointed. `None`: only as its WAL and the log require.
+    pub checkpoint_idle: Option<Duration>,
     /// Bounds on the bytes of waiting entries: in all databases together, and in one with a stalled app.
     pub queue_bytes: usize,
     /// How long a writer may block others.
@@ -97,7 +99,16 @@ impl Context {
     /// The context of databases without a node.
     pub(crate) fn alone() -> Context {
         let lease_timeout = LeaseTimeouts::default();
-        Context::new(1, Settings { checkpoint_bytes: 1 << 20, queue_bytes: 1 << 20, lease_timeout }).0
+        Context::new(
+            1,
+            Settings {
+                checkpoint_bytes: 1 << 20,
+                checkpoint_idle: None,
+                queue_bytes: 1 << 20,
+                lease_timeout,
+            },
+        )
+        .0
     }
 }
 

@@ -26,6 +26,8 @@ pub(super) struct Growth {
     closed_at: Option<Instant>,
     /// Bytes of the WAL when the log last named a reader.
     reported: u64,
+    /// The database's last entry, and since when it has been seen as the last.
+    quiet: Option<(u64, Instant)>,
 }
 
 impl Growth {
@@ -44,7 +46,12 @@ impl Database {
         let Some(header) = wal_index::read_header(region0) else { return };
         let lacking = header.max_frame.0.saturating_sub(wal_index::backfilled(region0).0);
         let bytes = |frames: u64| frames * u64::from(self.page_size.get());
-        if bytes(u64::from(lacking) + state.growth.merged) >= self.context.settings.checkpoint_bytes {
+        let settings = &self.context.settings;
+        // As after an import. Programs that see only the file would take it for empty.
+        let has_doubled = settings.checkpoint_idle.is_some()
+            && lacking > 0
+            && header.pages / 2 >= state.applied.durable.pages.max(1);
+        if has_doubled || bytes(u64::from(lacking) + state.growth.merged) >= settings.checkpoint_bytes {
             if !state.growth.checkpoint_asked {
                 state.growth.checkpoint_asked = self.context.checkpoints.send(self.id).is_ok();
             }
@@ -56,6 +63,20 @@ impl Database {
             state.queue.push(Work::Checkpoint);
             self.wake(state);
         }
+    }
+
+    /// Whether its file lacks commits, and none has come for a while. To be called regularly. True once for each
+    /// such pause.
+    pub fn needs_idle_checkpoint(&self) -> bool {
+        let Some(idle) = self.context.settings.checkpoint_idle else { return false };
+        let state = &mut *self.state();
+        let (last, now) = (state.applied.last(), clock::now());
+        if last <= state.applied.durable.position.index {
+            return false;
+        }
+        let quiet = &mut state.growth.quiet;
+        let (_, since) = *quiet.insert(quiet.filter(|(seen, _)| *seen == last).unwrap_or((last, now)));
+        quiet.take_if(|_| now.saturating_duration_since(since) >= idle).is_some()
     }
 
     pub(super) fn wal_bytes(&self, frames: FrameNo) -> u64 {

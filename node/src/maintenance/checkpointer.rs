@@ -1,5 +1,5 @@
-//! Checkpoints databases: those with a long WAL, or whose changes keep the manifest from moving; regularly
-//! all that have changed; and all at once when a restart would have to read much of the log. After each
+//! Checkpoints databases: those with a long WAL, or whose changes keep the manifest from moving; idle ones;
+//! regularly all that have changed; and all at once when a restart would have to read much of the log. After each
 //! round, this module stores the manifest, and purges the log up to it.
 //!
 //! A checkpoint that couldn't begin is tried again after a pause. One that failed isn't tried earlier, even
@@ -22,6 +22,8 @@ use tracing::{error, info, warn};
 const ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and looks for readers that prevent checkpoints.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// Most idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
+const MAX_IDLE: usize = 8;
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
 const MAX_REPLAY: u64 = 256 << 20;
@@ -116,10 +118,14 @@ pub(crate) async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
                     database.watch_recovery(node.taken());
                 }
                 let durable = node.machine().durable().map_or(0, |position| position.index);
+                let mut due = node.registry().open_ones();
                 if node.raft().bytes_after(durable) <= MAX_REPLAY {
+                    due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE).collect();
+                }
+                if due.is_empty() {
                     continue;
                 }
-                node.registry().open_ones()
+                due
             }
         };
         let ours = node.clone();

@@ -68,6 +68,7 @@ impl World {
         config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
         config.limits.commit_deadline = COMMIT_DEADLINE;
         config.databases.checkpoint_bytes = 64 << 10;
+        config.databases.checkpoint_idle = None;
         let (mut context, asked) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
         if self.how.has_feeds {

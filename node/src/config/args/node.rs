@@ -102,6 +102,10 @@ pub struct NodeArgs {
     /// Checkpoint a database when its WAL has this size [default: 16].
     #[arg(long, env = "QUIRE_CHECKPOINT_MIB", value_name = "MIB")]
     pub checkpoint_mib: Option<u64>,
+    /// Checkpoint a database that nobody has written to for this many seconds, and one that has doubled in size,
+    /// so that its file is current; 0 turns both off [default: 5].
+    #[arg(long, env = "QUIRE_CHECKPOINT_IDLE_S", value_name = "S")]
+    pub checkpoint_idle_s: Option<u64>,
     /// Bounds on waiting entries, in MiB: those of all databases, and of one whose app is stopped. For tests.
     #[arg(long, env = "QUIRE_QUEUE_MIB", value_name = "MIB", hide = true)]
     pub queue_mib: Option<usize>,
@@ -199,7 +203,7 @@ impl NodeArgs {
             part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
-            restore_from changes_mib catch_up_ms node_name remove_dead_after_s
+            restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s
         }
     }
 }
