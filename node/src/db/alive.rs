@@ -42,6 +42,11 @@ impl AppProcess {
     }
 }
 
+/// Whether a process is stopped by a signal, or frozen.
+pub fn is_stopped(pid: u32) -> bool {
+    process::look(pid).0
+}
+
 /// The apps that have a database open.
 #[derive(Debug, Default)]
 pub(super) struct Apps {

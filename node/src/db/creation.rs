@@ -12,7 +12,7 @@ use quire_vfs::format::database::empty_database;
 use quire_vfs::format::{PageNo, PageSize};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, fchown};
+use std::os::unix::fs::{FileExt, MetadataExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;
@@ -113,6 +113,44 @@ pub(crate) fn import_file(
     Ok((first, hashes.len()))
 }
 
+/// The entry of a guard. An empty directory has the size 0 on some file systems, and SQLite would ignore it.
+const GUARD_ENTRY: &str = "not-created-yet";
+
+/// Keeps programs from creating an ordinary database in the place of one that doesn't exist yet, and leaves the
+/// path missing for those that check. The guard is a directory with the WAL's name: before its first read, SQLite
+/// fails to delete or open that (`pagerOpenWalIfPresent`). The node removes it when it creates the database; nodes
+/// of earlier versions move it aside.
+pub(crate) fn guard(database: &Path) -> io::Result<()> {
+    let (guard, like) = (super::applier::wal_path(database), database.with_file_name(".").metadata()?);
+    // A SQLite that the guard has stopped leaves an empty file.
+    if database.metadata().is_ok_and(|found| found.len() == 0) && guard.is_dir() {
+        remove_if_there(database)?;
+    }
+    let made = std::fs::create_dir(&guard).and_then(|()| {
+        // The node may be another user's. Only root can give it away; others share the group.
+        let _ = chown(&guard, Some(like.uid()), None);
+        std::fs::set_permissions(&guard, like.permissions())?;
+        symlink(".", guard.join(GUARD_ENTRY))
+    });
+    match made {
+        // Another process guards it, or the node is creating the database.
+        Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
+            Ok(())
+        }
+        made => made,
+    }
+}
+
+/// Removes the [`guard`] of a database, if it has one.
+pub(crate) fn remove_guard(database: &Path) -> io::Result<()> {
+    let guard = super::applier::wal_path(database);
+    if !guard.is_dir() {
+        return Ok(());
+    }
+    remove_if_there(&guard.join(GUARD_ENTRY))?;
+    std::fs::remove_dir(&guard).or_else(|error| if guard.is_dir() { Err(error) } else { Ok(()) })
+}
+
 /// Keeps a file that is in the way, under another name.
 pub(super) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -134,6 +172,8 @@ fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
         warn!("{} is no file of this cluster; moved to {}", file.display(), moved.display());
         Ok(())
     };
+    // One that can't be removed is moved aside below.
+    let _ = remove_guard(path);
     aside(path)?;
     aside(&super::applier::wal_path(path))?;
     aside(&super::incoming::incoming_path(path))?;

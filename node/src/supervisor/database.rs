@@ -7,24 +7,28 @@
 //! | SQLite's lock of `-shm` | answer |
 //! |---|---|
 //! | a reader's slot, shared | the kernel takes it, and keeps it if this process ends |
-//! | the same exclusively, to give the slot another mark or to begin the WAL anew | the kernel takes it |
+//! | the same exclusively, to give the slot another mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
 //! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
 //! | CKPT, RECOVER | refused: the node has them |
 //! | the one that says who maps the file | shared, by the kernel. Exclusively it would have the program make a new index |
+//!
+//! **Each call is idempotent.** A signal can make the kernel discard an answer that it has accepted, and restart
+//! the call. The second time, it gets the same answer and has no further effect.
 
 use super::kernel::SyscallReply;
+use super::locks::{ReadMarks, Slots, each};
 use super::paths::{DbFile, FileKind};
-use super::process::{OpenFile, Process, read_all};
+use super::process::{OpenFile, Process, last_pid};
 use super::question::Question;
 use crate::core::files::beside;
-use crate::core::lock::lock;
+use crate::core::lock::{lock, try_lock};
 use memmap2::{MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{self, EAGAIN, EIO, ENOSPC};
 use quire_vfs::capture::Action;
 use quire_vfs::format::wal::HEADER_SIZE;
-use quire_vfs::format::wal_index::{REGION_SIZE, Region};
+use quire_vfs::format::wal_index::{self, REGION_SIZE, Region};
 use quire_vfs::shim::connection::{Connection, Verdict};
 use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
@@ -34,10 +38,11 @@ use std::ffi::c_int;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, TryLockError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
@@ -45,27 +50,58 @@ const FIRST_LOCK: i64 = 120;
 /// After the eight locks comes the one of every process that maps the index (`UNIX_SHM_DMS`).
 const MAPPED: i64 = 8;
 /// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TURN_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// After a writer has waited for the node in vain, those of its process are refused at once for this long, or until
+/// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
+const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to become shorter. SQLite gives up looking for a place to begin after 9 s.
 const ROOM: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(1);
 /// The reader lock that the shim sees, whichever one the program has.
 const READER: c_int = WAL_READ_LOCK0;
 
 pub(super) struct SupervisedDb {
     state: Mutex<State>,
     target: DbFile,
+    /// Whether the process has loaded the extension, whose connections get their grants themselves.
+    has_extension: AtomicBool,
+    /// Whether the process may have a descriptor of the WAL whose writes don't come here.
+    is_unguarded: AtomicBool,
 }
 
 struct State {
     connection: Connection,
     wal: Box<PlainFile>,
-    /// The descriptor number of the gate lock in the program, once it has one.
-    gate: Option<u32>,
-    /// Where the program has written to the WAL itself since the last write that came here.
-    passed: Range<u64>,
-    /// Dropped after the connection, which uses it.
+    /// The transaction's last write to the WAL.
+    last_write: Option<WalWrite>,
+    /// The wal-index header before the transaction's commit is published, once that is decided.
+    unpublished: Option<[u32; 12]>,
+    /// The newest process of the machine when the program got its copy of the gate lock.
+    gate_given: Option<u32>,
+    /// When a writer was last refused, and the wal-index header then.
+    refused: Option<(Instant, [u32; 12])>,
+    /// Whether the last grant was taken back on the evidence of `locks`. No write passes until the next one.
+    is_revoked: bool,
+    index: &'static Region,
+    /// Dropped after the connection and `index`, which use it.
     _region: MmapRaw,
+}
+
+/// A write to the WAL, which may be restarted.
+struct WalWrite {
+    range: Range<u64>,
+    /// Its content, if it is a header.
+    head: [u8; HEADER_SIZE],
+    /// What is yet to be done; then the answer.
+    progress: Result<SyscallReply, Action>,
+}
+
+/// Where a write goes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum WriteOffset {
+    Given(u64),
+    /// The file's position, which the caller moves if the write is answered here.
+    Position(u64),
 }
 
 impl SupervisedDb {
@@ -88,38 +124,45 @@ impl SupervisedDb {
         let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
         let region = region.map_err(|error| format!("the wal-index: {error}"))?;
-        // SAFETY: it is mapped with the size of a region, which is made of atomics, and the connection that gets the reference is
-        // dropped first.
-        let first: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
+        // SAFETY: it is mapped with the size of a region, which is made of atomics, and only the state uses the
+        // reference, which drops the mapping last.
+        let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
         let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
-        connection.mapped(first, false);
-        connection.guard(first.into());
-        let state = State { connection, wal: PlainFile::new(wal), gate: None, passed: 0..0, _region: region };
-        Ok(SupervisedDb { state: Mutex::new(state), target })
+        connection.mapped(index, false);
+        connection.guard(index.into());
+        let state = Mutex::new(State {
+            connection,
+            wal: PlainFile::new(wal),
+            last_write: None,
+            unpublished: None,
+            gate_given: None,
+            refused: None,
+            is_revoked: false,
+            index,
+            _region: region,
+        });
+        Ok(SupervisedDb { state, target, has_extension: false.into(), is_unguarded: false.into() })
     }
 
     pub(super) fn path(&self) -> PathBuf {
         self.target.path()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+    /// Records that the process has loaded the extension.
+    pub(super) fn allow_extension(&self) {
+        self.has_extension.store(true, Relaxed);
     }
 
-    /// The state, if no other thread uses it.
-    fn free_state(&self) -> Option<MutexGuard<'_, State>> {
-        match self.state.try_lock() {
-            Ok(state) => Some(state),
-            Err(TryLockError::Poisoned(state)) => Some(state.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        }
+    /// Refuses all writers, as a commit could bypass the node.
+    pub(super) fn refuse_writers(&self) {
+        self.is_unguarded.store(true, Relaxed);
     }
 
     /// The state for a call. Another thread may use it until a quorum has answered.
     fn state_for(&self, question: &Question<'_>) -> MutexGuard<'_, State> {
-        self.free_state().unwrap_or_else(|| {
+        try_lock(&self.state).unwrap_or_else(|| {
             question.pass_on();
-            self.state()
+            lock(&self.state)
         })
     }
 
@@ -127,188 +170,337 @@ impl SupervisedDb {
     fn turn(&self) -> Option<MutexGuard<'_, State>> {
         let began = Instant::now();
         loop {
-            match self.free_state() {
+            match try_lock(&self.state) {
                 Some(state) if !state.connection.is_writing() => return Some(state),
-                _ if began.elapsed() >= PATIENCE => return None,
-                _ => std::thread::sleep(PAUSE),
+                _ if began.elapsed() >= TURN_TIMEOUT => return None,
+                other => drop(other),
             }
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Whether another database has replaced it. False during a commit, so that opening a connection needn't
     /// wait for that.
     pub(super) fn is_replaced(&self) -> bool {
-        self.free_state().is_some_and(|state| state.connection.is_replaced())
+        try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
     }
 
-    /// A lock call on `-shm`, by way of `open`. `keep` puts the gate lock into the program, and returns its number there.
+    /// A lock call on `-shm`, by way of `open`.
     pub(super) fn lock_index(
         &self,
         question: &Question<'_>,
         process: &Process,
         open: &OpenFile,
-        lock: &libc::flock,
-        keep: impl FnOnce(BorrowedFd<'_>) -> io::Result<u32>,
+        request: &libc::flock,
     ) -> SyscallReply {
-        let (first, end) = (lock.l_start - FIRST_LOCK, lock.l_start - FIRST_LOCK + lock.l_len);
+        let first = request.l_start.saturating_sub(FIRST_LOCK);
+        let end = if request.l_len == 0 { i64::MAX } else { first.saturating_add(request.l_len) };
         let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
-        let slots = (WAL_READ_LOCK0..SQLITE_SHM_NLOCK).filter(|slot| covers(*slot));
-        let slots = slots.fold(0u8, |all, slot| all | 1 << slot);
-        match c_int::from(lock.l_type) {
+        let slots = each(Slots::MAX).filter(|slot| covers(READER + *slot as c_int));
+        let slots = slots.fold(0, |all: Slots, slot| all | 1 << slot);
+        let is_write_lock = first == i64::from(WAL_WRITE_LOCK) && request.l_len == 1;
+        match c_int::from(request.l_type) {
             libc::F_UNLCK => {
-                open.slots.fetch_and(!slots, Relaxed);
-                if covers(WAL_WRITE_LOCK) && open.writes.swap(false, Relaxed) {
-                    let mut state = self.state_for(question);
-                    state.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
-                    state.end_read();
-                    if first == i64::from(WAL_WRITE_LOCK) && lock.l_len == 1 {
-                        return SyscallReply::Done(0);
-                    }
+                unlock_exclusive(open, slots);
+                lock(&open.locks).unlock_shared(slots);
+                if covers(WAL_WRITE_LOCK) {
+                    self.unlock_write(question, open);
                 }
-                SyscallReply::GoOn
+                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::GoOn }
             }
-            libc::F_RDLCK if slots != 0 => {
-                if let Some(mut state) = self.free_state().filter(|state| !state.connection.lets_read()) {
-                    // SQLite has a mutex during the call, and none while it waits to look again. Where another connection of the process
-                    // reads, the WAL couldn't start anew.
-                    let is_alone = open.slots.load(Relaxed) == 0;
-                    if first > READER.into() && is_alone && state.connection.lacks_room(ROOM) {
-                        return SyscallReply::Fail(EAGAIN);
-                    }
-                    // A writer without pauses sometimes waits here for a checkpoint, so that the WAL can
-                    // restart.
-                    question.pass_on();
-                    let how = SQLITE_SHM_LOCK | SQLITE_SHM_SHARED;
-                    if state.connection.shm_lock(first as c_int, 1, how, 0) != Verdict::Forward {
-                        return SyscallReply::Fail(EAGAIN);
-                    }
-                }
-                open.slots.fetch_or(slots, Relaxed);
-                SyscallReply::GoOn
-            }
-            libc::F_WRLCK if first == i64::from(WAL_WRITE_LOCK) && lock.l_len == 1 => {
-                question.pass_on();
-                let is_ready = open.slots.load(Relaxed) != 0 && process.has_wal(&open.database);
-                // A reader that found a torn header tries again. A writer without a guarded WAL must not go
-                // on, as its commit would bypass the node.
-                let reply =
-                    if is_ready { self.lock_write(process, keep) } else { SyscallReply::Fail(EAGAIN) };
-                open.writes.store(reply == SyscallReply::Done(0), Relaxed);
-                reply
-            }
-            libc::F_WRLCK if covers(WAL_WRITE_LOCK) || covers(WAL_CKPT_LOCK) || covers(WAL_RECOVER_LOCK) => {
+            libc::F_RDLCK if slots != 0 => self.lock_shared(question, open, first as c_int, slots),
+            libc::F_WRLCK if is_write_lock => self.lock_write(question, process, open),
+            libc::F_WRLCK if first < READER.into() && end > 0 || first <= MAPPED && MAPPED < end => {
                 SyscallReply::Fail(EAGAIN)
             }
-            libc::F_WRLCK if first <= MAPPED && MAPPED < end => SyscallReply::Fail(EAGAIN),
+            libc::F_WRLCK if slots != 0 => {
+                let mut locks = lock(&open.locks);
+                let locked = open
+                    .file
+                    .as_ref()
+                    .map(|file| set_lock(file, libc::F_WRLCK, request.l_start, request.l_len));
+                if locked != Some(Ok(())) {
+                    return SyscallReply::Fail(EAGAIN);
+                }
+                locks.lock_exclusive(slots, question.interrupted());
+                SyscallReply::Done(0)
+            }
             _ => SyscallReply::GoOn,
         }
     }
 
-    fn lock_write(
+    fn lock_shared(
         &self,
-        process: &Process,
-        keep: impl FnOnce(BorrowedFd<'_>) -> io::Result<u32>,
+        question: &Question<'_>,
+        open: &OpenFile,
+        first: c_int,
+        slots: Slots,
     ) -> SyscallReply {
-        let Some(mut state) = self.turn() else { return SyscallReply::Fail(EAGAIN) };
-        let state = &mut *state;
-        // The present header is that of the program's snapshot or a newer one; SQLite compares them itself.
-        state.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
-        let how = SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE;
-        let verdict = state.connection.shm_lock(WAL_WRITE_LOCK, 1, how, 0);
-        if verdict != Verdict::Answer(SQLITE_OK) {
-            state.end_read();
-            return SyscallReply::Fail(if verdict == Verdict::Answer(SQLITE_FULL) { ENOSPC } else { EAGAIN });
-        }
-        // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
-        // or is gone, even if this process dies. It is always the same open file.
-        let has_gate = state.gate.is_some_and(|number| process.held(number).is_some());
-        if !has_gate {
-            state.gate = state.connection.gate_lock().and_then(|gate| keep(gate).ok());
-            if state.gate.is_none() {
-                state.connection.abandon();
-                state.end_read();
+        unlock_exclusive(open, slots);
+        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.lets_read()) {
+            // SQLite has a mutex during the call, and none while it waits to retry. Where another connection of the
+            // process reads, the WAL couldn't restart.
+            let is_alone = !lock(&open.locks).is_reading();
+            if first > READER && is_alone && state.connection.lacks_room(ROOM) {
+                return SyscallReply::Fail(EAGAIN);
+            }
+            // A writer without pauses sometimes waits here for a checkpoint, so that the WAL can restart.
+            question.pass_on();
+            if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
+            {
                 return SyscallReply::Fail(EAGAIN);
             }
         }
+        lock(&open.locks).lock_shared(slots);
+        SyscallReply::GoOn
+    }
+
+    fn lock_write(&self, question: &Question<'_>, process: &Process, open: &OpenFile) -> SyscallReply {
+        question.pass_on();
+        // A reader that found a torn header tries again. A writer without a guarded WAL must not go on, as its
+        // commit would bypass the node.
+        let is_reading = lock(&open.locks).is_reading();
+        if !is_reading || !process.has_wal(&open.database) || self.is_unguarded.load(Relaxed) {
+            return SyscallReply::Fail(EAGAIN);
+        }
+        // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
+        let is_held = lock(&open.locks).is_writing();
+        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.turn() }) else {
+            return SyscallReply::Fail(EAGAIN);
+        };
+        if !lock(&open.locks).unlock_write() && state.connection.is_writing() {
+            return SyscallReply::Fail(EAGAIN);
+        }
+        if state.last_write.is_some() {
+            state.release();
+        }
+        if !state.connection.is_writing()
+            && let Err(error) = state.acquire()
+        {
+            return SyscallReply::Fail(error);
+        }
+        // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
+        // or is gone, even if this process dies.
+        if state.gate_given.is_none() || !process.has_gate(&open.database) {
+            let newest = last_pid();
+            let given =
+                state.connection.gate_lock().map(|gate| process.give_gate(question, &open.database, gate));
+            state.gate_given = matches!(given, Some(Ok(()))).then_some(newest);
+        }
+        // An interrupted call keeps the grant for its restart, which could be interrupted as well while it waits
+        // for another one.
+        if state.gate_given.is_none() && question.is_pending() {
+            state.release();
+            return SyscallReply::Fail(EAGAIN);
+        }
+        let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
+        let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
+        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, question.interrupted());
         SyscallReply::Done(0)
     }
 
-    /// Called when the program closes the index through which it had WRITE, which ends all its locks.
-    pub(super) fn close_index(&self, question: &Question<'_>) {
-        question.pass_on();
-        let mut state = self.state();
-        state.connection.abandon();
-        state.end_read();
+    /// Ends the transaction that has WRITE through a descriptor of the index, if there is one.
+    pub(super) fn unlock_write(&self, question: &Question<'_>, open: &OpenFile) {
+        if lock(&open.locks).is_writing() {
+            let mut state = self.state_for(question);
+            if lock(&open.locks).unlock_write() {
+                state.release();
+            }
+        }
+    }
+
+    /// A tick of the watchdog: releases the locks of a descriptor whose unlock was lost. Returns whether there
+    /// were any. `interrupted` counts the program's interrupted calls.
+    pub(super) fn release_lost(&self, open: &OpenFile, interrupted: u64) -> bool {
+        let state = try_lock(&self.state);
+        let is_published = state.as_ref().is_some_and(|state| state.is_published());
+        let mut locks = lock(&open.locks);
+        let lost = locks.tick(interrupted, is_published);
+        unlock_slots(open, locks.unlock_exclusive(lost.exclusive));
+        let Some(mut state) = state.filter(|_| lost.write) else { return lost.exclusive != 0 };
+        locks.unlock_write();
+        drop(locks);
+        state.release();
+        state.is_revoked = !is_published;
+        true
     }
 
     /// Handles a write to the WAL from this address in the program's memory. The program makes the write
     /// itself, except for a commit frame: the call with its second half is answered when the outcome is
-    /// known.
+    /// known. Also returns the file's new position, if the caller has to set it.
     pub(super) fn write_wal(
         &self,
         question: &Question<'_>,
         from: u64,
         len: usize,
-        at: u64,
-    ) -> io::Result<SyscallReply> {
-        let State { connection, wal, passed, .. } = &mut *self.state_for(question);
-        let end = at.saturating_add(len as u64);
-        // The disk was full within the last write, so the program gets that error for the rest.
-        if passed.start < at && at < passed.end && end == passed.end {
-            return Ok(SyscallReply::GoOn);
+        offset: WriteOffset,
+    ) -> io::Result<(SyscallReply, Option<u64>)> {
+        let state = &mut *self.state_for(question);
+        if self.is_extension_writing(state) {
+            return Ok((SyscallReply::GoOn, None));
+        }
+        let (WriteOffset::Given(at) | WriteOffset::Position(at)) = offset;
+        let range = at..at.saturating_add(len as u64);
+        if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
+            // The disk was full within the last write, so the program gets that error for the rest.
+            let is_rest = *reply == SyscallReply::GoOn && last.start < at && range.end == last.end;
+            // Headers and pages alternate, so the same length again is a restart, after the position has moved.
+            let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
+            if is_rest || has_moved && *reply == SyscallReply::Done(len as i64) {
+                return Ok((*reply, None));
+            }
         }
         let mut head = [0; HEADER_SIZE];
-        let head = head.get_mut(..len).unwrap_or_default();
-        if !head.is_empty() {
-            read_all(question.thread(), from, head)?;
-        }
-        let action = match connection.wal_passes(at, len, head) {
-            Ok(None) => {
-                *passed = at..end;
-                return Ok(SyscallReply::GoOn);
-            }
-            Ok(Some(Action::Hold)) => return Ok(SyscallReply::Done(len as i64)),
-            Ok(Some(action)) => action,
-            Err(_) => return Ok(SyscallReply::Fail(EIO)),
+        let head_len = if len <= HEADER_SIZE { len } else { 0 };
+        question.read(from, &mut head[..head_len])?;
+        let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
+            Some(restarted) => restarted.progress,
+            None => match state.connection.wal_passes(at, len, &head[..head_len]) {
+                Ok(None) => Ok(SyscallReply::GoOn),
+                Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
+                Ok(Some(action)) => Err(action),
+                Err(_) => return Ok((SyscallReply::Fail(EIO), None)),
+            },
         };
-        question.pass_on();
-        let mut data = vec![0; len];
-        read_all(question.thread(), from, &mut data)?;
-        Ok(match wal.act(connection, action, &data, at) {
-            SQLITE_OK => SyscallReply::Done(len as i64),
-            SQLITE_FULL => SyscallReply::Fail(ENOSPC),
-            _ => SyscallReply::Fail(EIO),
-        })
+        let end = range.end;
+        let write = WalWrite { range, head, progress };
+        let reply = match write.progress {
+            Ok(reply) => {
+                state.last_write = Some(write);
+                reply
+            }
+            Err(_) => state.carry_out(question, from, write)?,
+        };
+        let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
+        Ok((reply, moves.then_some(end)))
+    }
+
+    /// Whether a write to the WAL is one of the extension. Any other SQLite needs WRITE for it, and has to ask here.
+    fn is_extension_writing(&self, state: &State) -> bool {
+        self.has_extension.load(Relaxed) && !state.connection.is_writing() && !state.is_revoked
     }
 
     pub(super) fn truncate_wal(&self, question: &Question<'_>) -> SyscallReply {
-        match self.state_for(question).connection.wal_truncate() {
-            Verdict::Forward => SyscallReply::GoOn,
-            Verdict::Answer(_) => SyscallReply::Fail(EIO),
+        let state = self.state_for(question);
+        let is_allowed =
+            self.is_extension_writing(&state) || state.connection.wal_truncate() == Verdict::Forward;
+        if is_allowed { SyscallReply::GoOn } else { SyscallReply::Fail(EIO) }
+    }
+
+    /// A writer's sync succeeds without being run, as the Raft log makes commits durable.
+    pub(super) fn sync_wal(&self, question: &Question<'_>) -> SyscallReply {
+        if self.state_for(question).connection.is_writing() {
+            SyscallReply::Done(0)
+        } else {
+            SyscallReply::GoOn
         }
     }
 
     /// The process is gone. The node must see a broken connection, so nothing is sent. But the gate lock is
     /// released, as a forked child may have a copy.
     pub(super) fn end(&self) {
-        let state = self.state();
-        let Some(gate) = state.connection.gate_lock() else { return };
-        let all = libc::flock {
-            l_type: libc::F_UNLCK as libc::c_short,
-            l_whence: libc::SEEK_SET as libc::c_short,
-            l_start: 0,
-            l_len: 0,
-            l_pid: 0,
-        };
-        // It fails for no lock that is there.
-        let _: Result<_, Errno> = fcntl(gate, FcntlArg::F_OFD_SETLK(&all));
+        if let Some(gate) = lock(&self.state).connection.gate_lock() {
+            // It fails for no lock that is there.
+            let _ = set_lock(gate, libc::F_UNLCK, 0, 0);
+        }
     }
 }
 
 impl State {
-    /// The transaction that the shim was told of is over.
-    fn end_read(&mut self) {
+    fn header(&self) -> [u32; 12] {
+        wal_index::raw_header(self.index)
+    }
+
+    /// Whether the transaction's commit is in the wal-index. SQLite only unlocks after that.
+    fn is_published(&self) -> bool {
+        self.unpublished.is_some_and(|before| before != self.header())
+            && wal_index::read_header(self.index).is_some()
+    }
+
+    /// Gets the node's grant and the gate lock. The error is that of the program's call.
+    fn acquire(&mut self) -> Result<(), i32> {
+        if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
+            return Err(EAGAIN);
+        }
+        // A child that was forked since has a copy of the gate file, and would keep its lock if the program and
+        // this process were killed.
+        if self.gate_given.take_if(|newest| *newest != last_pid()).is_some() {
+            self.connection.close_gate_lock();
+        }
+        // The present header is that of the program's snapshot or a newer one; SQLite compares them itself.
+        self.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
+        if verdict == Verdict::Answer(SQLITE_OK) {
+            (self.refused, self.is_revoked) = (None, false);
+            return Ok(());
+        }
+        self.release();
+        if verdict == Verdict::Answer(SQLITE_FULL) {
+            return Err(ENOSPC);
+        }
+        self.refused = Some((Instant::now(), self.header()));
+        Err(EAGAIN)
+    }
+
+    /// Ends the transaction that the shim was told of.
+    fn release(&mut self) {
+        (self.last_write, self.unpublished) = (None, None);
+        if self.connection.is_writing() {
+            self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
+        }
         self.connection.leave_room_to_next();
         self.connection.shm_locked(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+    }
+
+    /// Makes a write in the program's place, and commits if it completes the transaction.
+    fn carry_out(
+        &mut self,
+        question: &Question<'_>,
+        from: u64,
+        mut write: WalWrite,
+    ) -> io::Result<SyscallReply> {
+        question.pass_on();
+        let mut data = vec![0; (write.range.end - write.range.start) as usize];
+        if let Err(error) = question.read(from, &mut data) {
+            self.last_write = Some(write);
+            return Err(error);
+        }
+        // A page may be written to its frame again, with other content.
+        let action = match std::mem::replace(&mut write.progress, Err(Action::Forward)) {
+            Ok(reply) => return Ok(reply),
+            Err(action) => action,
+        };
+        let commits = action != Action::Forward;
+        let reply = match self.wal.act(&mut self.connection, action, &data, write.range.start) {
+            SQLITE_OK => SyscallReply::Done(data.len() as i64),
+            SQLITE_FULL => SyscallReply::Fail(ENOSPC),
+            _ => SyscallReply::Fail(EIO),
+        };
+        if commits {
+            write.progress = Ok(reply);
+            self.unpublished = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
+        }
+        self.last_write = Some(write);
+        Ok(reply)
+    }
+}
+
+/// Sets or releases a lock of an open file description.
+fn set_lock(file: impl AsFd, kind: c_int, start: i64, len: i64) -> Result<(), Errno> {
+    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let request = libc::flock { l_type, l_whence, l_start: start, l_len: len, l_pid: 0 };
+    fcntl(file, FcntlArg::F_OFD_SETLK(&request)).map(drop)
+}
+
+/// Releases those of these slots that this process holds for the program.
+fn unlock_exclusive(open: &OpenFile, slots: Slots) {
+    let mut locks = lock(&open.locks);
+    unlock_slots(open, locks.unlock_exclusive(slots));
+}
+
+fn unlock_slots(open: &OpenFile, slots: Slots) {
+    for (file, slot) in each(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
+        // Releasing a lock doesn't fail.
+        let _ = set_lock(file, libc::F_UNLCK, FIRST_LOCK + i64::from(READER) + slot as i64, 1);
     }
 }

@@ -1,11 +1,11 @@
 //! Selects the system calls of a program that the kernel asks about. All others run at full speed.
 //!
-//! A filter sees numbers and not memory. So the files of replicated databases have descriptor numbers of their own in
-//! the program, a [`Range`], by which the filter tells their calls from all others.
+//! A filter sees numbers and not memory. So the files of replicated databases get descriptor numbers from
+//! reserved [`Numbers`], by which the filter tells their calls from all others. A program with many files
+//! reaches these numbers by itself, so the filter only ever asks: the supervisor knows which file is meant.
 
-use nix::libc::{
-    self, SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_USER_NOTIF, c_int, c_long, sock_filter,
-};
+use nix::libc::{self, SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_int, c_long, sock_filter};
+use std::ops::Range;
 
 /// The architecture of the call numbers. Programs of 32 bits have other numbers, so the filter ignores them.
 /// They can read, but not write, as the node holds the locks that a writer needs.
@@ -15,38 +15,77 @@ const ARCHITECTURE: u32 = 0xC000_003E;
 const ARCHITECTURE: u32 = 0xC000_00B7;
 
 /// Takes the shared and the exclusive locks of a file (`fcntl(2)`), also those of an open file description.
-const LOCKS: [c_int; 4] = [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
+pub(super) const LOCKS: [c_int; 4] = [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
 /// Calls that give a file another number, which the filter wouldn't know.
 const COPIES: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
-
 /// Have a file take its content from another one (`ioctl_ficlonerange(2)`).
 const CLONES: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
-/// Descriptor numbers that the files of replicated databases get.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Range {
-    pub(super) first: u32,
-    pub(super) end: u32,
+/// Calls that write to the descriptor in their first argument, sync it, copy it or close it.
+const ON_DESCRIPTOR: &[c_long] = &[
+    libc::SYS_write,
+    libc::SYS_pwrite64,
+    libc::SYS_close,
+    libc::SYS_writev,
+    libc::SYS_fsync,
+    libc::SYS_fdatasync,
+    libc::SYS_ftruncate,
+    libc::SYS_fallocate,
+    libc::SYS_pwritev,
+    libc::SYS_pwritev2,
+    libc::SYS_sendfile,
+    libc::SYS_dup,
+    libc::SYS_dup3,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_dup2,
+];
+/// Calls that write to the descriptor in their third argument.
+pub(super) const ON_THIRD: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
+
+/// The end of the lowest range, if the program's limit isn't lower. The kernel sizes a process's descriptor
+/// table by its highest number, and copies it at each fork.
+const FIRST_END: u64 = 1 << 14;
+/// The end of the highest range.
+const LAST_END: u64 = 1 << 22;
+const MAX_RANGE_LEN: u64 = 2048;
+/// The lowest descriptor limit that leaves the program enough numbers of its own.
+const MIN_LIMIT: u64 = 256;
+
+/// The descriptor numbers for files of replicated databases: ascending ranges, one below each power of two
+/// from [`FIRST_END`] on, and one below the hard limit. The kernel hands out the lowest free number, so there
+/// is always a range that the program hasn't reached, until it is close to its limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Numbers(Vec<Range<u32>>);
+
+impl Numbers {
+    /// The ranges for a hard limit on open files; `None` if that is too low.
+    pub(super) fn below(limit: u64) -> Option<Numbers> {
+        let limit = Some(limit.min(LAST_END)).filter(|limit| *limit >= MIN_LIMIT)?;
+        let powers = std::iter::successors(Some(FIRST_END), |end| Some(2 * end));
+        let mut previous = 0;
+        let range = |end: u64| {
+            let start = (end - MAX_RANGE_LEN.min(end / 8)).max(std::mem::replace(&mut previous, end));
+            start as u32..end as u32
+        };
+        Some(Numbers(powers.take_while(|end| *end < limit).chain([limit]).map(range).collect()))
+    }
+
+    pub(super) fn ranges(&self) -> &[Range<u32>] {
+        &self.0
+    }
+
+    pub(super) fn lowest(&self) -> Range<u32> {
+        self.0.first().cloned().unwrap_or_default()
+    }
 }
 
-/// Compares an argument with a value.
-#[derive(Clone, Copy, Debug)]
-struct Test {
-    /// The place of the argument.
-    place: u32,
-    comparison: u16,
-    value: u32,
-    /// The result with which the call passes.
-    expected: bool,
-}
-
-fn test(place: u32, comparison: u16, value: u32) -> Test {
-    Test { place, comparison, value, expected: true }
-}
-
-/// Whether an argument is a descriptor of a replicated database.
-fn is_ours(place: u32, range: Range) -> [Test; 2] {
-    [test(place, AT_LEAST, range.first), Test { expected: false, ..test(place, AT_LEAST, range.end) }]
+/// Calls beyond those on databases that a supervisor needs to see.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Extras {
+    /// Deleting and renaming files, for `--dir`.
+    pub(super) renames: bool,
+    /// Switching to another user, which only root can do.
+    pub(super) users: bool,
 }
 
 const LOAD: u16 = 0x20; // BPF_LD | BPF_W | BPF_ABS
@@ -64,89 +103,107 @@ const fn argument(place: u32) -> u32 {
     16 + 8 * place
 }
 
-#[derive(Debug, Default)]
-struct Program(Vec<sock_filter>);
+/// A condition on the argument at a place.
+#[derive(Clone, Copy, Debug)]
+enum Test<'a> {
+    OneOf(u32, &'a [c_int]),
+    AnyBit(u32, u32),
+    AtLeast(u32, u32),
+    Within(u32, &'a Numbers),
+}
 
-impl Program {
-    /// A jump: how many instructions to skip if the condition holds, and if it doesn't.
-    fn add(&mut self, code: u16, k: u32, jt: usize, jf: usize) {
-        self.0.push(sock_filter { code, jt: jt as u8, jf: jf as u8, k });
-    }
+/// A jump says how many instructions to skip if its condition holds, and if it doesn't.
+fn instruction(code: u16, k: u32, if_so: usize, if_not: usize) -> sock_filter {
+    sock_filter { code, jt: if_so as u8, jf: if_not as u8, k }
+}
 
-    /// A rule: the action for a call whose arguments pass all tests. Otherwise the next rule counts.
-    fn rule(&mut self, call: c_long, tests: &[Test], action: u32) {
-        // Instructions up to the end of the rule: two for each test, and the action.
-        let mut left = 2 * tests.len() + 1;
-        self.add(LOAD, NUMBER, 0, 0);
-        self.add(EQUAL, call as u32, 0, left);
-        for test in tests {
-            left -= 2;
-            let (if_so, if_not) = if test.expected { (0, left) } else { (left, 0) };
-            self.add(LOAD, argument(test.place), 0, 0);
-            self.add(test.comparison, test.value, if_so, if_not);
-        }
-        self.add(RETURN, action, 0, 0);
+const ALLOW: sock_filter = sock_filter { code: RETURN, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW };
+const ASK: sock_filter = sock_filter { k: SECCOMP_RET_USER_NOTIF, ..ALLOW };
+
+impl Test<'_> {
+    /// Instructions that allow the call unless the condition holds.
+    fn compile(self) -> Vec<sock_filter> {
+        let (place, jumps): (_, Vec<_>) = match self {
+            Test::AnyBit(place, bits) => (place, vec![instruction(ANY_BIT, bits, 1, 0)]),
+            Test::AtLeast(place, least) => (place, vec![instruction(AT_LEAST, least, 1, 0)]),
+            Test::OneOf(place, values) => {
+                let equal =
+                    |(n, value): (usize, &c_int)| instruction(EQUAL, *value as u32, values.len() - n, 0);
+                (place, values.iter().enumerate().map(equal).collect())
+            }
+            Test::Within(place, Numbers(ranges)) => {
+                let within = |(n, range): (usize, &Range<u32>)| {
+                    let left = 2 * (ranges.len() - n) - 1;
+                    [instruction(AT_LEAST, range.start, 0, left), instruction(AT_LEAST, range.end, 0, left)]
+                };
+                (place, ranges.iter().enumerate().flat_map(within).collect())
+            }
+        };
+        [vec![instruction(LOAD, argument(place), 0, 0)], jumps, vec![ALLOW]].concat()
     }
 }
 
 /// The filter of a program whose databases have these numbers.
-pub(super) fn filter(range: Range) -> Vec<sock_filter> {
-    const ASK: u32 = SECCOMP_RET_USER_NOTIF;
-    const REFUSE: u32 = SECCOMP_RET_ERRNO | libc::EOPNOTSUPP as u32;
-    /// Reads need no question.
+pub(super) fn filter(numbers: &Numbers, extras: Extras) -> Vec<sock_filter> {
+    /// Opening to read needs no question.
     const WRITES: u32 = (libc::O_ACCMODE | libc::O_CREAT) as u32;
-    let mut program = Program::default();
-    program.add(LOAD, ARCH, 0, 0);
-    program.add(EQUAL, ARCHITECTURE, 1, 0);
-    program.add(RETURN, SECCOMP_RET_ALLOW, 0, 0);
-
-    let ours = is_ours(0, range);
-    let with_command = |command: c_int| [ours[0], ours[1], test(1, EQUAL, command as u32)];
-    for call in
-        [libc::SYS_pwrite64, libc::SYS_write, libc::SYS_close, libc::SYS_ftruncate, libc::SYS_fallocate]
-    {
-        program.rule(call, &ours, ASK);
-    }
-    LOCKS.iter().for_each(|lock| program.rule(libc::SYS_fcntl, &with_command(*lock), ASK));
-    COPIES.iter().for_each(|copy| program.rule(libc::SYS_fcntl, &with_command(*copy), REFUSE));
-    program.rule(libc::SYS_close_range, &[test(1, AT_LEAST, range.first)], ASK);
-    // A sync succeeds without being run, as the Raft log makes commits durable.
-    for call in [libc::SYS_fsync, libc::SYS_fdatasync] {
-        program.rule(call, &ours, SECCOMP_RET_ERRNO);
-    }
-    // SQLite doesn't use these, and the supervisor wouldn't notice their effect.
-    for call in [libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2, libc::SYS_dup, libc::SYS_dup3] {
-        program.rule(call, &ours, REFUSE);
-    }
-    // Nor for these, which write to a file what another one has. Who copies so goes on with calls that are asked about.
-    program.rule(libc::SYS_sendfile, &ours, REFUSE);
-    CLONES.iter().for_each(|clone| program.rule(libc::SYS_ioctl, &with_command(*clone), REFUSE));
-    for call in [libc::SYS_copy_file_range, libc::SYS_splice] {
-        program.rule(call, &is_ours(2, range), REFUSE);
-    }
-    program.rule(libc::SYS_openat, &[test(2, ANY_BIT, WRITES)], ASK);
-    program.rule(libc::SYS_openat2, &[], ASK);
-    program.rule(libc::SYS_unlinkat, &[], ASK);
+    const OPEN_FILES: &[c_int] = &[libc::RLIMIT_NOFILE as c_int];
+    let mut program = vec![
+        instruction(LOAD, ARCH, 0, 0),
+        instruction(EQUAL, ARCHITECTURE, 1, 0),
+        ALLOW,
+        instruction(LOAD, NUMBER, 0, 0),
+    ];
+    // Asks about these calls if all conditions hold. Each call has one rule.
+    let mut ask = |calls: &[c_long], tests: &[Test<'_>]| {
+        let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([ASK]).collect();
+        for (n, call) in calls.iter().enumerate() {
+            let later = calls.len() - n - 1;
+            program.push(instruction(EQUAL, *call as u32, later, if later == 0 { body.len() } else { 0 }));
+        }
+        program.extend(body);
+    };
+    let reserved = Test::Within(0, numbers);
+    ask(ON_DESCRIPTOR, &[reserved]);
+    ask(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCKS[..], &COPIES].concat())]);
+    ask(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONES)]);
+    ask(&ON_THIRD, &[Test::Within(2, numbers)]);
+    ask(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
+    ask(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
+    ask(&[libc::SYS_openat2], &[]);
+    ask(&[libc::SYS_prlimit64], &[Test::OneOf(1, OPEN_FILES), Test::AnyBit(2, u32::MAX)]);
     #[cfg(target_arch = "x86_64")]
     {
-        program.rule(libc::SYS_open, &[test(1, ANY_BIT, WRITES)], ASK);
-        program.rule(libc::SYS_creat, &[], ASK);
-        program.rule(libc::SYS_unlink, &[], ASK);
-        program.rule(libc::SYS_dup2, &ours, REFUSE);
+        ask(&[libc::SYS_open], &[Test::AnyBit(1, WRITES)]);
+        ask(&[libc::SYS_creat], &[]);
+        ask(&[libc::SYS_setrlimit], &[Test::OneOf(0, OPEN_FILES)]);
+        if extras.renames {
+            ask(&[libc::SYS_unlink, libc::SYS_rename], &[]);
+        }
     }
-    program.add(RETURN, SECCOMP_RET_ALLOW, 0, 0);
-    program.0
+    if extras.renames {
+        ask(&[libc::SYS_unlinkat], &[Test::OneOf(2, &[0])]);
+        ask(&[RENAMEAT, libc::SYS_renameat2], &[]);
+    }
+    if extras.users {
+        ask(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);
+    }
+    program.push(ALLOW);
+    program
 }
+
+/// `renameat(2)`, which the C libraries' lists for aarch64 leave out.
+#[cfg(target_arch = "aarch64")]
+pub(super) const RENAMEAT: c_long = 38;
+#[cfg(target_arch = "x86_64")]
+pub(super) const RENAMEAT: c_long = libc::SYS_renameat;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const RANGE: Range = Range { first: 1000, end: 1100 };
-
-    /// Runs a filter as the kernel does.
-    fn action(architecture: u32, call: c_long, arguments: [i64; 4]) -> u32 {
-        let program = filter(RANGE);
+    /// Whether a filter asks about a call. Runs it as the kernel does.
+    fn asks(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> bool {
         let (mut at, mut value) = (0, 0);
         loop {
             let sock_filter { code, jt, jf, k } = program[at];
@@ -160,82 +217,85 @@ mod tests {
                     };
                     continue;
                 }
-                RETURN => return k,
+                RETURN if k == ASK.k || k == ALLOW.k => return k == ASK.k,
                 EQUAL => value == k,
                 AT_LEAST => value >= k,
                 ANY_BIT => value & k != 0,
-                _ => panic!("instruction {code:#x}"),
+                _ => panic!("instruction {code:#x} {k:#x}"),
             };
             at += usize::from(if holds { jt } else { jf });
         }
     }
 
     #[test]
-    fn each_call_comes_to_its_action() {
-        const ASK: u32 = SECCOMP_RET_USER_NOTIF;
-        const RUN: u32 = SECCOMP_RET_ALLOW;
-        const DONE: u32 = SECCOMP_RET_ERRNO;
-        const REFUSED: u32 = SECCOMP_RET_ERRNO | libc::EOPNOTSUPP as u32;
-        let lock = i64::from(libc::F_SETLK);
-        for (call, ours) in [
-            (libc::SYS_write, ASK),
-            (libc::SYS_pwrite64, ASK),
-            (libc::SYS_ftruncate, ASK),
-            (libc::SYS_fallocate, ASK),
-            (libc::SYS_close, ASK),
-            (libc::SYS_fsync, DONE),
-            (libc::SYS_fdatasync, DONE),
-            (libc::SYS_writev, REFUSED),
-            (libc::SYS_pwritev, REFUSED),
-            (libc::SYS_pwritev2, REFUSED),
-            (libc::SYS_dup, REFUSED),
-            (libc::SYS_dup3, REFUSED),
-            (libc::SYS_sendfile, REFUSED),
-            (libc::SYS_read, RUN),
-            (libc::SYS_pread64, RUN),
-            (libc::SYS_fstat, RUN),
-        ] {
-            for (descriptor, expected) in
-                [(0, RUN), (999, RUN), (1000, ours), (1099, ours), (1100, RUN), (-1, RUN)]
-            {
-                let found = action(ARCHITECTURE, call, [descriptor, lock, 0, 0]);
-                assert_eq!(found, expected, "call {call} on {descriptor}");
+    fn there_is_a_range_below_each_power_of_two_and_the_limit() {
+        let ranges = |limit| Numbers::below(limit).map(|Numbers(ranges)| ranges);
+        assert_eq!(ranges(255), None);
+        assert_eq!(Numbers::below(1024).unwrap().lowest(), 896..1024);
+        assert_eq!(ranges(16_500).unwrap(), [14_336..16_384, 16_384..16_500]);
+        assert_eq!(ranges(65_536).unwrap(), [14_336..16_384, 30_720..32_768, 63_488..65_536]);
+        assert_eq!(ranges(u64::MAX).unwrap().len(), 9);
+    }
+
+    #[test]
+    fn only_calls_that_may_concern_a_database_are_asked_about() {
+        let program = filter(&Numbers::below(u64::MAX).unwrap(), Extras::default());
+        let asks = |call, arguments| asks(&program, ARCHITECTURE, call, arguments);
+        let (ours, lock) = (15_000, i64::from(libc::F_SETLK));
+        let reserved = [14_336, 16_383, 30_720, 32_767, (1 << 22) - 1].map(|number| (number, true));
+        let others = [0, 14_335, 16_384, 30_719, 1 << 22, -1].map(|number| (number, false));
+        for (number, expected) in reserved.into_iter().chain(others) {
+            for call in ON_DESCRIPTOR.iter().chain(&[libc::SYS_fcntl]) {
+                assert_eq!(asks(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
+            }
+            for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
+                assert!(!asks(call, [number, lock, 0, 0]), "call {call} on {number}");
+            }
+            for call in ON_THIRD {
+                assert_eq!(asks(call, [5, 0, number, 0]), expected, "call {call} on {number}");
+                assert!(!asks(call, [number, 0, 5, 0]), "call {call} on {number}");
             }
         }
-        for (command, ours) in [
-            (libc::F_SETLK, ASK),
-            (libc::F_SETLKW, ASK),
-            (libc::F_OFD_SETLK, ASK),
-            (libc::F_OFD_SETLKW, ASK),
-            (libc::F_GETLK, RUN),
-            (libc::F_GETFL, RUN),
-            (libc::F_DUPFD, REFUSED),
-            (libc::F_DUPFD_CLOEXEC, REFUSED),
+        for (call, commands, expected) in [
+            (libc::SYS_fcntl, &LOCKS[..], true),
+            (libc::SYS_fcntl, &COPIES, true),
+            (libc::SYS_fcntl, &[libc::F_GETLK, libc::F_GETFL], false),
+            (libc::SYS_ioctl, &CLONES, true),
+            (libc::SYS_ioctl, &[libc::F_GETFL], false),
         ] {
-            let command = i64::from(command);
-            assert_eq!(action(ARCHITECTURE, libc::SYS_fcntl, [1050, command, 0, 0]), ours, "{command}");
-            assert_eq!(action(ARCHITECTURE, libc::SYS_fcntl, [50, command, 0, 0]), RUN, "{command}");
-        }
-        for call in [libc::SYS_copy_file_range, libc::SYS_splice] {
-            assert_eq!(action(ARCHITECTURE, call, [5, 0, 1050, 0]), REFUSED, "call {call}");
-            assert_eq!(action(ARCHITECTURE, call, [1050, 0, 5, 0]), RUN, "call {call}");
-        }
-        for (command, expected) in [(i64::from(CLONES[0]), REFUSED), (i64::from(libc::F_GETFL), RUN)] {
-            assert_eq!(action(ARCHITECTURE, libc::SYS_ioctl, [1050, command, 0, 0]), expected, "{command}");
+            for command in commands {
+                assert_eq!(asks(call, [ours, (*command).into(), 0, 0]), expected, "{command}");
+                assert!(!asks(call, [50, (*command).into(), 0, 0]), "{command}");
+            }
         }
         for (flags, expected) in [
-            (libc::O_RDONLY | libc::O_CLOEXEC, RUN),
-            (libc::O_RDWR, ASK),
-            (libc::O_WRONLY | libc::O_APPEND, ASK),
-            (libc::O_RDONLY | libc::O_CREAT, ASK),
+            (libc::O_RDONLY | libc::O_CLOEXEC, false),
+            (libc::O_RDWR, true),
+            (libc::O_WRONLY | libc::O_APPEND, true),
+            (libc::O_RDONLY | libc::O_CREAT, true),
         ] {
-            let flags = i64::from(flags);
-            assert_eq!(action(ARCHITECTURE, libc::SYS_openat, [-100, 0, flags, 0]), expected, "{flags:#o}");
+            assert_eq!(asks(libc::SYS_openat, [-100, 0, flags.into(), 0]), expected, "{flags:#o}");
         }
-        assert_eq!(action(ARCHITECTURE, libc::SYS_close_range, [3, 900, 0, 0]), RUN);
-        assert_eq!(action(ARCHITECTURE, libc::SYS_close_range, [3, 0xffff_ffff, 0, 0]), ASK);
-        assert_eq!(action(ARCHITECTURE, libc::SYS_unlinkat, [0; 4]), ASK);
+        assert!(!asks(libc::SYS_close_range, [3, 900, 0, 0]));
+        assert!(asks(libc::SYS_close_range, [3, 0xffff_ffff, 0, 0]));
+        let limit = libc::RLIMIT_NOFILE as i64;
+        assert!(asks(libc::SYS_prlimit64, [0, limit, 0x1000, 0]));
+        assert!(!asks(libc::SYS_prlimit64, [0, limit, 0, 0x1000]));
+        assert!(!asks(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
         // A program of 32 bits on x86-64.
-        assert_eq!(action(0x4000_0003, libc::SYS_pwrite64, [1050, 0, 0, 0]), RUN);
+        assert!(!self::asks(&program, 0x4000_0003, libc::SYS_pwrite64, [ours, 0, 0, 0]));
+    }
+
+    /// A signal can fail any call that is asked about, and `unlink` of unrelated files did.
+    #[test]
+    fn deletions_and_changes_of_user_are_asked_about_only_on_request() {
+        let numbers = Numbers::below(1024).unwrap();
+        for is_wanted in [false, true] {
+            let program = filter(&numbers, Extras { renames: is_wanted, users: is_wanted });
+            for call in [libc::SYS_unlinkat, RENAMEAT, libc::SYS_renameat2, libc::SYS_setresuid] {
+                assert_eq!(asks(&program, ARCHITECTURE, call, [0; 4]), is_wanted, "call {call}");
+            }
+            assert!(!asks(&program, ARCHITECTURE, libc::SYS_unlinkat, [0, 0, libc::AT_REMOVEDIR.into(), 0]));
+        }
     }
 }

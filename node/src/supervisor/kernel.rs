@@ -5,7 +5,7 @@
 //! |---|---|
 //! | 5.9 | descriptors that are put into the program: nothing works without |
 //! | 5.14 | the same together with the answer |
-//! | 5.19 | a signal doesn't interrupt a call that is being answered, unless it kills |
+//! | 5.19 | a signal doesn't interrupt a call that this process has received, unless it kills |
 //! | 6.6 | the answer's thread goes on at once, on the same core |
 
 use nix::errno::Errno;
@@ -15,6 +15,7 @@ use quire_vfs::fault::is_on_old_kernel;
 use std::ffi::c_void;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const _: () = assert!(size_of::<seccomp_notif>() == 80 && size_of::<seccomp_notif_addfd>() == 24);
 
@@ -72,11 +73,15 @@ pub(super) struct Listener {
     fd: OwnedFd,
     /// Whether this kernel leaves a listening thread asleep when no process with the filter is left.
     polls: bool,
+    /// The id of the last question. The kernel numbers them consecutively.
+    last: AtomicU64,
+    interrupted: AtomicU64,
 }
 
 impl Listener {
     pub(super) fn new(fd: OwnedFd) -> Listener {
-        let mut listener = Listener { fd, polls: false };
+        let mut listener =
+            Listener { fd, polls: false, last: AtomicU64::new(0), interrupted: AtomicU64::new(0) };
         let flag = SYNC_WAKE_UP as *mut c_void;
         listener.polls =
             is_on_old_kernel() || listener.ask(libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, flag).is_err();
@@ -104,9 +109,15 @@ impl Listener {
             // SAFETY: it is made of numbers, and has to be zero.
             let mut notice: seccomp_notif = unsafe { std::mem::zeroed() };
             match self.ask(libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notice) {
-                Ok(_) => return Some(notice),
-                // ENOENT: the asking thread was killed meanwhile, or no process is left.
-                Err(Errno::EINTR | Errno::ENOENT) => {
+                Ok(_) => {
+                    if self.last.swap(notice.id, Relaxed).wrapping_add(1) != notice.id {
+                        self.interrupted.fetch_add(1, Relaxed);
+                    }
+                    return Some(notice);
+                }
+                // ENOENT: the asking thread was interrupted or killed meanwhile, or no process is left.
+                Err(error @ (Errno::EINTR | Errno::ENOENT)) => {
+                    self.interrupted.fetch_add(u64::from(error == Errno::ENOENT), Relaxed);
                     if self.poll(PollTimeout::ZERO).contains(PollFlags::POLLHUP) {
                         return None;
                     }
@@ -116,18 +127,31 @@ impl Listener {
         }
     }
 
-    /// Answers a call. False if the thread has ended or was interrupted.
-    pub(super) fn answer(&self, id: u64, reply: SyscallReply) -> bool {
+    /// A number that grows whenever a call turns out to have been interrupted.
+    pub(super) fn interrupted(&self) -> u64 {
+        self.interrupted.load(Relaxed)
+    }
+
+    /// Whether the thread still waits for the answer to this call.
+    pub(super) fn is_pending(&self, mut id: u64) -> bool {
+        let is_pending = self.ask(libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw mut id).is_ok();
+        self.interrupted.fetch_add(u64::from(!is_pending), Relaxed);
+        is_pending
+    }
+
+    /// Answers a call. If a signal arrives at the same time, the thread may not get the answer.
+    pub(super) fn answer(&self, id: u64, reply: SyscallReply) {
         let (val, error, flags) = match reply {
             SyscallReply::GoOn => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
             SyscallReply::Done(value) => (value, 0, 0),
             SyscallReply::Fail(errno) => (0, -errno, 0),
         };
         let mut answer = seccomp_notif_resp { id, val, error, flags };
-        self.ask(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut answer).is_ok()
+        let is_late = self.ask(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut answer).is_err();
+        self.interrupted.fetch_add(u64::from(is_late), Relaxed);
     }
 
-    /// Puts a file into the asking program, under a number that must be free.
+    /// Puts a file into the asking program. It replaces any other under that number.
     pub(super) fn put(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.add(id, file, number, libc::SECCOMP_ADDFD_FLAG_SETFD)
     }

@@ -1,7 +1,7 @@
 //! Launches a program with its supervisor: installs the filter in a new process before that becomes the program, and
 //! sends the listener to `quire run` over a socket.
 
-use super::filter::{Range, filter};
+use super::filter::{Extras, Numbers, filter};
 use super::kernel::{Installed, Listener, install};
 use crate::node::limits;
 use nix::cmsg_space;
@@ -16,15 +16,11 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Environment variable with the number of the socket.
+/// Environment variable with the number of the socket, followed by [`RENAMES`] if those are to be asked about.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
 pub const SUPERVISED: &str = "QUIRE_SUPERVISED";
-/// The highest number, if the program's limit isn't lower. Some programs loop over all numbers, so there
-/// shouldn't be millions.
-const END: u64 = 1 << 14;
-/// Numbers that the program keeps for itself.
-const LEAST: u64 = 256;
+const RENAMES: &str = "+renames";
 
 /// Why programs can't have a supervisor on this machine, if so.
 pub fn check() -> Result<(), String> {
@@ -83,9 +79,9 @@ fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
 }
 
 /// Gives a command, which will call [`submit`], one end of a socket. Returns the other end.
-pub(super) fn offer(command: &mut Command) -> io::Result<UnixStream> {
+pub(super) fn offer(command: &mut Command, renames: bool) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
-    command.env(VARIABLE, theirs.as_raw_fd().to_string());
+    command.env(VARIABLE, format!("{}{}", theirs.as_raw_fd(), if renames { RENAMES } else { "" }));
     let (soft, hard) = open_files()?;
     let keep = move || {
         // SAFETY: takes numbers, and is async-signal-safe. The descriptor is this closure's.
@@ -99,18 +95,18 @@ pub(super) fn offer(command: &mut Command) -> io::Result<UnixStream> {
 
 /// Gives this process a supervisor, if one is offered, and all programs that it becomes or starts.
 pub fn submit() -> io::Result<bool> {
-    let Some(number) = std::env::var(VARIABLE).ok().and_then(|number| number.parse::<RawFd>().ok()) else {
-        return Ok(false);
-    };
+    let offered = std::env::var(VARIABLE).unwrap_or_default();
+    let Ok(number) = offered.trim_end_matches(RENAMES).parse::<RawFd>() else { return Ok(false) };
+    let extras = Extras { renames: offered.ends_with(RENAMES), users: nix::unistd::geteuid().is_root() };
     // SAFETY: the number of a socket that was left open for this process by `offer`, and is used here alone.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
-    let submitted = numbers().and_then(|range| Ok((range, install(&filter(range))?)));
+    let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
+    let submitted = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
     let (words, listener) = match &submitted {
-        Ok((range, installed)) => {
-            let words = [0, range.first, range.end, u32::from(installed.is_interruptible)];
-            (words, Some(installed.listener.as_raw_fd()))
+        Ok(installed) => {
+            ([0, limit, u32::from(installed.is_interruptible)], Some(installed.listener.as_raw_fd()))
         }
-        Err(error) => ([error.raw_os_error().unwrap_or(libc::EIO) as u32, 0, 0, 0], None),
+        Err(error) => ([error.raw_os_error().unwrap_or(libc::EIO) as u32, 0, 0], None),
     };
     let bytes: Vec<u8> = words.into_iter().flat_map(u32::to_ne_bytes).collect();
     let descriptors: Vec<RawFd> = listener.into_iter().collect();
@@ -120,21 +116,14 @@ pub fn submit() -> io::Result<bool> {
     Ok(listener.is_some())
 }
 
-/// Numbers that no program gets by itself, as the kernel uses the lowest free one. They may exceed the
-/// program's own limit, which stays unchanged.
-fn numbers() -> io::Result<Range> {
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let end = hard.min(END);
-    if end < LEAST {
-        return Err(Errno::EMFILE.into());
-    }
-    Ok(Range { first: (end - end / 8) as u32, end: end as u32 })
+fn numbers(limit: u32) -> io::Result<Numbers> {
+    Numbers::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
 /// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process has
 /// ended before.
-pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Range)>> {
-    let mut bytes = [0; 16];
+pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Numbers)>> {
+    let mut bytes = [0; 12];
     let mut room = cmsg_space!(RawFd);
     let (len, listener) = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
@@ -153,6 +142,6 @@ pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Rang
     let Some(listener) = listener else { return Err(io::Error::from_raw_os_error(word(0) as i32)) };
     // SAFETY: a new descriptor, which nobody else has.
     let listener = unsafe { OwnedFd::from_raw_fd(listener) };
-    let installed = Installed { listener, is_interruptible: word(3) != 0 };
-    Ok(Some((installed, Range { first: word(1), end: word(2) })))
+    let installed = Installed { listener, is_interruptible: word(2) != 0 };
+    Ok(Some((installed, numbers(word(1))?)))
 }

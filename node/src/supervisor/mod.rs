@@ -14,7 +14,11 @@
 //! | `launch` | has a program get the filter before it runs |
 //! | `paths` | finds the database that a path of the program leads to |
 //! | `process` | a process of the program: its memory, and what it has open |
-//! | `database` | a process's locks and writes, handed to the shim |
+//! | `credentials` | a process's user and its limit on open files |
+//! | `open` | opens a database's files for a process |
+//! | `directory` | databases that a program creates, renames and deletes below `--dir` |
+//! | `descriptor` | calls on those files |
+//! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //!
 //! | a call on | answer |
 //! |---|---|
@@ -22,7 +26,7 @@
 //! | `-shm`, a lock | see `database` |
 //! | `-wal`, a write | the shim takes note of it; the one that completes a commit waits for the quorum |
 //! | the database file, a write or an exclusive lock | refused: only the node writes there |
-//! | `-wal` or `-shm`, its removal | refused |
+//! | any other file | the kernel runs it |
 //!
 //! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
 //! without a filter, such as one of 32 bits, gets "database is locked".
@@ -33,37 +37,38 @@
 //! | this process | the kernel kills each process that has a database open (`process::tether`): it could go on with nothing, and would keep the gate lock |
 //! | the node | the program stays attached by its own lock, so that the restarted node keeps the WAL |
 
+mod credentials;
 mod database;
+mod descriptor;
+mod directory;
 mod filter;
 mod kernel;
 mod launch;
+mod locks;
+mod open;
 mod paths;
 mod process;
 mod question;
 
+pub use credentials::loses_privileges;
+pub use directory::ManagedDirectory;
 pub use launch::{SUPERVISED, VARIABLE, check, submit};
 
-use crate::core::files::beside;
 use crate::core::lock::lock;
-use database::SupervisedDb;
-use filter::Range;
+use crate::db::alive;
+use filter::Numbers;
 use kernel::SyscallReply;
 use nix::errno::Errno;
 use nix::libc;
-use paths::{DbFile, FileKind, Links, Resolved};
-use process::{Held, OpenFile, Process};
+use paths::Links;
+use process::Process;
 use question::{Question, Questions};
 use quire_vfs::shim::ffi::Api;
-use quire_vfs::shim::report;
-use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
-use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::collections::{HashMap, HashSet};
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -71,8 +76,11 @@ use std::time::{Duration, Instant};
 const MOST_THREADS: usize = 4096;
 /// How long a thread's process is remembered. The kernel reuses thread numbers later than that.
 const RECENT: Duration = Duration::from_millis(1);
-/// The longest write to a WAL, as a driver may combine frames.
-const MOST_BYTES: u64 = 1 << 20;
+/// Most different warnings that are printed.
+const MAX_WARNINGS: usize = 64;
+/// The error for a database that can't be opened. After any other one, SQLite opens the file read-only instead,
+/// and the connection can never write.
+const CANT_OPEN: i32 = libc::EISDIR;
 
 /// The settings of a supervisor.
 #[derive(Clone)]
@@ -83,37 +91,41 @@ pub struct SupervisorSettings {
     pub claim: Option<u64>,
     /// The links from its databases' own paths.
     pub links: Vec<PathBuf>,
+    /// The directory of the node's databases.
+    pub databases: PathBuf,
+    /// The directory whose databases are all replicated, if there is one.
+    pub directory: Option<Arc<dyn ManagedDirectory>>,
     /// Tells the user something.
     pub tell: fn(&str),
 }
 
 struct Supervisor {
-    range: Range,
+    numbers: Numbers,
     settings: SupervisorSettings,
     links: Links,
     processes: Mutex<HashMap<u32, Arc<Process>>>,
     /// The process of each thread, and when it was looked up.
     threads: Mutex<HashMap<u32, (u32, Instant)>>,
-    has_told: AtomicBool,
+    warnings: Mutex<HashSet<String>>,
 }
 
 /// A program that is about to start with a supervisor.
-#[derive(Debug)]
-pub struct Launch(UnixStream);
+pub struct Launch(UnixStream, SupervisorSettings);
 
 impl Launch {
     /// Prepares the command, which calls [`submit`] before it becomes the program.
-    pub fn new(command: &mut Command) -> io::Result<Launch> {
-        launch::offer(command).map(Launch)
+    pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
+        Ok(Launch(launch::offer(command, settings.directory.is_some())?, settings))
     }
 
     /// Waits for the program in the background, and then answers its calls until its last process has ended.
     /// If that is impossible, `failed` gets the reason.
-    pub fn supervise(self, settings: SupervisorSettings, failed: impl FnOnce(String) + Send + 'static) {
-        std::thread::spawn(move || match launch::receive(&self.0) {
-            Ok(Some((installed, range))) => {
-                drop(self);
-                let supervisor = Supervisor::new(range, settings);
+    pub fn supervise(self, failed: impl FnOnce(String) + Send + 'static) {
+        let Launch(socket, settings) = self;
+        std::thread::spawn(move || match launch::receive(&socket) {
+            Ok(Some((installed, numbers))) => {
+                drop(socket);
+                let supervisor = Supervisor::new(numbers, settings);
                 Questions::new(installed, move |question| supervisor.answer(question)).serve();
             }
             Ok(None) => {}
@@ -123,15 +135,10 @@ impl Launch {
 }
 
 impl Supervisor {
-    fn new(range: Range, settings: SupervisorSettings) -> Arc<Supervisor> {
-        Arc::new(Supervisor {
-            range,
-            links: Links::new(&settings.links),
-            settings,
-            processes: Mutex::default(),
-            threads: Mutex::default(),
-            has_told: AtomicBool::new(false),
-        })
+    fn new(numbers: Numbers, settings: SupervisorSettings) -> Arc<Supervisor> {
+        let (processes, threads, warnings) = Default::default();
+        let links = Links::new(&settings.links);
+        Arc::new(Supervisor { numbers, settings, links, processes, threads, warnings })
     }
 
     /// The reply to a call; `None` if it was answered already.
@@ -141,26 +148,28 @@ impl Supervisor {
             Ok(reply) => reply,
             Err(error) => Some(SyscallReply::Fail(match error.raw_os_error() {
                 Some(number @ (libc::EMFILE | libc::ENFILE)) => {
-                    self.tell_of_limit(Errno::from_raw(number));
-                    NOT_TO_READ
+                    self.warn_of_limit(Errno::from_raw(number));
+                    CANT_OPEN
                 }
                 number => number.unwrap_or(libc::EIO),
             })),
         }
     }
 
-    /// Whether this process can't open more files.
-    fn tell_of_limit(&self, error: Errno) {
-        self.tell_once(&format!(
-            "a program can't open all of its files: {} in quire run, which has one open for each connection to a database. Raise the \
-             limit, by LimitNOFILE= or ulimit -Hn",
+    /// Warns that this process, or one of the program, can't open more files.
+    fn warn_of_limit(&self, error: Errno) {
+        self.warn_once(&format!(
+            "a program can't open all of its files: {} in it or in quire run, which has one open for each connection to a \
+             database. Raise the limit, by LimitNOFILE= or ulimit -Hn",
             error.desc()
         ));
     }
 
-    /// Tells the user something once.
-    fn tell_once(&self, text: &str) {
-        if !self.has_told.swap(true, Ordering::Relaxed) {
+    /// Prints a warning, unless the same one was printed before.
+    fn warn_once(&self, text: &str) {
+        let mut warnings = lock(&self.warnings);
+        if warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned()) {
+            drop(warnings);
             (self.settings.tell)(text);
         }
     }
@@ -204,16 +213,31 @@ impl Supervisor {
         if let Some(known) = processes.get(&pid) {
             return Ok(known.clone()); // Another thread of it was faster.
         }
-        let process = Arc::new(Process::new(pid, |process, end| {
-            process.give(self.range, Held::Ours, |number| question.put(end, number)).map(drop)
-        })?);
+        let process = Arc::new(Process::new(question, pid, self.numbers.clone())?);
         processes.insert(pid, process.clone());
-        let (supervisor, followed) = (self.clone(), process.clone());
+        let (supervisor, followed, questions) = (self.clone(), process.clone(), question.source().clone());
         std::thread::spawn(move || {
-            followed.wait();
+            followed.wait(|| supervisor.release_lost_locks(&followed, questions.interrupted()));
             supervisor.forget(&followed);
         });
         Ok(process)
+    }
+
+    /// The watchdog for unlocks that a signal has interrupted ([`locks`]).
+    fn release_lost_locks(&self, process: &Process, interrupted: u64) {
+        let blocking = process.blocking();
+        if blocking.is_empty() || alive::is_stopped(process.pid) {
+            return;
+        }
+        for open in blocking.iter().filter(|open| open.database.release_lost(open, interrupted)) {
+            self.warn_once(&format!(
+                "a signal kept process {} from unlocking {}, so quire run has released the lock. If the process now gets \
+                 \"database is locked\", it has to reopen the database. To prevent this, install its signal handlers with \
+                 SA_RESTART, or have it load the extension",
+                process.pid,
+                open.database.path().display()
+            ));
+        }
     }
 
     /// Called when a process has ended, or runs another program.
@@ -228,282 +252,41 @@ impl Supervisor {
     }
 
     fn handle(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Option<SyscallReply>> {
-        let (number, args) = question.call();
-        let with = |path, flags, mode, directory| {
-            self.open(question, path, flags as i32, mode as u32, directory as i32)
-        };
-        #[cfg(target_arch = "x86_64")]
-        match number.into() {
-            libc::SYS_open => return with(args[0], args[1], args[2], libc::AT_FDCWD as u64),
-            libc::SYS_creat => {
-                let flags = libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC;
-                return with(args[0], flags as u64, args[1], libc::AT_FDCWD as u64);
-            }
-            libc::SYS_unlink => return self.unlink(question, args[0], libc::AT_FDCWD).map(Some),
-            _ => {}
-        }
-        match number.into() {
-            libc::SYS_openat => with(args[1], args[2], args[3], args[0]),
+        const HERE: u64 = libc::AT_FDCWD as u64;
+        let (number, [a, b, c, d, e, _]) = question.call();
+        let open =
+            |directory: u64, path, flags: u64| self.open(question, directory as i32, path, flags as i32);
+        Ok(Some(match number.into() {
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_open => return open(HERE, a, b),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_creat => return open(HERE, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_unlink => self.unlink(question, (HERE, a))?,
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_rename => self.rename(question, (HERE, a), (HERE, b), 0)?,
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_setrlimit => self.set_limit(question, b, 0),
+            libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
-                let mut how = [0; 16];
-                process::read_all(question.thread(), args[2], &mut how)?;
-                let word = |n: usize| how[8 * n..].first_chunk().map_or(0, |word| u64::from_ne_bytes(*word));
-                if word(0) as i32 & (libc::O_ACCMODE | libc::O_CREAT) == 0 {
-                    return Ok(Some(SyscallReply::GoOn));
-                }
-                with(args[1], word(0), word(1), args[0])
-            }
-            libc::SYS_unlinkat => self.unlink(question, args[1], args[0] as i32).map(Some),
-            libc::SYS_close_range => {
-                // This flag has them closed later, when another program runs.
-                if args[2] & u64::from(libc::CLOSE_RANGE_CLOEXEC) == 0
-                    && let Some(process) = self.known(question.thread())
-                {
-                    for number in process.held_from(args[0] as u32, args[1] as u32) {
-                        close(question, &process, number);
+                // The first field of `struct open_how`. If it can't be read, the kernel says why.
+                let mut flags = [0; 8];
+                match question.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
+                    Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {
+                        return open(a, b, flags);
                     }
+                    _ => SyscallReply::GoOn,
                 }
-                Ok(Some(SyscallReply::GoOn))
             }
-            call => self.on_file(question, call),
-        }
-    }
-
-    /// Handles a call on a database's descriptor.
-    fn on_file(
-        self: &Arc<Self>,
-        question: &Question<'_>,
-        call: libc::c_long,
-    ) -> io::Result<Option<SyscallReply>> {
-        let (_, args) = question.call();
-        let (thread, number) = (question.thread(), args[0] as u32);
-        let process = match self.known(thread) {
-            Some(process) => process,
-            // Forked children close descriptors of databases that they never use, which needs no connection.
-            None if call == libc::SYS_close => return Ok(Some(SyscallReply::GoOn)),
-            None => self.meet(question)?,
-        };
-        let open = match process.held(number) {
-            Some(Held::File(open)) => open,
-            Some(Held::Ours) if call == libc::SYS_close => return Ok(Some(SyscallReply::Done(0))),
-            Some(Held::Ours) => return Ok(Some(SyscallReply::GoOn)),
-            None if call == libc::SYS_close => return Ok(Some(SyscallReply::GoOn)),
-            None => match self.inherited(question, &process, number)? {
-                Some(open) => open,
-                None => return Ok(Some(SyscallReply::GoOn)),
-            },
-        };
-        let database = &open.database;
-        Ok(Some(match (call, open.kind) {
-            (libc::SYS_close, _) => {
-                close(question, &process, number);
-                SyscallReply::GoOn
-            }
-            (libc::SYS_fcntl, FileKind::Index) => {
-                let lock = read_lock(thread, args[2])?;
-                let keep = |gate: std::os::fd::BorrowedFd<'_>| {
-                    process.give(self.range, Held::Ours, |number| question.put(gate, number))
-                };
-                database.lock_index(question, &process, &open, &lock, keep)
-            }
-            // SQLite asks for more than a shared lock to leave WAL mode, or to delete the WAL.
-            (libc::SYS_fcntl, FileKind::Main)
-                if i32::from(read_lock(thread, args[2])?.l_type) == libc::F_WRLCK =>
-            {
-                SyscallReply::Fail(libc::EAGAIN)
-            }
-            (libc::SYS_fcntl, _) | (_, FileKind::Index) => SyscallReply::GoOn, // The index grows.
-            (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(question),
-            (libc::SYS_pwrite64 | libc::SYS_write, FileKind::Wal) if args[2] <= MOST_BYTES => {
-                let (data, len) = (args[1], args[2] as usize);
-                if call == libc::SYS_pwrite64 {
-                    return database.write_wal(question, data, len, args[3]).map(Some);
-                }
-                // The write goes to the file's position, which the program and this process share.
-                let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
-                let reply = database.write_wal(question, data, len, file.stream_position()?)?;
-                if let SyscallReply::Done(n) = reply {
-                    file.seek(SeekFrom::Current(n))?;
-                }
-                reply
-            }
-            // Only the node writes the database file.
-            _ => {
-                let main = database.path();
-                tell_of_copy(&main, &main);
-                SyscallReply::Fail(libc::EIO)
-            }
+            libc::SYS_unlinkat => self.unlink(question, (a, b))?,
+            filter::RENAMEAT => self.rename(question, (a, b), (c, d), 0)?,
+            libc::SYS_renameat2 => self.rename(question, (a, b), (c, d), e as u32)?,
+            libc::SYS_prlimit64 if a == 0 => self.set_limit(question, c, d),
+            libc::SYS_prlimit64 => SyscallReply::GoOn,
+            libc::SYS_setuid => self.check_user(question, a as u32),
+            libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(question, b as u32),
+            libc::SYS_close_range => self.close_range(question),
+            call => self.on_descriptor(question, call)?,
         }))
     }
-
-    /// A file that the process has inherited by a fork.
-    fn inherited(
-        self: &Arc<Self>,
-        question: &Question<'_>,
-        process: &Arc<Process>,
-        number: u32,
-    ) -> io::Result<Option<Arc<OpenFile>>> {
-        question.pass_on();
-        let path = PathBuf::from(format!("/proc/{}/fd/{number}", process.pid));
-        let Ok(target) = std::fs::read_link(&path) else { return Ok(None) };
-        let Resolved::Database(target) =
-            paths::look(question.thread(), libc::AT_FDCWD, &target, &self.links)?
-        else {
-            return Ok(None);
-        };
-        let kind = target.kind;
-        let database = self.database(process, target, false).map_err(io::Error::other)?;
-        let open = Arc::new(OpenFile::new(kind, database, None));
-        process.hold(number, Held::File(open.clone()));
-        Ok(Some(open))
-    }
-
-    /// The process's connection to a database, made if necessary.
-    fn database(&self, process: &Process, target: DbFile, create: bool) -> Result<Arc<SupervisedDb>, String> {
-        let main = target.path();
-        let is_open = || process.database(&main).filter(|database| !database.is_replaced());
-        if let Some(open) = is_open() {
-            return Ok(open);
-        }
-        let _turn = lock(&process.opening);
-        if let Some(open) = is_open() {
-            return Ok(open);
-        }
-        let user = (process.pid, self.settings.claim);
-        let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
-        process.opened(&main, &database);
-        Ok(database)
-    }
-
-    /// Handles the opening of a file for writing.
-    fn open(
-        self: &Arc<Self>,
-        question: &Question<'_>,
-        path: u64,
-        flags: i32,
-        mode: u32,
-        directory: i32,
-    ) -> io::Result<Option<SyscallReply>> {
-        question.pass_on();
-        let thread = question.thread();
-        let path = match process::read_path(thread, path) {
-            Ok(path) => path,
-            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
-                self.tell_once(&format!(
-                    "can't read what process {thread} writes, so it can read databases, and not write them: {error}. Start it as the \
-                     user of quire run; it must not have rights of its own"
-                ));
-                return Ok(Some(SyscallReply::GoOn));
-            }
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
-            Err(_) => return Ok(Some(SyscallReply::GoOn)), // The kernel says what is wrong with it.
-        };
-        let is_apart = ["/dev", "/proc", "/sys"].iter().any(|apart| path.starts_with(apart));
-        if is_apart && !path.starts_with("/dev/shm") {
-            return Ok(Some(SyscallReply::GoOn));
-        }
-        let target = match paths::look(thread, directory, &path, &self.links) {
-            Ok(Resolved::Database(target)) => target,
-            Ok(Resolved::Ordinary) if !process::asks_itself(process::process_of(thread)?) => {
-                report::tell(&format!(
-                    "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
-                     alone: it was kept from opening that file. Stop it, and start this command again, which imports the file or says \
-                     what to do",
-                    path.display()
-                ));
-                return Ok(Some(SyscallReply::Fail(NOT_TO_READ)));
-            }
-            // If the kernel opened it, writes to it would bypass the node.
-            Err(error) if paths::is_passing(error) => {
-                if let Errno::EMFILE | Errno::ENFILE = error {
-                    self.tell_of_limit(error);
-                }
-                // The flags with which SQLite opens its files.
-                let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
-                return Ok(Some(SyscallReply::Fail(if is_sqlite { NOT_TO_READ } else { error as i32 })));
-            }
-            Ok(_) | Err(_) => return Ok(Some(SyscallReply::GoOn)),
-        };
-        // SQLite opens no file only to write. A program that does so copies one, also if it has the extension.
-        let pid = process::process_of(thread)?;
-        let copies = target.kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
-        if process::is_quire(pid) || !copies && process::asks_itself(pid) {
-            return Ok(Some(SyscallReply::GoOn));
-        }
-        let (main, kind) = (target.path(), target.kind);
-        let file = beside(&main, kind.ending());
-        let creates = flags & libc::O_CREAT != 0;
-        if flags & libc::O_EXCL != 0 && creates && file.exists() {
-            return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
-        }
-        // Replicated databases have no journal, and programs may not truncate their files.
-        let empties = flags & libc::O_TRUNC != 0;
-        if kind == FileKind::Main && empties {
-            tell_of_copy(&path, &main);
-        }
-        if kind == FileKind::Journal || empties {
-            return Ok(Some(SyscallReply::Fail(libc::EACCES)));
-        }
-        let process = self.meet(question)?;
-        let database = match self.database(&process, target, creates && kind == FileKind::Main) {
-            Ok(database) => database,
-            Err(why) => {
-                report::tell(&format!("can't open {}: {why}", main.display()));
-                return Ok(Some(SyscallReply::Fail(NOT_TO_READ)));
-            }
-        };
-        let flags =
-            flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE | libc::O_NOFOLLOW);
-        let opened = process::open_as(thread, || {
-            File::options().read(true).write(true).custom_flags(flags).mode(mode).open(&file)
-        })?;
-        // This process keeps no copy of a file with locks, as some drivers use locks that last as long as any
-        // copy.
-        let own = if kind == FileKind::Wal { Some(opened.try_clone()?) } else { None };
-        let open = Arc::new(OpenFile::new(kind, database, own));
-        process.give(self.range, Held::File(open), |number| question.answer_with(opened.as_fd(), number))?;
-        Ok(None)
-    }
-
-    /// Handles the removal of a file. SQLite removes the WAL of a database that seems empty.
-    fn unlink(&self, question: &Question<'_>, path: u64, directory: i32) -> io::Result<SyscallReply> {
-        question.pass_on();
-        let thread = question.thread();
-        let Ok(path) = process::read_path(thread, path) else { return Ok(SyscallReply::GoOn) };
-        Ok(if paths::is_kept(thread, directory, &path)? {
-            SyscallReply::Fail(libc::EACCES)
-        } else {
-            SyscallReply::GoOn
-        })
-    }
-}
-
-/// After any other error, SQLite opens the file read-only instead, and the connection can never write.
-const NOT_TO_READ: i32 = libc::EISDIR;
-
-/// Says how the content of a file gets into a database.
-fn tell_of_copy(path: &Path, main: &Path) {
-    report::tell(&format!(
-        "no program can copy a file to {}, which is a replicated database: `quire restore FILE --db {}` does that",
-        path.display(),
-        main.file_stem().unwrap_or_default().display()
-    ));
-}
-
-fn close(question: &Question<'_>, process: &Process, number: u32) {
-    if let Some(Held::File(open)) = process.held(number)
-        && open.kind == FileKind::Index
-        && open.writes.load(Ordering::Relaxed)
-    {
-        open.database.close_index(question);
-    }
-    process.forget(number);
-}
-
-/// The lock that a thread asks for.
-fn read_lock(thread: u32, at: u64) -> io::Result<libc::flock> {
-    let mut bytes = [0; size_of::<libc::flock>()];
-    process::read_all(thread, at, &mut bytes)?;
-    // SAFETY: the struct is made of numbers, and has this size.
-    Ok(unsafe { std::mem::transmute::<[u8; size_of::<libc::flock>()], libc::flock>(bytes) })
 }

@@ -10,7 +10,7 @@ use quire_vfs::gate::MARKER;
 use quire_vfs::shim::vfs::EXTENSION;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -30,7 +30,12 @@ pub(super) enum FileKind {
 }
 
 impl FileKind {
-    const ALL: [FileKind; 4] = [FileKind::Wal, FileKind::Index, FileKind::Journal, FileKind::Main];
+    /// The kind of file that a name means, and the name of its main file.
+    pub(super) fn split(name: &OsStr) -> (FileKind, &OsStr) {
+        let split = |kind: FileKind| Some((kind, name.as_bytes().strip_suffix(kind.ending().as_bytes())?));
+        let found = [FileKind::Wal, FileKind::Index, FileKind::Journal].into_iter().find_map(split);
+        found.map_or((FileKind::Main, name), |(kind, main)| (kind, OsStr::from_bytes(main)))
+    }
 
     /// The suffix of its name.
     pub(super) const fn ending(self) -> &'static str {
@@ -43,18 +48,18 @@ impl FileKind {
     }
 }
 
-/// A directory, and a name in it that isn't a link.
+/// A directory, and a name in it.
 #[derive(Debug)]
-struct Entry {
-    directory: OwnedFd,
-    name: OsString,
+pub(super) struct DirEntry {
+    pub(super) directory: OwnedFd,
+    pub(super) name: OsString,
 }
 
 /// A file of a replicated database.
 #[derive(Debug)]
 pub(super) struct DbFile {
     /// The main file.
-    main: Entry,
+    main: DirEntry,
     pub(super) kind: FileKind,
 }
 
@@ -64,7 +69,10 @@ pub(super) enum Resolved {
     Database(DbFile),
     /// The link to a replicated database that should be here is missing.
     Ordinary,
-    Other,
+    /// Another file, which may be missing.
+    Other(DirEntry),
+    /// A path without a file name, such as `..`.
+    Directory,
 }
 
 /// The links to replicated databases: device and inode of the directory, and the name.
@@ -80,7 +88,7 @@ impl Links {
         Links(links.iter().filter_map(place).collect())
     }
 
-    fn has(&self, entry: &Entry) -> bool {
+    fn has(&self, entry: &DirEntry) -> bool {
         let mut named = self.0.iter().filter(|(_, _, name)| *name == entry.name).peekable();
         named.peek().is_some()
             && fstat(&entry.directory)
@@ -107,7 +115,7 @@ fn open_inside(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
 }
 
 /// The directory of a path, and the name there, which may be a link. `base` is the directory of a relative path.
-fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<Entry>> {
+fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else { return Ok(None) };
     let directory = if let Ok(inside) = parent.strip_prefix("/") {
         open_inside(thread, if inside.as_os_str().is_empty() { Path::new(".") } else { inside })?
@@ -116,11 +124,11 @@ fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<Entry>> 
     } else {
         openat(&base, parent, PLACE, Mode::empty())?
     };
-    Ok(Some(Entry { directory, name: name.to_owned() }))
+    Ok(Some(DirEntry { directory, name: name.to_owned() }))
 }
 
 /// Follows a path to the last name that isn't a link.
-fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<Entry>> {
+fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (mut base, mut path) = (base, path.to_owned());
     for _ in 0..MAX_LINKS {
         let Some(entry) = enter(thread, base, &path)? else { return Ok(None) };
@@ -146,48 +154,34 @@ pub(super) fn is_passing(error: Errno) -> bool {
     matches!(error, Errno::EAGAIN | Errno::EINTR | Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM)
 }
 
-/// Whether a path names the WAL or the index of a replicated database directly, and not by a link.
-pub(super) fn is_kept(thread: u32, directory: i32, path: &Path) -> nix::Result<bool> {
-    let name = path.as_os_str().as_bytes();
-    let main =
-        [FileKind::Wal, FileKind::Index].iter().find_map(|kind| name.strip_suffix(kind.ending().as_bytes()));
-    let Some(main) = main else { return Ok(false) };
-    let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
-    let entry =
-        base(thread, directory).and_then(|base| enter(thread, base, Path::new(OsStr::from_bytes(main))));
-    match entry {
-        Ok(entry) => Ok(entry.is_some_and(|entry| is_replicated(&entry.directory, &entry.name))),
-        Err(error) if is_passing(error) => Err(error),
-        Err(_) => Ok(false),
-    }
+/// The directory entry that a path of a thread names, which may be a link.
+pub(super) fn entry(thread: u32, directory: i32, path: &Path) -> nix::Result<Option<DirEntry>> {
+    enter(thread, base(thread, if path.is_absolute() { libc::AT_FDCWD } else { directory })?, path)
 }
 
 /// Resolves a path of a thread, relative to the directory of this descriptor.
 pub(super) fn look(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
-    let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Other) };
-    let is_listed = links.has(&entry);
-    Ok(match target(thread, entry)? {
+    let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Directory) };
+    Ok(match target(thread, &entry)? {
         Some(target) => Resolved::Database(target),
-        None if is_listed => Resolved::Ordinary,
-        None => Resolved::Other,
+        None if links.has(&entry) => Resolved::Ordinary,
+        None => Resolved::Other(entry),
     })
 }
 
-fn target(thread: u32, entry: Entry) -> nix::Result<Option<DbFile>> {
-    let bytes = entry.name.as_bytes();
-    let split = |kind: FileKind| Some((kind, bytes.strip_suffix(kind.ending().as_bytes())?));
-    let Some((kind, main)) = FileKind::ALL.into_iter().find_map(split) else { return Ok(None) };
-    let name = OsString::from_vec(main.to_vec());
-    if is_replicated(&entry.directory, &name) {
-        return Ok(Some(DbFile { main: Entry { directory: entry.directory, name }, kind }));
+fn target(thread: u32, entry: &DirEntry) -> nix::Result<Option<DbFile>> {
+    let (kind, name) = FileKind::split(&entry.name);
+    let directory = || openat(&entry.directory, ".", PLACE, Mode::empty());
+    if is_replicated(&entry.directory, name) {
+        return Ok(Some(DbFile { main: DirEntry { directory: directory()?, name: name.to_owned() }, kind }));
     }
-    if kind == FileKind::Main || readlinkat(&entry.directory, &*name).is_err() {
+    if kind == FileKind::Main || readlinkat(&entry.directory, name).is_err() {
         return Ok(None);
     }
     // Some drivers open a database by a link, and derive the names of its other files from that. They get the
     // database's files.
-    let main = follow(thread, entry.directory, Path::new(&name))?;
+    let main = follow(thread, directory()?, Path::new(name))?;
     Ok(main.filter(|main| is_replicated(&main.directory, &main.name)).map(|main| DbFile { main, kind }))
 }
 
@@ -200,12 +194,19 @@ fn is_replicated(directory: &OwnedFd, name: &OsStr) -> bool {
 impl DbFile {
     /// The main file's path for this process, as long as this value lives.
     pub(super) fn path(&self) -> PathBuf {
-        let here = PathBuf::from(format!("/proc/self/fd/{}", self.main.directory.as_raw_fd()));
+        self.main.path()
+    }
+}
+
+impl DirEntry {
+    /// Its path for this process, as long as this value lives.
+    pub(super) fn path(&self) -> PathBuf {
+        let here = PathBuf::from(format!("/proc/self/fd/{}", self.directory.as_raw_fd()));
         let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
         // A file on a mount of the program's own has no other name here.
         let named =
             std::fs::read_link(&here).ok().filter(|named| id(named).is_some() && id(named) == id(&here));
-        named.unwrap_or(here).join(&self.main.name)
+        named.unwrap_or(here).join(&self.name)
     }
 }
 
@@ -229,7 +230,7 @@ mod tests {
         let found = |path: &Path| match look(std::process::id(), libc::AT_FDCWD, path, &links) {
             Ok(Resolved::Database(target)) => Some((target.path(), target.kind)),
             Ok(Resolved::Ordinary) => Some((PathBuf::new(), FileKind::Main)),
-            Ok(Resolved::Other) | Err(_) => None,
+            Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => None,
         };
         let shop = node.join("shop.db");
         for (path, kind) in [
@@ -249,18 +250,6 @@ mod tests {
             assert_eq!(found(&root.join(other)), None, "{other}");
         }
         assert_eq!(found(&root.join("moved/lost.db")), Some((PathBuf::new(), FileKind::Main)));
-        for (path, expected) in [
-            (node.join("shop.db-wal"), true),
-            (node.join("shop.db"), false),
-            (app.join("data.sqlite-wal"), false),
-        ] {
-            assert_eq!(
-                is_kept(std::process::id(), libc::AT_FDCWD, &path),
-                Ok(expected),
-                "{}",
-                path.display()
-            );
-        }
     }
 
     /// The kernel refuses to follow a `..` then.

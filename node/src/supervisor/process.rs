@@ -1,15 +1,20 @@
 //! A process of the program: its memory, and the files of replicated databases that it has open.
+//!
+//! `/proc` is read by the id of the asking thread: the main thread may have ended, and shows nothing then.
 
+use super::credentials::with_descriptor_limit;
 use super::database::SupervisedDb;
-use super::filter::Range;
+use super::filter::Numbers;
+use super::locks::IndexLocks;
 use super::paths::FileKind;
+use super::question::Question;
 use crate::core::lock::lock;
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::resource::Resource;
 use nix::sys::uio::{RemoteIoVec, process_vm_readv};
 use nix::unistd::Pid;
+use quire_vfs::gate::lock::is_marked_in;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -18,9 +23,10 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::sync::{Arc, Mutex, Weak};
 
+/// Interval of the watchdog for lost unlocks, in milliseconds.
+const TICK_MS: u8 = 200;
 /// The longest path that a system call takes.
 const MAX_PATH: usize = 4096;
 /// File names of the extension and of this program.
@@ -31,16 +37,16 @@ const QUIRE: &str = "quire";
 pub(super) struct OpenFile {
     pub(super) kind: FileKind,
     pub(super) database: Arc<SupervisedDb>,
-    /// A WAL. The file shares its position with the program, as some drivers write at the position.
+    /// For a WAL, a file that shares its position with the program, as some drivers write at the position. For an
+    /// index, one that this process locks reader slots with.
     pub(super) file: Option<File>,
-    /// An index: the reader slots that were locked through it, and whether WRITE was.
-    pub(super) slots: AtomicU8,
-    pub(super) writes: AtomicBool,
+    /// What is locked through an index.
+    pub(super) locks: Mutex<IndexLocks>,
 }
 
 impl OpenFile {
     pub(super) fn new(kind: FileKind, database: Arc<SupervisedDb>, file: Option<File>) -> OpenFile {
-        OpenFile { kind, database, file, slots: AtomicU8::new(0), writes: AtomicBool::new(false) }
+        OpenFile { kind, database, file, locks: Mutex::default() }
     }
 }
 
@@ -48,12 +54,16 @@ impl OpenFile {
 #[derive(Clone)]
 pub(super) enum Held {
     File(Arc<OpenFile>),
-    /// The gate lock, which the program must not close.
-    Ours,
+    /// The gate lock of a database, which the program must not close. Once that is closed, the next one
+    /// takes the number.
+    Gate(Weak<SupervisedDb>),
+    /// The [`tether`], which the program must not close either.
+    Tether,
 }
 
 pub(super) struct Process {
     pub(super) pid: u32,
+    numbers: Numbers,
     /// An open file of its memory. It fails once the process runs another program.
     memory: File,
     held: Mutex<HashMap<u32, Held>>,
@@ -76,6 +86,23 @@ pub(super) fn read_all(thread: u32, at: u64, out: &mut [u8]) -> io::Result<()> {
         n if n == out.len() => Ok(()),
         _ => Err(Errno::EFAULT.into()),
     }
+}
+
+/// As much of a range of a thread's memory as is mapped, from its start.
+pub(super) fn read_mapped(thread: u32, at: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    let mut filled = 0;
+    while filled < len {
+        // A read that ends in a missing page may fail as a whole.
+        let next = at + filled as u64;
+        let end = len.min(filled + 4096 - next as usize % 4096);
+        match read(thread, next, &mut bytes[filled..end]) {
+            Ok(0) | Err(_) => break,
+            Ok(n) => filled += n,
+        }
+    }
+    bytes.truncate(filled);
+    bytes
 }
 
 /// The path that a thread passes to a system call.
@@ -105,74 +132,66 @@ pub(super) fn process_of(thread: u32) -> io::Result<u32> {
     pid.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Whether a process uses the node itself: it has loaded the extension before opening a database, or it is a
-/// `quire`.
-pub(super) fn asks_itself(pid: u32) -> bool {
-    is_quire(pid)
-        || std::fs::read_to_string(format!("/proc/{pid}/maps")).is_ok_and(|maps| maps.contains(EXTENSION))
+/// The id of the newest process or thread on this machine; 0 if it is unknown.
+pub(super) fn last_pid() -> u32 {
+    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    load.split_whitespace().next_back().and_then(|pid| pid.parse().ok()).unwrap_or_default()
 }
 
-pub(super) fn is_quire(pid: u32) -> bool {
-    let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+/// The files that a process has mapped.
+pub(super) struct Mappings(String);
+
+impl Mappings {
+    pub(super) fn of(thread: u32) -> io::Result<Mappings> {
+        Ok(Mappings(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/maps"))?).into_owned()))
+    }
+
+    pub(super) fn has_extension(&self) -> bool {
+        self.0.contains(EXTENSION)
+    }
+
+    /// Whether the extension has opened a database in the process.
+    pub(super) fn has_opened(&self, main: &Path) -> bool {
+        is_marked_in(&self.0, main)
+    }
+
+    pub(super) fn has_sqlcipher(&self) -> bool {
+        self.0.contains("sqlcipher")
+    }
+}
+
+/// Whether a thread is one of a `quire`, which uses the node itself.
+pub(super) fn is_quire(thread: u32) -> bool {
+    let program = std::fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
     let name = program.file_name().unwrap_or_default();
     name == QUIRE || std::env::current_exe().is_ok_and(|own| own == program)
 }
 
-/// Opens a file with the rights of the program's thread, which may be another user's.
-pub(super) fn open_as(thread: u32, open: impl FnOnce() -> io::Result<File> + Send) -> io::Result<File> {
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status"))?;
-    let numbers = |name: &str| -> Vec<libc::gid_t> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.split_whitespace().filter_map(|number| number.parse().ok()).collect()
-    };
-    // The last of the four user ids counts for files.
-    let (user, group, groups) = (numbers("Uid:"), numbers("Gid:"), numbers("Groups:"));
-    let (Some(&user), Some(&group)) = (user.last(), group.last()) else { return open() };
-    if user == nix::unistd::geteuid().as_raw() || !nix::unistd::geteuid().is_root() {
-        return open();
-    }
-    // A thread of its own gets these rights, and ends after that.
-    let as_user = move || {
-        // SAFETY: these calls take numbers and a list of them, and concern this thread alone.
-        let changed = unsafe {
-            let set = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr());
-            libc::syscall(libc::SYS_setfsgid, group);
-            libc::syscall(libc::SYS_setfsuid, user);
-            // It returns the previous id, and never an error.
-            set == 0 && libc::syscall(libc::SYS_setfsuid, -1) == i64::from(user)
-        };
-        if changed { open() } else { Err(Errno::EACCES.into()) }
-    };
-    std::thread::scope(|scope| scope.spawn(as_user).join()).unwrap_or_else(|_| Err(Errno::EIO.into()))
-}
-
-/// Makes a pipe by which the kernel kills a process when this one ends, however it ends. Otherwise the
-/// process would keep the gate lock, and nobody could write. The process has one end, which raises a signal
-/// there once the other end is closed.
-fn tether(pid: u32) -> io::Result<(UnixStream, UnixStream)> {
+/// Has the kernel kill a process when this one ends, however it ends. Otherwise the process would keep the gate
+/// lock, and nobody could write. The process has this end of a socket pair, which raises a signal there once
+/// the other end is closed.
+fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
     /// `F_SETSIG`, which isn't in every C library's list.
     const SET_SIGNAL: i32 = 10;
-    let (ours, theirs) = UnixStream::pair()?;
     for (command, value) in
         [(libc::F_SETOWN, pid as i32), (SET_SIGNAL, libc::SIGKILL), (libc::F_SETFL, libc::O_ASYNC)]
     {
         // SAFETY: these commands take a number.
-        Errno::result(unsafe { libc::fcntl(theirs.as_raw_fd(), command, value) })?;
+        Errno::result(unsafe { libc::fcntl(end.as_raw_fd(), command, value) })?;
     }
-    Ok((ours, theirs))
+    Ok(())
 }
 
 impl Process {
-    /// Registers a process, and ties it to this one: `give` puts the other end of the [`tether`] into it.
-    pub(super) fn new(
-        pid: u32,
-        give: impl FnOnce(&Process, BorrowedFd<'_>) -> io::Result<()>,
-    ) -> io::Result<Process> {
-        let memory = File::open(format!("/proc/{pid}/mem"))?;
-        let (ours, theirs) = tether(pid)?;
-        let (held, databases) = Default::default();
-        let process = Process { pid, memory, held, databases, opening: Mutex::default(), tether: ours };
-        give(&process, theirs.as_fd())?;
+    /// Registers the asking process, and ties it to this one by a [`tether`].
+    pub(super) fn new(question: &Question<'_>, pid: u32, numbers: Numbers) -> io::Result<Process> {
+        let memory = File::open(format!("/proc/{}/mem", question.thread()))?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let (held, databases, opening) = Default::default();
+        let process = Process { pid, numbers, memory, held, databases, opening, tether: ours };
+        process.give(question, Held::Tether, |number| question.put(theirs.as_fd(), number))?;
+        // Last, as dropping the process would kill it from here on.
+        tether(pid, &theirs)?;
         Ok(process)
     }
 
@@ -210,31 +229,73 @@ impl Process {
     pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
         let is_one = |held: &Held| match held {
             Held::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
-            Held::Ours => false,
+            Held::Gate(_) | Held::Tether => false,
         };
         lock(&self.held).values().any(is_one)
+    }
+
+    /// Whether it has a copy of a database's gate lock.
+    pub(super) fn has_gate(&self, database: &Arc<SupervisedDb>) -> bool {
+        lock(&self.held)
+            .values()
+            .any(|held| matches!(held, Held::Gate(of) if of.as_ptr() == Arc::as_ptr(database)))
+    }
+
+    /// Gives it a copy of a database's gate lock, in the place of an earlier one if there is any.
+    pub(super) fn give_gate(
+        &self,
+        question: &Question<'_>,
+        database: &Arc<SupervisedDb>,
+        gate: BorrowedFd<'_>,
+    ) -> io::Result<()> {
+        let (held, put) = (Held::Gate(Arc::downgrade(database)), |number| question.put(gate, number));
+        let mut all = lock(&self.held);
+        let gates = all.iter().filter_map(|(number, held)| match held {
+            Held::Gate(of) => Some((*number, of)),
+            Held::File(_) | Held::Tether => None,
+        });
+        let own = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
+        let Some((number, _)) = own.or_else(|| gates.clone().find(|(_, of)| of.strong_count() == 0)) else {
+            drop(all);
+            return self.give(question, held, put);
+        };
+        put_beyond_limit(question, number, put)?;
+        all.insert(number, held);
+        Ok(())
     }
 
     /// Gives it a descriptor under a free number. `put` does that, while no other thread gets one.
     pub(super) fn give(
         &self,
-        range: Range,
+        question: &Question<'_>,
         held: Held,
-        mut put: impl FnMut(u32) -> nix::Result<()>,
-    ) -> io::Result<u32> {
+        put: impl Fn(u32) -> nix::Result<()>,
+    ) -> io::Result<()> {
         let mut all = lock(&self.held);
         let is_free = |number: &u32| {
             !all.contains_key(number)
-                && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", self.pid)).is_err()
+                && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", question.thread())).is_err()
         };
-        let number = (range.first..range.end).find(is_free).ok_or(Errno::EMFILE)?;
-        match put(number) {
-            // The number exceeds the program's limit, which the kernel checks only at this moment.
-            Err(Errno::EBADF) => with_limit(self.pid, range, || put(number))?,
-            done => done?,
+        // The program's own files take the lowest free number, and one could take this number before `put`. So
+        // the search begins at the top of a range that they haven't reached, or else of the highest one.
+        let ranges = self.numbers.ranges().iter();
+        let unreached = ranges.clone().filter(|range| is_free(&range.start));
+        let mut error = Errno::EMFILE;
+        for number in unreached.chain(ranges.rev()).filter_map(|range| range.clone().rev().find(is_free)) {
+            match put_beyond_limit(question, number, &put) {
+                Ok(()) => {
+                    all.insert(number, held);
+                    return Ok(());
+                }
+                // The program has lowered its hard limit.
+                Err(Errno::EPERM) => {}
+                Err(other) => {
+                    error = other;
+                    break;
+                }
+            }
         }
-        all.insert(number, held);
-        Ok(number)
+        Err(error.into())
     }
 
     /// The database with this main file, if the process has it open already.
@@ -251,8 +312,17 @@ impl Process {
         }
     }
 
-    /// Waits until the process has ended, or runs another program.
-    pub(super) fn wait(&self) {
+    /// Its descriptors of an index through which it blocks others.
+    pub(super) fn blocking(&self) -> Vec<Arc<OpenFile>> {
+        let blocking = |held: &Held| match held {
+            Held::File(open) if lock(&open.locks).blocks_others() => Some(open.clone()),
+            _ => None,
+        };
+        lock(&self.held).values().filter_map(blocking).collect()
+    }
+
+    /// Waits until the process has ended, or runs another program. Calls `tick` regularly meanwhile.
+    pub(super) fn wait(&self, tick: impl Fn()) {
         // SAFETY: takes numbers, and returns a new descriptor.
         let end = unsafe {
             let end = libc::syscall(libc::SYS_pidfd_open, self.pid, 0);
@@ -261,31 +331,31 @@ impl Process {
         // The tether shows it as well, unless a forked child has a copy.
         let mut polled = vec![PollFd::new(self.tether.as_fd(), PollFlags::empty())];
         polled.extend(end.as_ref().map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN)));
-        while matches!(poll(&mut polled, PollTimeout::NONE), Ok(0) | Err(Errno::EINTR)) {}
+        while matches!(poll(&mut polled, PollTimeout::from(TICK_MS)), Ok(0) | Err(Errno::EINTR)) {
+            tick();
+        }
     }
 
     /// Releases locks of a process that has ended, as a forked child may still have the files open.
     pub(super) fn end(&self) {
-        for held in lock(&self.held).drain() {
-            if let (_, Held::File(open)) = held {
+        // Not under the lock: a call that has a database's state may be waiting for it.
+        let all = std::mem::take(&mut *lock(&self.held));
+        for held in all.into_values() {
+            if let Held::File(open) = held {
                 open.database.end();
             }
         }
     }
 }
 
-/// Runs a function while a process may use the numbers of a range.
-fn with_limit(pid: u32, range: Range, put: impl FnOnce() -> nix::Result<()>) -> nix::Result<()> {
-    let set = |new: Option<&libc::rlimit>| {
-        let mut before = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        let new = new.map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: reads `new`, if there is one, and writes `before`.
-        let done = unsafe { libc::prlimit(pid as i32, Resource::RLIMIT_NOFILE as _, new, &raw mut before) };
-        Errno::result(done).map(|_| before)
-    };
-    let before = set(None)?;
-    set(Some(&libc::rlimit { rlim_cur: before.rlim_cur.max(range.end.into()), ..before }))?;
-    let done = put();
-    set(Some(&before))?;
-    done
+/// Calls `put`, also if the number exceeds the program's limit, which the kernel checks only at this moment.
+fn put_beyond_limit(
+    question: &Question<'_>,
+    number: u32,
+    put: impl Fn(u32) -> nix::Result<()>,
+) -> nix::Result<()> {
+    match put(number) {
+        Err(Errno::EBADF) => with_descriptor_limit(question.thread(), u64::from(number) + 1, || put(number)),
+        done => done,
+    }
 }

@@ -5,10 +5,13 @@
 //! thread listen ([`Question::pass_on`]), so that no call of the program waits for another one.
 
 use super::kernel::{Installed, Listener, SyscallReply};
+use super::process;
 use crate::core::lock::lock;
-use nix::libc::{self, seccomp_notif};
+use nix::errno::Errno;
+use nix::libc::seccomp_notif;
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::HashSet;
+use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
@@ -17,13 +20,6 @@ const MOST_IDLE: usize = 8;
 
 /// A call's number and its arguments.
 pub(super) type Syscall = (i32, [u64; 6]);
-
-/// A thread's call and the reply to it, for kernels on which a signal interrupts the call, which is then made
-/// again.
-enum Asked {
-    Now,
-    Before(Syscall, SyscallReply),
-}
 
 /// The right to listen.
 #[derive(Default)]
@@ -44,7 +40,8 @@ pub(super) struct Questions {
     turn: Mutex<Turn>,
     is_free: Condvar,
     is_interruptible: bool,
-    asked: Mutex<HashMap<u32, Asked>>,
+    /// The threads whose call is being answered, on kernels that can interrupt such a call.
+    asking: Mutex<HashSet<u32>>,
     answered: Condvar,
 }
 
@@ -59,7 +56,7 @@ impl Questions {
             turn: Mutex::default(),
             is_free: Condvar::new(),
             is_interruptible: installed.is_interruptible,
-            asked: Mutex::default(),
+            asking: Mutex::default(),
             answered: Condvar::new(),
         })
     }
@@ -71,11 +68,19 @@ impl Questions {
                 lock(&self.turn).is_over = true;
                 return self.is_free.notify_all();
             };
-            let question = Question { questions: self, notice, listens: Cell::new(true) };
-            if let Some(reply) = question.before().or_else(|| (self.answer)(&question)) {
-                question.answer(reply);
+            let interrupted = self.listener.interrupted();
+            let question = Question { questions: self, notice, interrupted, listens: Cell::new(true) };
+            if question.begin()
+                && let Some(reply) = (self.answer)(&question)
+            {
+                self.listener.answer(notice.id, reply);
             }
         }
+    }
+
+    /// A number that grows whenever a call turns out to have been interrupted.
+    pub(super) fn interrupted(&self) -> u64 {
+        self.listener.interrupted()
     }
 
     fn take_turn(&self) -> bool {
@@ -97,6 +102,7 @@ impl Questions {
 pub(super) struct Question<'a> {
     questions: &'a Arc<Questions>,
     notice: seccomp_notif,
+    interrupted: u64,
     listens: Cell<bool>,
 }
 
@@ -131,19 +137,36 @@ impl Question<'_> {
         self.questions.is_free.notify_one();
     }
 
-    pub(super) fn answer(&self, reply: SyscallReply) {
-        let was_heard = self.questions.listener.answer(self.notice.id, reply);
-        if self.is_repeated() {
-            let mut asked = lock(&self.questions.asked);
-            match was_heard {
-                true => asked.remove(&self.notice.pid),
-                false => asked.insert(self.notice.pid, Asked::Before(self.call(), reply)),
-            };
-            self.questions.answered.notify_all();
-        }
+    /// All calls of the program.
+    pub(super) fn source(&self) -> &Arc<Questions> {
+        self.questions
     }
 
-    /// Puts a file into the program, under a number that must be free.
+    /// [`Questions::interrupted`] when this call was received.
+    pub(super) fn interrupted(&self) -> u64 {
+        self.interrupted
+    }
+
+    /// Whether the thread still waits in this call.
+    pub(super) fn is_pending(&self) -> bool {
+        self.questions.listener.is_pending(self.notice.id)
+    }
+
+    /// Fails if a signal has ended the call, so that its arguments may point to other data by now.
+    pub(super) fn check_pending(&self) -> io::Result<()> {
+        if !self.questions.is_interruptible || self.is_pending() { Ok(()) } else { Err(Errno::EINTR.into()) }
+    }
+
+    /// Fills `out` from the memory of the asking process.
+    pub(super) fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        if out.is_empty() {
+            return Ok(());
+        }
+        process::read_all(self.thread(), at, out)?;
+        self.check_pending()
+    }
+
+    /// Puts a file into the program. It replaces any other under that number.
     pub(super) fn put(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.questions.listener.put(self.notice.id, file, number)
     }
@@ -153,32 +176,27 @@ impl Question<'_> {
         self.questions.listener.answer_with(self.notice.id, file, number)
     }
 
-    /// Whether a signal can interrupt the call, and repeat its effect.
-    fn is_repeated(&self) -> bool {
-        let call = self.notice.data.nr.into();
-        self.questions.is_interruptible
-            && [libc::SYS_fcntl, libc::SYS_pwrite64, libc::SYS_write].contains(&call)
-    }
-
-    /// The reply to the same call before it was interrupted. Waits for a reply that is being prepared.
-    fn before(&self) -> Option<SyscallReply> {
-        if !self.is_repeated() {
-            return None;
+    /// Waits until the thread's interrupted call is done with, so that its calls take effect in order. False if
+    /// this one was interrupted, too.
+    fn begin(&self) -> bool {
+        if !self.questions.is_interruptible {
+            return true;
         }
-        let mut asked = lock(&self.questions.asked);
-        while matches!(asked.get(&self.notice.pid), Some(Asked::Now)) {
+        let mut asking = lock(&self.questions.asking);
+        while !asking.insert(self.notice.pid) {
             self.pass_on();
-            asked = self.questions.answered.wait(asked).unwrap_or_else(PoisonError::into_inner);
+            asking = self.questions.answered.wait(asking).unwrap_or_else(PoisonError::into_inner);
         }
-        match asked.insert(self.notice.pid, Asked::Now) {
-            Some(Asked::Before(call, reply)) if call == self.call() => Some(reply),
-            _ => None,
-        }
+        self.is_pending()
     }
 }
 
 impl Drop for Question<'_> {
     fn drop(&mut self) {
+        if self.questions.is_interruptible {
+            lock(&self.questions.asking).remove(&self.notice.pid);
+            self.questions.answered.notify_all();
+        }
         if std::thread::panicking() {
             self.pass_on();
         } else if self.listens.get() {

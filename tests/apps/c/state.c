@@ -5,8 +5,10 @@
 **   state run DB SQL...           runs statements, prints their rows
 **
 ** Each transaction changes all rows of `state` to one number, and adds a row to `log`.
+** With SIGUSR1=restart or SIGUSR1=interrupt in its environment, it handles that signal, with or without SA_RESTART.
 */
 #include "sqlite3.h"
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -70,8 +72,15 @@ static void keep_reading(void){
   }
 }
 
+static void on_signal(int unused){}
+
 int main(int argc, char **argv){
+  const char *handling = getenv("SIGUSR1");
   if( argc<3 ) return 64;
+  if( handling ){
+    struct sigaction action = { .sa_handler = on_signal, .sa_flags = strcmp(handling, "restart") ? 0 : SA_RESTART };
+    sigaction(SIGUSR1, &action, 0);
+  }
   if( sqlite3_open(argv[2], &db)!=SQLITE_OK ){
     fprintf(stderr, "%s: %s\n", argv[2], sqlite3_errmsg(db));
     return 75;

@@ -13,7 +13,9 @@ import (
 	"fmt"
 	"os"
 	"strconv"
+	"syscall"
 	"time"
+	"unsafe"
 
 	"github.com/mattn/go-sqlite3"
 	"modernc.org/sqlite"
@@ -142,7 +144,20 @@ func read(db *sql.DB) {
 	}
 }
 
+// The runtime handles every signal, with SA_RESTART. This takes that flag from SIGUSR1.
+func interruptCalls() {
+	const restart, maskSize = 0x10000000, 8
+	var action struct{ handler, flags, restorer, mask uint64 }
+	signal := uintptr(syscall.SIGUSR1)
+	syscall.RawSyscall6(syscall.SYS_RT_SIGACTION, signal, 0, uintptr(unsafe.Pointer(&action)), maskSize, 0, 0)
+	action.flags &^= restart
+	syscall.RawSyscall6(syscall.SYS_RT_SIGACTION, signal, uintptr(unsafe.Pointer(&action)), 0, maskSize, 0, 0)
+}
+
 func main() {
+	if os.Getenv("SIGUSR1") == "interrupt" {
+		interruptCalls()
+	}
 	if len(os.Args) < 4 {
 		os.Exit(64)
 	}

@@ -5,6 +5,8 @@ state.py read DB                 looks twice in each transaction, until it finds
 """
 
 import itertools
+import os
+import signal
 import sqlite3
 import sys
 import time
@@ -49,6 +51,9 @@ def read(db: sqlite3.Connection) -> None:
             print(n, flush=True)
 
 
+if "SIGUSR1" in os.environ:
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    signal.siginterrupt(signal.SIGUSR1, os.environ["SIGUSR1"] != "restart")
 try:
     db = sqlite3.connect(sys.argv[2], timeout=10, isolation_level=None)
     if sys.argv[1] == "read":

@@ -17,11 +17,14 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Output, Stdio};
 use tempfile::TempDir;
 
+mod directory;
+mod drivers;
 mod hooks;
 mod left;
 mod manager;
 mod paths;
 mod supervisor;
+mod transparency;
 
 const APPS: Sort = Sort("apps");
 

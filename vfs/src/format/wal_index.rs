@@ -254,6 +254,11 @@ pub fn backfilled(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL].load(Ordering::Acquire))
 }
 
+/// The last frame that the readers in a slot may read. `slot` must be below [`READ_MARK_COUNT`].
+pub fn read_mark(region0: &Region, slot: usize) -> u32 {
+    region0[READ_MARKS + slot].load(Ordering::Acquire)
+}
+
 /// Frames that the current checkpoint will have copied at its end; else those of the last one.
 pub fn attempted(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL_ATTEMPTED].load(Ordering::Acquire))

@@ -539,6 +539,10 @@ impl Gate for SocketGate {
         self.lock.as_ref().map(GateLock::file)
     }
 
+    fn close_lock_file(&mut self) {
+        self.lock = None;
+    }
+
     fn release(&mut self, grant: Grant, linger: bool) {
         if self.pid != std::process::id() {
             return; // A fork's copy; lock, lease and connection are the parent's.

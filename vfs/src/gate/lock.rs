@@ -9,11 +9,14 @@ use super::fork::Private;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Why a writer that was granted its turn has to ask again.
 pub const HELD: &str = "another process still holds the gate file";
@@ -29,6 +32,32 @@ pub fn gate_path(database: &Path) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push("-gate");
     path.into()
+}
+
+/// Shows `quire run` that the extension opens a database in this process: maps the gate file, for the life of the
+/// process and its forks. No other SQLite touches that file. A database without a mark works all the same.
+pub fn mark(database: &Path) {
+    /// A process may have only some 65,000 mappings.
+    const MAX_MARKS: usize = 1024;
+    // Each mark's hash. Without a lock, which a fork could leave locked.
+    static MARKED: [AtomicU64; MAX_MARKS] = [const { AtomicU64::new(0) }; MAX_MARKS];
+    let hash = xxh3_64(database.as_os_str().as_bytes()) | 1;
+    let Some(place) = MARKED.iter().find(|place| [0, hash].contains(&place.load(Ordering::Acquire))) else {
+        return;
+    };
+    if place.load(Ordering::Acquire) == hash {
+        return;
+    }
+    let Ok(file) = File::open(gate_path(database)) else { return };
+    // SAFETY: a new mapping at an address that the kernel chooses, which nothing reads or writes.
+    unsafe { libc::mmap(std::ptr::null_mut(), 1, libc::PROT_NONE, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
+    place.store(hash, Ordering::Release);
+}
+
+/// Whether the text of `/proc/PID/maps` has the [`mark`] of a database. The process may know its directory by
+/// another path.
+pub fn is_marked_in(maps: &str, database: &Path) -> bool {
+    maps.contains(&format!("/{}", gate_path(database).file_name().unwrap_or_default().display()))
 }
 
 impl GateLock {

@@ -115,6 +115,9 @@ pub trait Gate: Send {
         None
     }
 
+    /// Closes that file between two transactions. The next one opens it again.
+    fn close_lock_file(&mut self) {}
+
     /// Whether this connection is the node's own checkpointer.
     fn is_checkpointer(&self) -> bool {
         false

@@ -248,6 +248,11 @@ impl Connection {
         self.gate.lock_file()
     }
 
+    /// Has the next transaction lock the gate through another open file. There must be none at present.
+    pub fn close_gate_lock(&mut self) {
+        self.gate.close_lock_file();
+    }
+
     /// Whether this is the node's own checkpointer, which may write the database file.
     pub fn is_checkpointer(&self) -> bool {
         self.gate.is_checkpointer()

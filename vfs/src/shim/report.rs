@@ -61,6 +61,16 @@ fn target(value: Option<OsString>) -> Target {
     }
 }
 
+/// The reason why a file that has replaced the link to a replicated database isn't opened.
+pub fn replaced_link(path: &Path) -> String {
+    format!(
+        "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
+         alone: it was kept from opening that file. Stop it, and start this command again, which imports the file or says \
+         what to do",
+        path.display()
+    )
+}
+
 /// Reports a reason.
 pub fn tell(message: &str) {
     let Some(target) = TARGET.get() else { return };

@@ -5,11 +5,12 @@ use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
 use super::reads::{ReadLevel, Reads, parse_token};
-use super::{past, patience};
+use super::{past, patience, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
 use crate::gate::client::{SocketGate, claim};
+use crate::gate::lock::mark;
 use crate::gate::past::PastGate;
 use crate::gate::proto::Hello;
 use std::collections::HashMap;
@@ -17,13 +18,15 @@ use std::ffi::{CStr, CString, OsStr, c_char, c_double, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// The node's socket in that directory.
 pub const SOCKET: &str = "quire.sock";
 /// The extension of a database file.
 pub const EXTENSION: &str = "db";
+/// The environment's variable in which `quire run` lists the links to an app's databases, separated by colons.
+pub const LINKS_VARIABLE: &str = "QUIRE_LINKS";
 
 /// What an app asks for when it opens a main database file.
 #[derive(Debug, Default)]
@@ -154,7 +157,19 @@ unsafe fn register_one(
 /// The opener of an app: the node's socket, from the URI parameter `node`, the environment variable
 /// `QUIRE_SOCKET`, or the database's directory.
 pub fn socket_opener() -> Opener {
-    Box::new(|request| open_gate(request, std::process::id(), claim()))
+    Box::new(|request| {
+        let gate = open_gate(request, std::process::id(), claim())?;
+        if links().is_some() {
+            mark(&request.path);
+        }
+        Ok(gate)
+    })
+}
+
+/// The links to the app's databases, if `quire run` has started it.
+fn links() -> Option<&'static [PathBuf]> {
+    static LINKS: OnceLock<Option<Vec<PathBuf>>> = OnceLock::new();
+    LINKS.get_or_init(|| Some(std::env::split_paths(&std::env::var_os(LINKS_VARIABLE)?).collect())).as_deref()
 }
 
 /// Opens the gate of a database for a process, which may be another one, and for its claim.
@@ -283,7 +298,10 @@ impl QuireVfs {
             (path, node, parameter(c"page_size"), text(c"reads"), text(c"session"), at, forbidden)
         };
         if self.is_default && !is_replicated(&path) {
-            return Ok(None);
+            // SQLite has followed the link, if that is still there.
+            let is_replaced =
+                flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
+            return if is_replaced { Err(report::replaced_link(&path)) } else { Ok(None) };
         }
         if let Some(key) = forbidden {
             return Err(format!(

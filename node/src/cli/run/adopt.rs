@@ -17,8 +17,9 @@
 //! the replicated database's own.
 //!
 //! Many apps make their tables if there is no `FILE`, and take an empty database for a damaged one. So where nobody has
-//! created the database yet, the link leads nowhere until the app does, by opening `FILE`. A program without the extension creates an
-//! ordinary file there; the next start imports it.
+//! created the database yet, the link leads nowhere until the app does, by opening `FILE`. Until then, a guard
+//! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies one
+//! there, the next start imports it.
 
 use super::super::invite::quoted;
 use super::look;
@@ -27,6 +28,7 @@ use crate::backup::load::{self, LoadError};
 use crate::backup::stop::Stop;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::core::name;
+use crate::db::creation;
 use crate::db::found::IS_COMPARED;
 use crate::db::side_file::side_path;
 use crate::db::sql;
@@ -35,17 +37,21 @@ use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Hello, RefusalCode};
 use quire_vfs::shim::reads::ReadLevel;
-use quire_vfs::shim::vfs::{OpenRequest, SOCKET, socket_opener};
+use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate};
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// What is added to the name of the app's file after its import.
-const KEPT: &str = ".before-quire";
+pub(super) const KEPT: &str = ".before-quire";
+pub(super) const NO_DATABASE: &str =
+    "this is no SQLite database, or an encrypted one, which can't be replicated";
+/// How long an import waits for the checkpoint that puts its content into the database file.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for another process that has the app's file locked.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// SQLite's code for a read whose level the node can't guarantee at present (`SQLITE_IOERR_SHMLOCK`).
@@ -59,13 +65,41 @@ pub(super) struct Databases {
     directory: PathBuf,
     /// The node's lock file.
     lock: PathBuf,
+    /// The claim under which it writes.
+    claim: Option<u64>,
 }
 
 impl Databases {
     pub(super) fn new(data_dir: &Path) -> anyhow::Result<Databases> {
         sql::register()?;
         let directory = data_dir.join("db").canonicalize().with_context(|| data_dir.display().to_string())?;
-        Ok(Databases { directory, lock: data_dir.join("lock") })
+        Ok(Databases { directory, lock: data_dir.join("lock"), claim: claim() })
+    }
+
+    /// The same, for an app that may run under a claim.
+    pub(super) fn under(&self, claim: Option<u64>) -> Databases {
+        Databases { claim: claim.or(self.claim), ..self.clone() }
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The file of a database.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(format!("{name}.db"))
+    }
+
+    /// The database that a file is a link to.
+    pub(super) fn linked(&self, file: &Path) -> Option<String> {
+        let target = std::fs::read_link(file).ok()?;
+        let name = target.file_stem()?.to_str()?;
+        (target == self.path(name)).then(|| name.to_owned())
+    }
+
+    /// Opens a database, and creates it if necessary.
+    pub(super) fn connect(&self, name: &str) -> anyhow::Result<Connection> {
+        self.open_or_create(&self.path(name), PageSize::DEFAULT)
     }
 
     /// Opens a database as an app does; creates it if a page size is given.
@@ -80,7 +114,7 @@ impl Databases {
             session: 0,
             at: None,
         };
-        let gate = socket_opener()(&request).map_err(|why| anyhow!(why))?;
+        let gate = open_gate(&request, std::process::id(), self.claim).map_err(|why| anyhow!(why))?;
         let uri = format!("file:{}?reads={reads}", sql::uri_path(database));
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI;
         Ok(sql::open(Path::new(&uri), flags, gate)?)
@@ -106,7 +140,7 @@ impl Databases {
     }
 
     /// Whether the cluster has a database.
-    fn knows(&self, database: &Path) -> anyhow::Result<bool> {
+    pub(super) fn knows(&self, database: &Path) -> anyhow::Result<bool> {
         match self.gate(database, true) {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
@@ -127,7 +161,7 @@ impl Databases {
             directory: (directory.dev(), directory.ino()),
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
         };
-        SocketGate::open_patiently(socket, database.to_owned(), hello, claim())
+        SocketGate::open_patiently(socket, database.to_owned(), hello, self.claim)
     }
 
     fn open_or_create(&self, database: &Path, new: PageSize) -> anyhow::Result<Connection> {
@@ -182,22 +216,22 @@ impl Databases {
                 (link, Some(name))
             }
             AppPath::Replicated { link, database } => {
-                self.check_own(&database)?;
-                let Some(link) = link else { return Ok(()) };
+                let Some(link) = link else { return self.check_own(&database) };
+                self.resume(&link, &database, stop)?;
                 self.tell_of_others(&link, &database, name);
-                if beside(&link, IMPORTING).exists() {
-                    keep(&link)?;
-                }
-                self.await_owner(&database, stop)?;
                 // First the file: one that another app creates meanwhile is known when the node is asked.
                 let found = database.metadata();
                 let is_new = is_reached && !self.knows(&database)?;
                 match found {
                     Ok(found) if is_new && found.len() > 0 && !side_path(&database).exists() => {
+                        creation::remove_guard(&database)?;
                         take_out(&database, &link)?;
                         (link, Some(name_of(&database)?))
                     }
-                    Err(_) if is_new => return check_kept(&link, false),
+                    _ if is_new && !side_path(&database).exists() => {
+                        check_kept(&link, false)?;
+                        return self.guard(&database);
+                    }
                     _ => {
                         let found = self.open_or_create(&database, PageSize::DEFAULT)?;
                         return check_kept(&link, has_content(&found)?);
@@ -217,13 +251,7 @@ impl Databases {
             Ok(found) if found.is_dir() => bail!("this is a directory"),
             // A missing file counts as an empty database.
             Ok(found) if found.len() > 0 => {
-                let mut source = Source::hold(&file)?;
-                let journal = source.journal.clone();
-                let imported = self.import(&mut source, place, may_share, stop);
-                drop(source);
-                let now = if imported.is_ok() { &beside(&file, KEPT) } else { &file };
-                let restored = set_journal(now, &journal).with_context(|| now.display().to_string());
-                imported.and(restored)?;
+                self.import_as(place, may_share, true, stop)?;
                 let kept = beside(&file, KEPT);
                 let kept = kept.display();
                 note!("{shown} leads to the database {name}, which has its content; the file is {kept} now");
@@ -236,6 +264,9 @@ impl Databases {
                     has_content(&found)?
                 };
                 check_kept(&file, has_content)?;
+                if is_to_create {
+                    self.guard(&database)?;
+                }
                 let claimed = place.claim(may_share)?;
                 link(&database, &file)?;
                 drop(claimed);
@@ -258,7 +289,70 @@ impl Databases {
         Ok(())
     }
 
-    /// Makes the steps 1 to 5. If one before the fourth fails, all is as it was.
+    /// Prepares the database of an existing link for the app, and returns its name.
+    pub(super) fn resume(&self, link: &Path, database: &Path, stop: &Stop) -> anyhow::Result<String> {
+        self.check_own(database)?;
+        if beside(link, IMPORTING).exists() {
+            keep(link)?;
+        }
+        self.await_owner(database, stop)?;
+        Ok(database.file_stem().unwrap_or_default().to_string_lossy().into_owned())
+    }
+
+    /// Guards the place of a database that the app is to create.
+    fn guard(&self, database: &Path) -> anyhow::Result<()> {
+        creation::guard(database).with_context(|| database.display().to_string())?;
+        // The node may have begun to create it for another app.
+        if self.knows(database)? {
+            creation::remove_guard(database)?;
+        }
+        Ok(())
+    }
+
+    /// Imports a file as a database of this name, which may have the same content already.
+    pub(super) fn import_file(
+        &self,
+        file: &Path,
+        name: &str,
+        keeps_original: bool,
+        stop: &Stop,
+    ) -> anyhow::Result<()> {
+        self.import_as(LinkTarget { directory: &self.directory, name, file }, true, keeps_original, stop)
+    }
+
+    fn import_as(
+        &self,
+        place: LinkTarget<'_>,
+        may_share: bool,
+        keeps_original: bool,
+        stop: &Stop,
+    ) -> anyhow::Result<()> {
+        let mut source = Source::hold(place.file)?;
+        let (journal, page_size) = (source.journal.clone(), u64::from(source.page_size.get()));
+        let has_pages = source.file.len() > page_size;
+        let imported = self.import(&mut source, place, may_share, stop);
+        drop(source);
+        let restore_journal =
+            |file: &Path| set_journal(file, &journal).with_context(|| file.display().to_string());
+        match imported {
+            Err(why) => {
+                let _ = restore_journal(place.file);
+                return Err(why);
+            }
+            Ok(()) if keeps_original => {
+                keep(place.file).and_then(|()| restore_journal(&beside(place.file, KEPT)))?
+            }
+            Ok(()) => remove_with_journals(&beside(place.file, IMPORTING))?,
+        }
+        // Some programs judge a database by the size of its file.
+        let (database, deadline) = (place.database(), Instant::now() + CHECKPOINT_TIMEOUT);
+        while has_pages && database.metadata()?.len() <= page_size && Instant::now() < deadline {
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Makes the steps 1 to 4. If one before the fourth fails, all is as it was.
     fn import(
         &self,
         source: &mut Source,
@@ -298,13 +392,7 @@ impl Databases {
             }
             link(database, file)
         });
-        match moved {
-            Ok(()) => keep(file),
-            Err(why) => {
-                put_back(file)?;
-                Err(why)
-            }
-        }
+        moved.or_else(|why| put_back(file).and(Err(why)))
     }
 
     fn copy(&self, source: &Source, found: &Connection, database: &Path, stop: &Stop) -> anyhow::Result<()> {
@@ -365,6 +453,7 @@ impl Databases {
         self.check_own(&database)?;
         if !self.knows(&database)? {
             check_kept(&link, false)?;
+            creation::remove_guard(&database)?;
             std::fs::remove_file(&link)?;
             note!("{} led to a database that no app has created; the link is removed", link.display());
             return Ok(());
@@ -389,6 +478,12 @@ impl Databases {
         );
         Ok(())
     }
+}
+
+/// Whether a file is one that an import or its undoing leaves beside the app's.
+pub(super) fn is_own_file(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    [KEPT, IMPORTING, ".quire-link", ".quire-undo"].iter().any(|infix| name.contains(infix))
 }
 
 fn has_content(database: &Connection) -> rusqlite::Result<bool> {
@@ -463,8 +558,9 @@ fn remove_with_journals(file: &Path) -> std::io::Result<()> {
 }
 
 /// Puts a link in the place of a file.
-fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
-    let new = beside(file, ".quire-link");
+pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
+    // Another `quire run` may make the same link.
+    let new = beside(file, &format!(".quire-link{}", std::process::id()));
     let linked = remove_if_there(&new).and_then(|_| symlink(target, &new));
     let linked = linked.and_then(|()| std::fs::rename(&new, file)).and_then(|()| sync_dir(file));
     linked.with_context(|| format!("can't put a link to the database at {}", file.display()))
@@ -495,7 +591,7 @@ fn keep(file: &Path) -> anyhow::Result<()> {
 }
 
 /// The import is given up: the app's file gets its path back.
-fn put_back(file: &Path) -> anyhow::Result<()> {
+pub(super) fn put_back(file: &Path) -> anyhow::Result<()> {
     let importing = beside(file, IMPORTING);
     let renamed = std::fs::rename(&importing, file).and_then(|()| sync_dir(file));
     renamed.with_context(|| format!("can't put {} back to {}", importing.display(), file.display()))?;
@@ -551,7 +647,7 @@ impl Source {
         };
         let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy) => anyhow!("another process uses it; stop that first"),
-            Some(ErrorCode::NotADatabase) => anyhow!("this is no SQLite database, or an encrypted one"),
+            Some(ErrorCode::NotADatabase) => anyhow!(NO_DATABASE),
             Some(ErrorCode::ReadOnly | ErrorCode::CannotOpen) => {
                 anyhow!("this user may not write it ({error}); run this as its owner")
             }

@@ -1,51 +1,152 @@
-//! Tells the user when an app opens a database without the extension.
+//! Says why an app without a supervisor can't write: it opens a database with a SQLite that lacks the extension.
+//!
+//! Such a SQLite is refused by the node's locks, or by the guard of a database that is yet to be created
+//! ([`crate::db::creation::guard`]), and neither can tell anybody. So the kernel reports when a database is
+//! opened, and the app's processes are inspected then. The extension leaves a mark in its process for each
+//! database that it opens.
 
-use super::launcher::how_to_load;
 use super::look;
 use crate::db::side_file::side_path;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use quire_vfs::gate::lock::{gate_path, is_marked_in};
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
 
-/// First interval between two inspections. Each later one is longer by a quarter, up to `MAX_INTERVAL`.
-const FIRST_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest interval between two inspections, at first and at most. Each one is longer by a quarter.
+const INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(5));
 
+/// What an app is expected to use.
+#[derive(Clone, Debug)]
+pub(super) struct Expectation {
+    /// The directory of the node's databases.
+    pub databases: PathBuf,
+    /// The app's databases in it.
+    pub own: Vec<PathBuf>,
+    /// The extension that is known to leave marks.
+    pub extension: PathBuf,
+    /// What the user can do about a SQLite without the extension.
+    pub remedy: String,
+}
+
+struct Events(Inotify);
+
+impl AsRawFd for Events {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_fd().as_raw_fd()
+    }
+}
+
+/// The diagnosis of one run of the app.
 pub(super) struct Diagnosis {
-    interval: Option<Duration>,
-    databases: PathBuf,
-    extension: PathBuf,
+    /// `None` if there is nothing to find, or it was found.
+    expectation: Option<Expectation>,
+    /// Without it, inspections are regular.
+    events: Option<AsyncFd<Events>>,
+    /// The files of the app's databases that were opened, by any process.
+    opened: BTreeSet<PathBuf>,
+    interval: Duration,
+    next: Instant,
 }
 
 impl Diagnosis {
-    pub(super) fn new(is_needed: bool, databases: &Path, extension: &Path) -> Diagnosis {
-        let interval = is_needed.then_some(FIRST_INTERVAL);
-        Diagnosis { interval, databases: databases.to_owned(), extension: extension.to_owned() }
+    pub(super) fn new(expectation: Option<Expectation>) -> Diagnosis {
+        let events = expectation.as_ref().and_then(|expectation| {
+            let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
+            inotify.add_watch(&expectation.databases, AddWatchFlags::IN_OPEN).ok()?;
+            // SAFETY: the instance owns its descriptor, which stays open until it is dropped.
+            unsafe { AsyncFd::register(Events(inotify)) }.ok()
+        });
+        Diagnosis { expectation, events, opened: BTreeSet::new(), interval: INTERVAL.0, next: Instant::now() }
     }
 
     /// Returns when the app's processes should be inspected. Cancel safe.
     pub(super) async fn due(&mut self) {
-        match self.interval {
-            Some(interval) => sleep(interval).await,
-            None => std::future::pending().await,
+        if self.expectation.is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep_until(self.next).await;
+            let Some(events) = &self.events else { return };
+            match events.readable().await {
+                Ok(mut ready) => ready.clear_ready(),
+                Err(_) => return,
+            }
+            if self.read_events() {
+                return;
+            }
+            self.next = Instant::now() + self.interval;
         }
     }
 
+    /// Returns whether a database may have been opened since the last call.
+    fn read_events(&mut self) -> bool {
+        let (Some(events), Some(expectation)) = (&self.events, &self.expectation) else { return false };
+        let mut was_opened = false;
+        // The kernel bounds its queue.
+        while let Ok(batch) = events.get_ref().0.read_events() {
+            for event in batch {
+                let file = expectation.databases.join(event.name.unwrap_or_default());
+                was_opened |= file.extension().is_some_and(|extension| extension == "db")
+                    || event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
+                if expectation.own.iter().any(|own| *own == file || gate_path(own) == file) {
+                    self.opened.insert(file);
+                }
+            }
+        }
+        was_opened
+    }
+
+    /// Inspects these processes and their descendants.
     pub(super) fn inspect(&mut self, app: &[u32]) {
-        let name = self.extension.file_name().unwrap_or_default().to_string_lossy();
-        let found =
-            look::opened(app, &self.databases, &name).filter(|found| side_path(&found.database).exists());
-        self.interval = self.interval.filter(|_| found.is_none()).map(|last| MAX_INTERVAL.min(last * 5 / 4));
-        if let Some(found) = found.filter(|found| !found.is_loaded) {
-            note!(
-                "{} has opened {} without the extension: it can read, and its writes fail with \"database is locked\". {}",
-                found.process,
-                found.database.display(),
-                how_to_load(&self.extension)
-            );
+        self.interval = INTERVAL.1.min(self.interval * 5 / 4);
+        self.next = Instant::now() + self.interval;
+        let Some(expectation) = &self.expectation else { return };
+        let lacks_extension = |pid: u32| {
+            let open = look::databases(pid, &expectation.databases);
+            // After the descriptors, as the mark comes before them. A process that is ending has no mappings.
+            let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
+            let maps = String::from_utf8_lossy(&maps);
+            let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
+            Some(format!("{} has opened {} without the extension", look::process(pid), found.display()))
+        };
+        if let Some(found) = look::family(app).into_iter().find_map(lacks_extension) {
+            self.report(&found);
         }
     }
 
-    pub(super) fn conclude(self, _status: ExitStatus) {}
+    /// Called when the app has ended, perhaps before it could be inspected.
+    pub(super) fn conclude(mut self, status: ExitStatus) {
+        self.read_events();
+        let Some(expectation) = &self.expectation else { return };
+        let lacked_extension = |database: &&PathBuf| {
+            let is_stray = database.exists() && !side_path(database).exists();
+            // The extension opens the gate file, too.
+            let is_suspect = self.opened.contains(*database) && !self.opened.contains(&gate_path(database));
+            is_stray || is_suspect && status.code().is_some_and(|code| code != 0)
+        };
+        if let Some(database) = expectation.own.iter().find(lacked_extension) {
+            self.report(&format!("{} was opened without the extension", database.display()));
+        }
+    }
+
+    fn report(&mut self, found: &str) {
+        let Some(Expectation { remedy, .. }) = self.expectation.take() else { return };
+        self.events = None;
+        note!("{found}, so writes to it fail with \"database is locked\" or \"disk I/O error\". {remedy}");
+    }
+}
+
+impl Expectation {
+    /// Whether a process with these mappings has opened a database through the extension.
+    fn is_met(&self, maps: &str, database: &Path) -> bool {
+        let own = self.extension.to_string_lossy();
+        // A copy that the app brings along may be too old for marks.
+        is_marked_in(maps, database)
+            || maps.lines().any(|line| line.contains("libquire_vfs") && !line.contains(&*own))
+    }
 }

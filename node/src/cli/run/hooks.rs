@@ -6,7 +6,7 @@ use super::super::extension::{self, make_readable, put};
 use super::super::libc;
 use crate::config::args::Libc;
 use crate::supervisor;
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 use quire_vfs::shim::report;
@@ -39,8 +39,18 @@ const PHP_SETTINGS: &str = "quire.ini";
 
 type Variable = (&'static str, OsString);
 
-/// Unpacks the hooks beside the extension, and returns what has to be in the app's environment.
-pub(super) fn environment(extension: &Path, directory: &Path) -> anyhow::Result<Vec<Variable>> {
+/// What is in every app's environment.
+pub(super) fn variables(extension: &Path) -> Vec<Variable> {
+    vec![
+        ("QUIRE_EXTENSION", extension.into()),
+        ("QUIRE_DEFAULT_VFS", "1".into()),
+        // Drivers hide why something failed. A value that the user has set stays, even an empty one.
+        (report::VARIABLE, std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())),
+    ]
+}
+
+/// Unpacks the hooks beside the extension, and returns the variables that have runtimes load them.
+pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     for (name, text) in FILES {
         let path = directory.join(name);
         let parent = path.parent().unwrap_or(directory);
@@ -59,10 +69,6 @@ pub(super) fn environment(extension: &Path, directory: &Path) -> anyhow::Result<
     let profile = directory.join("r/Rprofile");
     let given = std::env::var_os("R_PROFILE").filter(|given| !given.is_empty() && given != &profile);
     let mut variables = vec![
-        ("QUIRE_EXTENSION", extension.into()),
-        ("QUIRE_DEFAULT_VFS", "1".into()),
-        // Drivers hide why something failed. A value that the user has set stays, even an empty one.
-        (report::VARIABLE, std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())),
         ("PYTHONPATH", before("PYTHONPATH", &directory.join("python"))),
         ("NODE_OPTIONS", after("NODE_OPTIONS", format!("--require {required}"))),
         ("RUBYLIB", before("RUBYLIB", &directory.join("ruby"))),
@@ -166,6 +172,15 @@ pub(super) fn way(program: &Path, is_single: bool) -> Way {
         return Way::Extension("quire run can't follow the writes of programs of 32 bits".to_owned());
     }
     supervisor::check().map_or_else(Way::Extension, |()| Way::Supervisor)
+}
+
+/// The way of a program that has to have a supervisor, for this flag. `is_own`: it can't share that of another `quire run`.
+pub(super) fn supervised(flag: &str, is_own: bool) -> anyhow::Result<Way> {
+    if !is_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
+        return Ok(Way::Itself);
+    }
+    supervisor::check().map_err(|why| anyhow!("{flag} doesn't work here: {why}"))?;
+    Ok(Way::Supervisor)
 }
 
 /// Whether a program contains a SQLite that no hook reaches.

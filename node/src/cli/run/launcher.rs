@@ -1,20 +1,26 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
 
 use super::super::node::PARENT;
-use super::diagnosis::Diagnosis;
+use super::diagnosis::{Diagnosis, Expectation};
+use super::directory::Directory;
 use super::hooks::{self, Way};
 use super::paths::{AppPath, follow};
 use crate::cli::local::find_extension;
 use crate::config::Config;
 use crate::config::args::RunArgs;
 use crate::db::sql;
-use crate::supervisor::{self, Launch, SupervisorSettings};
+use crate::supervisor::{self, Launch, ManagedDirectory, SupervisorSettings};
 use anyhow::Context as _;
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use quire_vfs::shim::report;
+use quire_vfs::shim::vfs::LINKS_VARIABLE;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tokio::process::{Child, Command};
+
+const SUPERVISE: &str =
+    "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
 
 pub(super) struct Launcher<'a> {
     command: &'a [OsString],
@@ -24,9 +30,8 @@ pub(super) struct Launcher<'a> {
     /// The links to its databases.
     links: Vec<PathBuf>,
     environment: Vec<(&'static str, OsString)>,
-    /// The directory of the node's databases.
-    databases: PathBuf,
-    extension: PathBuf,
+    directory: Option<Arc<Directory>>,
+    expectation: Expectation,
 }
 
 impl<'a> Launcher<'a> {
@@ -36,6 +41,7 @@ impl<'a> Launcher<'a> {
         config: &Config,
         program: PathBuf,
         way: Way,
+        directory: Option<Arc<Directory>>,
     ) -> anyhow::Result<Launcher<'a>> {
         let unpacked = hooks::unpack(&config.data_dir, hooks::libc(&program))
             .with_context(|| program.display().to_string())?;
@@ -43,23 +49,38 @@ impl<'a> Launcher<'a> {
             Some(given) => find_extension(Some(given))?,
             None => unpacked.clone(),
         };
-        let directory = unpacked.parent().context("the extension has no directory")?;
-        let environment = hooks::environment(&extension, directory)?;
-        let links = args.db.iter().filter_map(|file| match follow(file) {
-            Ok(AppPath::Replicated { link, .. }) => link,
+        let replicated = args.db.iter().filter_map(|file| match follow(file) {
+            Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
             _ => None,
         });
-        if let Way::Extension(why) = &way
-            && hooks::is_out_of_reach(&program)
-        {
-            note!(
-                "{} has a SQLite that only the app itself can load the extension into: {why}. {}",
-                program.display(),
-                how_to_load(&extension)
-            );
+        let (links, own): (Vec<_>, _) = replicated.unzip();
+        let mut environment = hooks::variables(&extension);
+        if !args.supervise {
+            environment.extend(hooks::install(unpacked.parent().context("the extension has no directory")?)?);
         }
-        let (links, databases) = (links.collect(), config.data_dir.join("db").canonicalize()?);
-        Ok(Launcher { command: &args.app, program, way, links, environment, databases, extension })
+        // A path with a colon can't be listed.
+        let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
+        environment.push((LINKS_VARIABLE, std::env::join_paths(listed)?));
+        let shown = program.display();
+        let remedy = match way {
+            Way::Itself => SUPERVISE.to_owned(),
+            Way::Supervisor | Way::Extension(_) => how_to_load(&extension),
+        };
+        match &way {
+            Way::Extension(why) if hooks::is_out_of_reach(&program) => {
+                note!(
+                    "{shown} has a SQLite that only the app itself can load the extension into: {why}. {remedy}"
+                );
+            }
+            Way::Supervisor if supervisor::loses_privileges(&program) => note!(
+                "{shown} has file capabilities or setuid, which the kernel ignores under quire run. To listen on a port \
+                 below 1024, give quire run the capability: AmbientCapabilities=CAP_NET_BIND_SERVICE in its systemd unit"
+            ),
+            _ => {}
+        }
+        let databases = config.data_dir.join("db").canonicalize()?;
+        let expectation = Expectation { databases, own, extension: unpacked.canonicalize()?, remedy };
+        Ok(Launcher { command: &args.app, program, way, links, environment, directory, expectation })
     }
 
     /// Adds a variable to the app's environment.
@@ -79,30 +100,38 @@ impl<'a> Launcher<'a> {
             command.env_remove(supervisor::VARIABLE);
             return command.spawn().context("can't start the app");
         }
-        let offer = Launch::new(command.as_std_mut()).context("can't start the app")?;
-        let child = command.spawn().context("can't start the app")?;
+        // Another machine may have created databases just before the app moved here.
+        if let Some(directory) = &self.directory {
+            directory.refresh().context("--dir")?;
+        }
         // Database drivers often hide the reason of an error, so the extension prints it.
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
         let settings = SupervisorSettings {
             api: sql::api(),
             claim,
             links: self.links.clone(),
+            databases: self.expectation.databases.clone(),
+            directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             tell: |text| note!("{text}"),
         };
-        let (program, way_out) = (self.program.display().to_string(), how_to_load(&self.extension));
-        offer.supervise(settings, move |why| {
-            note!("{program} can read databases, and not write them: {why}. {way_out}");
-        });
+        let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
+        let child = command.spawn().context("can't start the app")?;
+        let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
+        offer
+            .supervise(move |why| note!("{program} can read databases, and not write them: {why}. {remedy}"));
         Ok(child)
     }
 
     /// Watches one run of the app for databases that it opens in a way that can't write.
     pub(super) fn diagnosis(&self) -> Diagnosis {
-        Diagnosis::new(self.way != Way::Supervisor, &self.databases, &self.extension)
+        let is_supervised = self.way == Way::Supervisor
+            || self.way == Way::Itself && std::env::var_os(supervisor::SUPERVISED).is_some();
+        let is_quire = self.program.canonicalize().ok() == std::env::current_exe().ok();
+        Diagnosis::new((!is_supervised && !is_quire).then(|| self.expectation.clone()))
     }
 }
 
-pub(super) fn how_to_load(extension: &Path) -> String {
+fn how_to_load(extension: &Path) -> String {
     format!(
         "Before the app opens a database, have it load {}, as docs/hosts.md shows for each language; QUIRE_EXTENSION in its \
          environment has that path",

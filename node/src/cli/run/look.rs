@@ -1,5 +1,6 @@
 //! Open files of this user's processes, from `/proc`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -70,20 +71,13 @@ pub(super) fn family(of: &[u32]) -> Vec<u32> {
     all
 }
 
-/// A process of an app that has a database of a directory open.
-pub(super) struct Opened {
-    pub process: FileUser,
-    pub database: PathBuf,
-    /// Whether it has loaded the extension.
-    pub is_loaded: bool,
-}
-
-/// A database of a directory that a process has open.
-fn database(pid: u32, directory: &Path) -> Option<PathBuf> {
-    let mut files = descriptors(pid).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
-    files.find(|file| {
+/// The databases of a directory that a process has open.
+pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
+    let files = descriptors(pid).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
+    let is_database = |file: &PathBuf| {
         file.parent() == Some(directory) && file.extension().is_some_and(|extension| extension == "db")
-    })
+    };
+    files.filter(is_database).collect()
 }
 
 /// A process that has a database of a directory open, and that no `quire run` has started, nor a process of such an app.
@@ -91,15 +85,7 @@ pub(super) fn stranger(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
     let served = family(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
     let mut others = all().filter(|pid| !served.contains(pid));
-    others.find_map(|pid| Some((process(pid), database(pid, directory)?)))
-}
-
-pub(super) fn opened(app: &[u32], directory: &Path, extension: &str) -> Option<Opened> {
-    family(app).into_iter().find_map(|pid| {
-        let database = database(pid, directory)?;
-        let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
-        Some(Opened { process: process(pid), database, is_loaded: maps.contains(extension) })
-    })
+    others.find_map(|pid| Some((process(pid), databases(pid, directory).pop_first()?)))
 }
 
 #[cfg(test)]
@@ -123,8 +109,7 @@ mod tests {
         }
         assert_eq!(users(&metadata, None), std::slice::from_ref(&expected));
         assert_eq!(users(&metadata, Some(&metadata)), []);
-        let found = opened(&[cat.id()], path.parent().unwrap(), "libquire_vfs.so").unwrap();
-        assert_eq!((found.process, found.database, found.is_loaded), (expected, path, false));
+        assert_eq!(databases(cat.id(), path.parent().unwrap()), BTreeSet::from([path]));
         drop(cat.stdin.take());
         cat.wait().unwrap();
     }

@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `keeper` | has a node run on the data directory |
 //! | `adopt` | has the path of an app's database lead to a replicated one, and undoes that |
+//! | `directory`, `catalog`, `ignore` | the same for all databases below a directory |
 //! | `paths`, `watch` | which paths lead to which database, and whether they still do |
 //! | `hooks` | has the app's runtime load the extension, or says that the app needs a supervisor |
+//! | `launcher`, `diagnosis` | starts the app, and says why it can't write |
 //! | `app`, `signals` | the app's process |
 //! | `course`, `left` | what happens to the processes that it leaves |
 //! | `manager` | what a service manager wants of the app, and gives it |
@@ -23,9 +25,11 @@ macro_rules! note {
 
 mod adopt;
 mod app;
+mod catalog;
 mod claim;
 mod course;
 mod diagnosis;
+mod directory;
 mod forward;
 mod hooks;
 mod ignore;
@@ -47,6 +51,7 @@ use crate::supervisor;
 use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
+use directory::Directory;
 use hooks::Way;
 use keeper::Keeper;
 use launcher::Launcher;
@@ -58,6 +63,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
@@ -73,6 +79,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     // Checked before a node is started.
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name is for one --db");
+    ignore::Ignored::new(&args.ignore)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(Box::pin(on_node(args, &config, program)));
     runtime.shutdown_timeout(BACK);
@@ -101,20 +108,25 @@ async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> a
     let mut signals = Signals::new()?;
     let mut keeper = Keeper::new(config, args.restart);
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
-    let way = program.as_deref().map(|program| hooks::way(program, args.single.is_some()));
+    let way = |program| match (&args.dir, args.supervise) {
+        (Some(_), _) => hooks::supervised("--dir", true),
+        (None, true) => hooks::supervised("--supervise", args.single.is_some()),
+        (None, false) => Ok(hooks::way(program, args.single.is_some())),
+    };
+    let way = program.as_deref().map(way).transpose()?;
     let is_reached = match (&way, &program) {
         (Some(Way::Extension(_)), Some(program)) => !hooks::is_out_of_reach(program),
         (way, _) => way.is_some(),
     };
     let prepared = tokio::select! {
-        signal = signals.end() => Ok(Some(128 + signal as u8)),
-        prepared = prepare(args, config, is_reached, &mut keeper) => prepared.map(|()| None),
+        signal = signals.end() => Ok(Err(128 + signal as u8)),
+        prepared = prepare(args, config, is_reached, &mut keeper) => prepared.map(Ok),
     };
     let code = match (prepared, program.zip(way)) {
         (Err(why), _) => Err(why),
-        (Ok(Some(code)), _) => Ok(code),
-        (Ok(None), None) => Ok(0),
-        (Ok(None), Some((program, way))) => match app(args, config, program, way) {
+        (Ok(Err(code)), _) => Ok(code),
+        (Ok(Ok(_)), None) => Ok(0),
+        (Ok(Ok(directory)), Some((program, way))) => match app(args, config, (program, way), directory) {
             Ok(app) => run_app(args, config, &app, &mut keeper, &mut signals).await,
             Err(why) => Err(why),
         },
@@ -157,7 +169,7 @@ async fn prepare(
     config: &Config,
     is_reached: bool,
     keeper: &mut Keeper,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<Arc<Directory>>> {
     keeper.start(args.undo).await?;
     let flags = keeper::node_flags();
     if keeper.pid().is_none() && !flags.is_empty() {
@@ -171,23 +183,36 @@ async fn prepare(
     let stop = Stop::after(IMPORT);
     // A signal drops this future, and with it the import.
     let _asker = stop.asker();
-    let (files, name, undo) = (args.db.clone(), args.name.clone(), args.undo);
-    let data_dir = config.data_dir.clone();
+    let (args, data_dir) = (args.clone(), config.data_dir.clone());
     spawn_blocking(move || {
         let databases = Databases::new(&data_dir)?;
-        files.iter().try_for_each(|file| {
-            let done = match undo {
+        for file in &args.db {
+            let done = match args.undo {
                 true => databases.undo(file, &stop),
-                false => databases.adopt(file, name.as_deref(), is_reached, &stop),
+                false => databases.adopt(file, args.name.as_deref(), is_reached, &stop),
             };
-            done.with_context(|| file.display().to_string())
-        })
+            done.with_context(|| file.display().to_string())?;
+        }
+        let prepare = |root: &PathBuf| {
+            let directory = Arc::new(Directory::new(root, &args, &data_dir)?);
+            match args.undo {
+                true => directory.undo(&stop)?,
+                false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
+            }
+            anyhow::Ok(directory)
+        };
+        args.dir.as_ref().map(|root| prepare(root).with_context(|| root.display().to_string())).transpose()
     })
     .await?
 }
 
-fn app<'a>(args: &'a RunArgs, config: &Config, program: PathBuf, way: Way) -> anyhow::Result<App<'a>> {
-    let mut launcher = Launcher::new(args, config, program, way)?;
+fn app<'a>(
+    args: &'a RunArgs,
+    config: &Config,
+    (program, way): (PathBuf, Way),
+    directory: Option<Arc<Directory>>,
+) -> anyhow::Result<App<'a>> {
+    let mut launcher = Launcher::new(args, config, program, way, directory)?;
     if let Some(relay) = Relay::new()? {
         launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());

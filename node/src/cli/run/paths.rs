@@ -73,7 +73,7 @@ pub(in crate::cli) fn replicated(file: &Path) -> Option<String> {
 }
 
 /// Makes a database's name of a file's or a directory's.
-fn plain(text: &str) -> String {
+pub(super) fn plain(text: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "_-.".contains(c) { c } else { '-' };
     text.chars().map(plain).collect()
 }

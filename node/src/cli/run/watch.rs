@@ -1,6 +1,6 @@
 //! Tells the user when an app's path has stopped leading to its replicated database. An app, a script or a person may put
-//! another file there: by a restore that ends in a rename, or in the place of a database that was taken for damaged. The app
-//! works on then, and nothing is replicated.
+//! another file there: by a restore that ends in a rename, or in the place of a database that was taken for damaged. The
+//! extension and the supervisor refuse to open that file for writing; other programs don't.
 
 use super::super::invite::quoted;
 use super::look::users;

@@ -2,6 +2,7 @@
 
 use super::{Machine, printed, refused};
 use nix::sys::signal::Signal;
+use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, stock};
 use quire_tests::http::get;
 use quire_tests::{Owned, wait};
@@ -45,7 +46,8 @@ fn an_app_finds_no_database_until_it_has_created_one() {
     assert!(!place.join("new.db").is_symlink());
 }
 
-/// A program that `quire run` hasn't started creates the database: an ordinary file, which the next start imports.
+/// A program that `quire run` hasn't started can't create the database. It can copy an ordinary file there, which
+/// the next start imports.
 #[test]
 fn a_database_that_was_created_without_the_extension_is_told_of_and_imported() {
     if !Program::Cli.is_here() {
@@ -54,8 +56,10 @@ fn a_database_that_was_created_without_the_extension_is_told_of_and_imported() {
     let machine = Machine::new();
     let place = machine.place("app");
     let running = machine.start(&["--db", "app.db"], "echo up; exec sleep 600");
-    stock(&place.join("app.db"), "PRAGMA journal_mode = WAL; CREATE TABLE t(a); INSERT INTO t VALUES (7)")
-        .unwrap();
+    let create = "PRAGMA journal_mode = WAL; CREATE TABLE t(a); INSERT INTO t VALUES (7)";
+    stock(&place.join("app.db"), create).unwrap_err();
+    stock(&place.join("template.db"), create).unwrap();
+    std::fs::copy(place.join("template.db"), place.join("app.db")).unwrap();
     let said = || std::fs::read_to_string(&running.errors).unwrap().contains("created without the extension");
     wait("a word about it", said).unwrap();
     running.signal(Signal::SIGTERM);
@@ -143,4 +147,35 @@ fn a_database_becomes_a_file_on_each_of_two_machines() {
     assert_eq!(stock(&app, "SELECT a FROM t").unwrap(), "1");
     other.signal(Signal::SIGTERM);
     other.end();
+}
+
+/// After an import, the content was only in the WAL: Fossil took the file for invalid, and `cp` copied no tables.
+#[test]
+fn the_file_has_the_content_after_an_import_and_when_idle() {
+    if !Program::Cli.is_here() {
+        return;
+    }
+    let test = TestCluster::start(3, &["--checkpoint-idle-s", "1"]);
+    let place = test.dir.path().join("app");
+    std::fs::create_dir(&place).unwrap();
+    stock(&place.join("app.db"), "CREATE TABLE t(a); INSERT INTO t VALUES (zeroblob(50000))").unwrap();
+    let mut run = Command::new(&quire_tests::programs().quire);
+    run.args(["run", "--db", "app.db", "--data-dir"]).arg(&test.node(1).dir).current_dir(&place);
+    run.args(["--", "sqlite3", "app.db", "INSERT INTO t VALUES (2)"])
+        .env("XDG_CACHE_HOME", place.join("cache"));
+    printed(&run.output().unwrap());
+    for node in 1..=3 {
+        test.wait("a file with both rows", || {
+            let copy = place.join(format!("copy{node}.db"));
+            std::fs::copy(test.node(node).database("app"), &copy).is_ok()
+                && stock(&copy, "SELECT count(*) FROM t").is_ok_and(|rows| rows == "2")
+        });
+    }
+
+    // Without waiting for an idle moment.
+    let test = TestCluster::start(1, &["--checkpoint-idle-s", "3600"]);
+    let mut run = Command::new(&quire_tests::programs().quire);
+    run.args(["run", "--db", "copy1.db", "--data-dir"]).arg(&test.node(1).dir).current_dir(&place);
+    printed(&run.args(["--", "true"]).env("XDG_CACHE_HOME", place.join("cache")).output().unwrap());
+    test.wait("the imported pages", || place.join("copy1.db").metadata().unwrap().len() > 50_000);
 }

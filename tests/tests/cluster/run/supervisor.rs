@@ -7,6 +7,7 @@ use nix::unistd::{Pid, geteuid};
 use quire_node::cli::local::LocalNode;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, skip, stock};
+use quire_tests::http::ok;
 use quire_tests::toolchains::{alone, need, step};
 use quire_tests::{Owned, programs, was_killed};
 use std::fs::File;
@@ -15,7 +16,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The status of a program that was refused something, and may try again.
 const TRY_AGAIN: i32 = 75;
@@ -168,6 +169,61 @@ fn programs_with_a_sqlite_of_their_own_write_on_every_node() {
     test.assert_identical("app", &["SELECT count(*) FROM log", "SELECT min(n), max(n) FROM state"]);
     let written = stock(&test.node(1).database("app"), "SELECT count(*) FROM log").unwrap();
     assert_eq!(written, (20 * apps.len()).to_string());
+}
+
+/// Sends each writer 1,000 signals a second, while another node writes. With `SA_RESTART` they notice nothing.
+/// Without it a call may fail, and still no commit is lost and the other node isn't kept waiting.
+#[test]
+fn programs_with_a_sqlite_of_their_own_write_under_signals() {
+    let commits = if quire_tests::is_long("QUIRE_SIGNALS") { 5000 } else { 100 };
+    let test = TestCluster::start(3, &[]);
+    let (leader, followers) = test.roles();
+    ok(&test.node(leader).http, "/db/create?db=app", "");
+    let write =
+        |sql: &str| ok(&test.node(leader).http, "/db/execute?db=app&timeout=60s", &format!("[{sql:?}]"));
+    write("CREATE TABLE other(n)");
+    let cases = ["restart", "interrupt"]
+        .map(|how| ["QUIRE_NEW_KERNEL", "QUIRE_OLD_KERNEL"].map(|kernel| (how, kernel)));
+    for app in apps().iter().filter(|app| !app.has_extension) {
+        for (handling, kernel) in cases.as_flattened() {
+            let name = format!("{}-{handling}-{kernel}", app.name);
+            let (arguments, environment) =
+                (["write", "app.db", &name, &commits.to_string()], [("SIGUSR1", *handling), (*kernel, "1")]);
+            let (mut writer, log) = start(test.node(followers[0]), app, &name, &arguments, &environment);
+            test.wait("its handler", || last(&log) > 0 || writer.0.try_wait().unwrap().is_some());
+            let program = family(writer.0.id())[0];
+            let mut others = 0;
+            let status = std::thread::scope(|scope| {
+                let signals = scope.spawn(|| {
+                    loop {
+                        if let Some(status) = writer.0.try_wait().unwrap() {
+                            return status;
+                        }
+                        let _ = kill(program, Signal::SIGUSR1);
+                        std::thread::sleep(Duration::from_millis(1));
+                    }
+                });
+                while !signals.is_finished() {
+                    assert!(write("INSERT INTO other VALUES (1)").contains("rows_affected"), "{name}");
+                    others += 1;
+                }
+                signals.join().unwrap()
+            });
+            let acknowledged = last(&log);
+            println!("{name}: {acknowledged} commits, {others} of the other node, {status}");
+            // Python removes its handlers before it ends.
+            let may_fail = *handling == "interrupt" && status.code() == Some(TRY_AGAIN);
+            assert!(acknowledged == commits || may_fail, "{name}: {status} {}", errors(&log));
+            write("INSERT INTO other VALUES (1)");
+            let sql = format!("SELECT count(*) FROM log WHERE writer = '{name}'");
+            let found: u64 = stock(&test.node(leader).database("app"), &sql).unwrap().parse().unwrap();
+            assert!(
+                (acknowledged..=acknowledged + 1).contains(&found),
+                "{name}: {acknowledged} acknowledged, {found} there"
+            );
+        }
+    }
+    test.assert_identical("app", &["SELECT count(*) FROM log", "SELECT min(n), max(n) FROM state"]);
 }
 
 /// The processes below one, which comes last.

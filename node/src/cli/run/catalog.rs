@@ -1,0 +1,146 @@
+//! The catalog of a directory: which database is at which path.
+//!
+//! It is itself a replicated database, `NAME.dir`, so it is archived and restored with the others, and its write
+//! lock orders the changes of all machines.
+//!
+//! ```sql
+//! PRAGMA user_version = 1;
+//! CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
+//! ```
+//!
+//! `path` is relative to the directory, as the bytes that the file system has. It is NULL once the app has deleted
+//! the database. That row stays, so that the name isn't reused, and machines that were away remove their link.
+
+use anyhow::{Context as _, ensure};
+use rusqlite::Connection;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+/// What is added to a directory's name for that of its catalog.
+pub(super) const SUFFIX: &str = ".dir";
+const VERSION: u32 = 1;
+const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
+/// How long a change waits for others, and for a leader.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The names of databases, by their relative paths.
+pub(super) type Layout = BTreeMap<PathBuf, String>;
+
+pub(super) struct Catalog(Connection);
+
+impl Catalog {
+    /// Opens a catalog, and creates its table if the database is empty.
+    pub(super) fn new(connection: Connection) -> anyhow::Result<Catalog> {
+        connection.busy_timeout(BUSY_TIMEOUT)?;
+        let catalog = Catalog(connection);
+        let pragma = |name| catalog.0.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
+        let is_empty = || pragma("page_count").map(|pages| pages <= 1);
+        if is_empty()? {
+            catalog.write(|| {
+                if is_empty()? {
+                    catalog.0.execute_batch(&format!("{SCHEMA}; PRAGMA user_version = {VERSION}"))?;
+                }
+                Ok(())
+            })?;
+        }
+        let first = "SELECT sql FROM sqlite_schema WHERE name = 'databases'";
+        let is_catalog =
+            catalog.0.query_one(first, [], |row| row.get(0)).is_ok_and(|sql: String| sql == SCHEMA);
+        ensure!(
+            is_catalog && pragma("user_version")? == VERSION,
+            "this database is no catalog of a directory, or is that of a newer Quire; choose another --name, or upgrade"
+        );
+        Ok(catalog)
+    }
+
+    /// Runs a function in a write transaction, and commits unless it fails.
+    pub(super) fn write<T>(&self, change: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let behavior = rusqlite::TransactionBehavior::Immediate;
+        let transaction = rusqlite::Transaction::new_unchecked(&self.0, behavior);
+        let transaction = transaction.context("the cluster takes no writes at present")?;
+        let result = change()?;
+        transaction.commit().context("the cluster hasn't confirmed the change")?;
+        Ok(result)
+    }
+
+    /// Waits until this node has all that was committed before. False if the cluster can't confirm that.
+    pub(super) fn catch_up(&self) -> bool {
+        self.0.pragma_query(None, "quire_barrier", |_| Ok(())).is_ok()
+    }
+
+    /// A number that changes with each commit of another connection.
+    pub(super) fn version(&self) -> rusqlite::Result<i64> {
+        self.0.pragma_query_value(None, "data_version", |row| row.get(0))
+    }
+
+    pub(super) fn layout(&self) -> anyhow::Result<Layout> {
+        let mut all = self.0.prepare("SELECT CAST(path AS BLOB), name FROM databases WHERE path NOT NULL")?;
+        let rows =
+            all.query_map([], |row| Ok((PathBuf::from(OsString::from_vec(row.get(0)?)), row.get(1)?)))?;
+        let check = |row: rusqlite::Result<(PathBuf, String)>| {
+            let (path, name) = row?;
+            let is_below = path.file_name().is_some()
+                && path.components().all(|part| matches!(part, Component::Normal(_)));
+            ensure!(is_below, "the catalog has the path {path:?}, which is not below the directory");
+            crate::core::name::check(&name)?;
+            Ok((path, name))
+        };
+        rows.map(check).collect()
+    }
+
+    /// Whether a database is in the directory, or ever was.
+    pub(super) fn has(&self, name: &str) -> rusqlite::Result<bool> {
+        self.0.prepare_cached("SELECT 1 FROM databases WHERE name = ?")?.exists([name])
+    }
+
+    /// Puts a database at a path, which must be free, or takes it out of the directory.
+    pub(super) fn set(&self, name: &str, path: Option<&Path>) -> rusqlite::Result<()> {
+        let upsert = "INSERT INTO databases VALUES (?1, CAST(?2 AS TEXT)) ON CONFLICT (name) DO UPDATE SET path = excluded.path";
+        self.0.execute(upsert, (name, path.map(|path| path.as_os_str().as_bytes()))).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn catalog(sql: &str) -> anyhow::Result<Catalog> {
+        let connection = Connection::open_in_memory()?;
+        connection.execute_batch(sql)?;
+        Catalog::new(connection)
+    }
+
+    /// Version 1 of the format.
+    #[test]
+    fn a_stored_catalog_is_read() {
+        let stored = catalog(
+            "PRAGMA user_version = 1; CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
+             INSERT INTO databases VALUES ('data.a', 'users/a.db'), ('data.b', NULL)",
+        );
+        let stored = stored.unwrap();
+        assert_eq!(stored.layout().unwrap(), Layout::from([("users/a.db".into(), "data.a".into())]));
+        assert!(stored.has("data.b").unwrap() && !stored.has("data.c").unwrap());
+    }
+
+    #[test]
+    fn any_path_below_the_directory_is_kept_and_no_other() {
+        let catalog = catalog("").unwrap();
+        let odd = PathBuf::from(OsString::from_vec(b"caf\xe9/it's \n.db".to_vec()));
+        catalog.set("a", Some(&odd)).unwrap();
+        assert_eq!(catalog.layout().unwrap(), Layout::from([(odd.clone(), "a".into())]));
+        assert!(catalog.set("b", Some(&odd)).is_err());
+        for outside in ["../a.db", "/etc/a.db", ""] {
+            catalog.set("a", Some(Path::new(outside))).unwrap();
+            assert!(catalog.layout().is_err(), "{outside}");
+        }
+    }
+
+    #[test]
+    fn another_database_is_not_taken_for_a_catalog() {
+        assert!(catalog("PRAGMA user_version = 1; CREATE TABLE databases(id)").is_err());
+        assert!(catalog(&format!("PRAGMA user_version = 2; {SCHEMA}")).is_err());
+    }
+}

@@ -1,0 +1,154 @@
+//! Answers calls on reserved descriptor numbers. One that isn't a database's is left to the kernel.
+
+use super::Supervisor;
+use super::database::WriteOffset;
+use super::filter::{LOCKS, ON_THIRD};
+use super::kernel::SyscallReply;
+use super::open::refuse_copy;
+use super::paths::{self, FileKind, Resolved};
+use super::process::{Held, Mappings, OpenFile, Process};
+use super::question::Question;
+use crate::core::files::beside;
+use nix::errno::Errno;
+use nix::libc;
+use quire_vfs::shim::vfs::EXTENSION;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The longest write to a WAL, as a driver may combine frames.
+const MAX_WRITE: u64 = 1 << 20;
+
+impl Supervisor {
+    pub(super) fn on_descriptor(
+        self: &Arc<Self>,
+        question: &Question<'_>,
+        call: libc::c_long,
+    ) -> io::Result<SyscallReply> {
+        let (_, args) = question.call();
+        let number = args[if ON_THIRD.contains(&call) { 2 } else { 0 }] as u32;
+        let known = self.known(question.thread());
+        let held = known.and_then(|process| Some((process.held(number)?, process)));
+        let (process, open) = match (held, call) {
+            (Some((Held::File(_), process)), libc::SYS_close) => {
+                close(question, &process, number);
+                return Ok(SyscallReply::GoOn);
+            }
+            (Some((Held::File(open), process)), _) => (process, open),
+            (Some(_), libc::SYS_close) => return Ok(SyscallReply::Done(0)),
+            // Forked children close descriptors of databases that they never use, which needs no connection.
+            (Some(_), _) | (None, libc::SYS_close) => return Ok(SyscallReply::GoOn),
+            (None, _) => match self.inherited(question, number)? {
+                Some(found) => found,
+                None => return Ok(SyscallReply::GoOn),
+            },
+        };
+        let database = &open.database;
+        let is_lock = call == libc::SYS_fcntl && LOCKS.contains(&(args[1] as i32));
+        Ok(match (call, open.kind) {
+            (_, FileKind::Index) if is_lock => {
+                database.lock_index(question, &process, &open, &read_lock(question, args[2])?)
+            }
+            // SQLite asks for more than a shared lock to leave WAL mode, or to delete the WAL.
+            (_, FileKind::Main)
+                if is_lock && i32::from(read_lock(question, args[2])?.l_type) == libc::F_WRLCK =>
+            {
+                SyscallReply::Fail(libc::EAGAIN)
+            }
+            _ if is_lock => SyscallReply::GoOn,
+            (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(question),
+            (libc::SYS_fsync | libc::SYS_fdatasync, _) => SyscallReply::GoOn,
+            (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(question),
+            (libc::SYS_pwrite64, FileKind::Wal) if args[2] <= MAX_WRITE => {
+                database.write_wal(question, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
+            }
+            (libc::SYS_write, FileKind::Wal) if args[2] <= MAX_WRITE => {
+                // The program and this process share the file's position.
+                let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
+                let offset = WriteOffset::Position(file.stream_position()?);
+                let (reply, position) = database.write_wal(question, args[1], args[2] as usize, offset)?;
+                if let Some(position) = position {
+                    file.seek(SeekFrom::Start(position))?;
+                }
+                reply
+            }
+            (libc::SYS_write | libc::SYS_pwrite64 | libc::SYS_ftruncate | libc::SYS_fallocate, kind) => {
+                if kind == FileKind::Index {
+                    return Ok(SyscallReply::GoOn); // It grows.
+                }
+                // Only the node writes the database file.
+                refuse_copy(&database.path(), &database.path());
+                SyscallReply::Fail(libc::EIO)
+            }
+            // SQLite uses none of the others, and their effect would go unnoticed. A program that copies a file
+            // with them falls back to plain writes.
+            _ => SyscallReply::Fail(libc::EOPNOTSUPP),
+        })
+    }
+
+    pub(super) fn close_range(&self, question: &Question<'_>) -> SyscallReply {
+        let (_, [first, last, flags, ..]) = question.call();
+        // This flag has them closed later, when another program runs.
+        if flags & u64::from(libc::CLOSE_RANGE_CLOEXEC) == 0
+            && let Some(process) = self.known(question.thread())
+        {
+            for number in process.held_from(first as u32, last as u32) {
+                close(question, &process, number);
+            }
+        }
+        SyscallReply::GoOn
+    }
+
+    /// The file of a database that the asking process has inherited by a fork. `None` if the number is another
+    /// file's.
+    fn inherited(
+        self: &Arc<Self>,
+        question: &Question<'_>,
+        number: u32,
+    ) -> io::Result<Option<(Arc<Process>, Arc<OpenFile>)>> {
+        let thread = question.thread();
+        let Ok(link) = std::fs::read_link(format!("/proc/{thread}/fd/{number}")) else { return Ok(None) };
+        let deleted = link.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+        let path = deleted.map_or(&*link, |path| Path::new(OsStr::from_bytes(path)));
+        if Path::new(FileKind::split(path.as_os_str()).1).extension() != Some(OsStr::new(EXTENSION)) {
+            return Ok(None);
+        }
+        question.pass_on();
+        let target = match paths::look(thread, libc::AT_FDCWD, path, &self.links) {
+            // No node guards that file any more.
+            Ok(Resolved::Database(_)) if deleted.is_some() => return Err(Errno::EIO.into()),
+            Ok(Resolved::Database(target)) => target,
+            Err(error) if paths::is_passing(error) => return Err(error.into()),
+            Ok(_) | Err(_) => return Ok(None),
+        };
+        let (process, kind) = (self.meet(question)?, target.kind);
+        let database = self.database(question, &process, target, false).map_err(io::Error::other)?;
+        if Mappings::of(thread)?.has_extension() {
+            database.allow_extension();
+        }
+        let index = || File::options().read(true).write(true).open(beside(&database.path(), kind.ending()));
+        let own = (kind == FileKind::Index).then(index).transpose()?;
+        let open = Arc::new(OpenFile::new(kind, database, own));
+        process.hold(number, Held::File(open.clone()));
+        Ok(Some((process, open)))
+    }
+}
+
+fn close(question: &Question<'_>, process: &Process, number: u32) {
+    // Closing an index ends all locks on it.
+    if let Some(Held::File(open)) = process.held(number) {
+        open.database.unlock_write(question, &open);
+    }
+    process.forget(number);
+}
+
+/// The lock that a thread asks for.
+fn read_lock(question: &Question<'_>, at: u64) -> io::Result<libc::flock> {
+    let mut bytes = [0; size_of::<libc::flock>()];
+    question.read(at, &mut bytes)?;
+    // SAFETY: the struct is made of numbers, and has this size.
+    Ok(unsafe { std::mem::transmute::<[u8; size_of::<libc::flock>()], libc::flock>(bytes) })
+}

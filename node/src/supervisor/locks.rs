@@ -1,0 +1,203 @@
+//! Tracks the locks that a program holds through one descriptor of a wal-index, and finds those that it has
+//! failed to release. Decisions without I/O.
+//!
+//! Until the supervisor has received a call, a signal can interrupt it. If the handler lacks `SA_RESTART`, the
+//! call then fails with `EINTR`, and SQLite doesn't repeat an unlock. Locks that block others are the
+//! supervisor's, so it can release them in the program's place:
+//!
+//! | lock | its unlock was lost if |
+//! |---|---|
+//! | WRITE, after a commit | the commit is published in the wal-index |
+//! | WRITE, otherwise | no reader slot that the transaction can have used is held any more |
+//! | a reader slot, exclusively | it is still held: SQLite keeps it for a few instructions |
+//!
+//! These states also occur for a moment in a healthy program. They count only after [`GRACE_TICKS`],
+//! and only if a call was interrupted since the lock was taken.
+
+use quire_vfs::format::wal_index::READ_MARK_COUNT;
+
+/// Ticks of the watchdog after which a lock counts as lost. A stopped process gets none.
+const GRACE_TICKS: u8 = 5;
+
+/// Reader slots, with bit `n` for slot `n`.
+pub(super) type Slots = u8;
+
+/// The slots of a set.
+pub(super) fn each(slots: Slots) -> impl Iterator<Item = usize> {
+    (0..READ_MARK_COUNT).filter(move |slot| slots & 1 << slot != 0)
+}
+
+/// The age of a lock.
+#[derive(Clone, Copy, Debug)]
+struct Age {
+    /// The number of interrupted calls when it was taken.
+    interrupted: u64,
+    ticks: u8,
+}
+
+impl Age {
+    /// Counts a tick at which the lock looks lost. Returns whether it is.
+    fn tick(&mut self, interrupted: u64) -> bool {
+        self.ticks = self.ticks.saturating_add(1);
+        self.ticks >= GRACE_TICKS && interrupted > self.interrupted
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct WriteLock {
+    /// The held slots that may be the transaction's. Others belong to older readers, or were lost.
+    slots: Slots,
+    age: Age,
+}
+
+/// The wal-index's state when a writer begins.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ReadMarks {
+    pub(super) marks: [u32; READ_MARK_COUNT],
+    /// Whether the database file has all frames, so that readers take slot 0.
+    pub(super) is_backfilled: bool,
+}
+
+/// The locks whose unlock was lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LostLocks {
+    pub(super) write: bool,
+    pub(super) exclusive: Slots,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct IndexLocks {
+    shared: Slots,
+    exclusive: [Option<Age>; READ_MARK_COUNT],
+    write: Option<WriteLock>,
+}
+
+impl IndexLocks {
+    pub(super) fn is_reading(&self) -> bool {
+        self.shared != 0
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.write.is_some()
+    }
+
+    /// Whether any lock needs the watchdog.
+    pub(super) fn blocks_others(&self) -> bool {
+        self.is_writing() || self.exclusive.iter().any(Option::is_some)
+    }
+
+    pub(super) fn lock_shared(&mut self, slots: Slots) {
+        self.shared |= slots;
+        // A writer that restarts the WAL moves to another slot (`walRestartLog`).
+        if let Some(write) = &mut self.write {
+            write.slots |= slots;
+        }
+    }
+
+    pub(super) fn lock_exclusive(&mut self, slots: Slots, interrupted: u64) {
+        each(slots).for_each(|slot| self.exclusive[slot] = Some(Age { interrupted, ticks: 0 }));
+    }
+
+    /// Returns those of the slots that were locked exclusively.
+    pub(super) fn unlock_exclusive(&mut self, slots: Slots) -> Slots {
+        each(slots).filter(|slot| self.exclusive[*slot].take().is_some()).fold(0, |all, slot| all | 1 << slot)
+    }
+
+    pub(super) fn unlock_shared(&mut self, slots: Slots) {
+        self.shared &= !slots;
+        if let Some(write) = &mut self.write {
+            write.slots &= !slots;
+        }
+    }
+
+    /// A writer reads the newest state, so it has slot 0 or a slot with the highest mark (`walTryBeginRead`).
+    pub(super) fn lock_write(&mut self, index: ReadMarks, interrupted: u64) {
+        let marked = self.shared & !1;
+        let highest = each(marked).map(|slot| index.marks[slot]).max();
+        let newest = each(marked).filter(|slot| Some(index.marks[*slot]) == highest);
+        let slots = newest.fold(self.shared & Slots::from(index.is_backfilled), |all, slot| all | 1 << slot);
+        self.write = Some(WriteLock { slots, age: Age { interrupted, ticks: 0 } });
+    }
+
+    /// Returns whether WRITE was held.
+    pub(super) fn unlock_write(&mut self) -> bool {
+        self.write.take().is_some()
+    }
+
+    /// Takes a tick of the watchdog, the number of calls that were interrupted so far, and whether the
+    /// writer's commit is published.
+    pub(super) fn tick(&mut self, interrupted: u64, is_published: bool) -> LostLocks {
+        let ended = self.write.as_mut().filter(|write| is_published || write.slots == 0);
+        let write = ended.is_some_and(|write| write.age.tick(interrupted));
+        let mut exclusive = 0;
+        for (slot, age) in self.exclusive.iter_mut().enumerate() {
+            exclusive |= Slots::from(age.as_mut().is_some_and(|age| age.tick(interrupted))) << slot;
+        }
+        LostLocks { write, exclusive }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NONE: LostLocks = LostLocks { write: false, exclusive: 0 };
+
+    fn after_grace(locks: &mut IndexLocks, interrupted: u64) -> LostLocks {
+        (0..GRACE_TICKS).map(|_| locks.tick(interrupted, false)).last().unwrap()
+    }
+
+    /// A writer in slot 2, beside slots 0 and 1 of older readers.
+    fn writing() -> IndexLocks {
+        let mut locks = IndexLocks::default();
+        locks.lock_shared(0b111);
+        locks.lock_write(ReadMarks { marks: [0, 10, 20, 30, u32::MAX], is_backfilled: false }, 7);
+        locks
+    }
+
+    #[test]
+    fn an_open_transaction_keeps_its_lock_whatever_is_interrupted() {
+        let mut locks = writing();
+        locks.unlock_shared(0b011);
+        assert_eq!(after_grace(&mut locks, 100), NONE);
+        // It restarts the WAL.
+        locks.unlock_shared(0b100);
+        assert_eq!(locks.tick(100, false), NONE);
+        locks.lock_shared(0b010);
+        assert_eq!(after_grace(&mut locks, 100), NONE);
+    }
+
+    #[test]
+    fn a_write_lock_without_its_reader_slot_is_lost_only_after_an_interruption() {
+        let mut locks = writing();
+        locks.unlock_shared(0b100);
+        assert_eq!(after_grace(&mut locks, 7), NONE);
+        assert_eq!(locks.tick(8, false), LostLocks { write: true, ..NONE });
+        assert!(locks.unlock_write() && !locks.blocks_others());
+    }
+
+    #[test]
+    fn a_write_lock_that_outlasts_its_commit_is_lost() {
+        let mut locks = writing();
+        let lost: Vec<_> = (0..GRACE_TICKS).map(|_| locks.tick(8, true).write).collect();
+        assert_eq!(lost, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn a_writer_may_be_in_slot_0_while_the_file_has_all_frames() {
+        let mut locks = IndexLocks::default();
+        locks.lock_shared(0b11);
+        locks.lock_write(ReadMarks { marks: [0, 10, 0, 0, 0], is_backfilled: true }, 0);
+        locks.unlock_shared(0b10);
+        assert_eq!(after_grace(&mut locks, 1), NONE);
+    }
+
+    #[test]
+    fn exclusive_slots_that_stay_locked_are_lost() {
+        let mut locks = IndexLocks::default();
+        locks.lock_exclusive(0b11110, 3);
+        assert_eq!(locks.unlock_exclusive(0b00011), 0b00010);
+        assert_eq!(locks.tick(4, false), NONE);
+        assert_eq!(after_grace(&mut locks, 4), LostLocks { exclusive: 0b11100, ..NONE });
+    }
+}

@@ -1,0 +1,183 @@
+//! Answers calls that open a file to write. A replicated database's files are opened here, and given to the
+//! program under reserved numbers.
+//!
+//! A process may have both the extension and another SQLite. For each database, the one that opens it first
+//! decides. If that is the extension, the kernel opens its files, and the node's locks keep the other one from
+//! writing. Otherwise all its files are opened here, so that no descriptor of the WAL escapes a writer's grant.
+
+use super::credentials::as_user_of;
+use super::database::SupervisedDb;
+use super::kernel::SyscallReply;
+use super::paths::{self, DbFile, FileKind, Resolved};
+use super::process::{self, Held, Mappings, OpenFile, Process};
+use super::question::Question;
+use super::{CANT_OPEN, Supervisor};
+use crate::core::files::beside;
+use crate::core::lock::lock;
+use nix::errno::Errno;
+use nix::libc;
+use quire_vfs::shim::report;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+impl Supervisor {
+    /// Handles the opening of the path at an address, relative to a descriptor.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        question: &Question<'_>,
+        directory: i32,
+        address: u64,
+        flags: i32,
+    ) -> io::Result<Option<SyscallReply>> {
+        question.pass_on();
+        let thread = question.thread();
+        let path = match process::read_path(thread, address) {
+            Ok(path) => path,
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+                self.warn_once(&format!(
+                    "can't read what a process of the app writes, so it can read databases, and not write them: {error}. \
+                     Start it as the user of quire run; it must not have rights of its own"
+                ));
+                return Ok(Some(SyscallReply::GoOn));
+            }
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
+            Err(_) => return Ok(Some(SyscallReply::GoOn)), // The kernel says what is wrong with it.
+        };
+        question.check_pending()?;
+        let is_apart = ["/dev", "/proc", "/sys"].iter().any(|apart| path.starts_with(apart));
+        if is_apart && !path.starts_with("/dev/shm") {
+            return Ok(Some(SyscallReply::GoOn));
+        }
+        let resolve = || paths::look(thread, directory, &path, &self.links);
+        let (mut resolved, mut flags) = (resolve(), flags);
+        if let Ok(Resolved::Other(entry)) = &resolved {
+            match self.replicate(question, entry, (address, &path), flags) {
+                Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
+                Ok(false) => {}
+                Err(why) => {
+                    report::tell(&format!("can't open {}: {why}", entry.path().display()));
+                    return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+                }
+            }
+        }
+        Ok(Some(match resolved {
+            Ok(Resolved::Database(_) | Resolved::Ordinary) if process::is_quire(thread) => SyscallReply::GoOn,
+            Ok(Resolved::Database(target)) => return self.open_database(question, &path, target, flags),
+            Ok(Resolved::Ordinary) => {
+                report::tell(&report::replaced_link(&path));
+                SyscallReply::Fail(CANT_OPEN)
+            }
+            // If the kernel opened it, writes to it would bypass the node.
+            Err(error) if paths::is_passing(error) => {
+                if let Errno::EMFILE | Errno::ENFILE = error {
+                    self.warn_of_limit(error);
+                }
+                // The flags with which SQLite opens its files.
+                let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
+                SyscallReply::Fail(if is_sqlite { CANT_OPEN } else { error as i32 })
+            }
+            Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => SyscallReply::GoOn,
+        }))
+    }
+
+    fn open_database(
+        self: &Arc<Self>,
+        question: &Question<'_>,
+        path: &Path,
+        target: DbFile,
+        flags: i32,
+    ) -> io::Result<Option<SyscallReply>> {
+        let (thread, main, kind) = (question.thread(), target.path(), target.kind);
+        let mappings = Mappings::of(thread)?;
+        // SQLite opens no file only to write. A program that does so copies one, also if it has the extension.
+        let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
+        let is_supervised = || self.known(thread).is_some_and(|process| process.database(&main).is_some());
+        if !copies && mappings.has_opened(&main) && !is_supervised() {
+            return Ok(Some(SyscallReply::GoOn));
+        }
+        if mappings.has_sqlcipher() {
+            self.warn_once(
+                "the app has loaded SQLCipher. Encrypted databases can't be replicated, and it will fail to open a replicated \
+                 one with a key. Encrypt the node's disk instead",
+            );
+        }
+        let file = beside(&main, kind.ending());
+        let creates = flags & libc::O_CREAT != 0;
+        if flags & libc::O_EXCL != 0 && creates && file.is_file() {
+            return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
+        }
+        // Replicated databases have no journal, and programs may not truncate their files.
+        let empties = flags & libc::O_TRUNC != 0;
+        if kind == FileKind::Main && empties {
+            refuse_copy(path, &main);
+        }
+        if kind == FileKind::Journal || empties {
+            return Ok(Some(SyscallReply::Fail(libc::EACCES)));
+        }
+        let process = self.meet(question)?;
+        let database = match self.database(question, &process, target, creates && kind == FileKind::Main) {
+            Ok(database) => database,
+            Err(why) => {
+                report::tell(&format!("can't open {}: {why}", main.display()));
+                return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+            }
+        };
+        if mappings.has_extension() {
+            database.allow_extension();
+        }
+        let flags =
+            flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE | libc::O_NOFOLLOW);
+        let open = || File::options().read(true).write(true).custom_flags(flags).open(&file);
+        let opened = as_user_of(thread, None, open)?;
+        // This process keeps no copy of a file with locks, as some drivers use locks that last as long as any
+        // copy.
+        let own = match kind {
+            FileKind::Wal => Some(opened.try_clone()?),
+            FileKind::Index => Some(open()?),
+            FileKind::Main | FileKind::Journal => None,
+        };
+        let held = Held::File(Arc::new(OpenFile::new(kind, database, own)));
+        process.give(question, held, |number| question.answer_with(opened.as_fd(), number))?;
+        Ok(None)
+    }
+
+    /// The process's connection to a database, made if necessary.
+    pub(super) fn database(
+        &self,
+        question: &Question<'_>,
+        process: &Process,
+        target: DbFile,
+        create: bool,
+    ) -> Result<Arc<SupervisedDb>, String> {
+        let main = target.path();
+        let is_open = || process.database(&main).filter(|database| !database.is_replaced());
+        if let Some(open) = is_open() {
+            return Ok(open);
+        }
+        let _turn = lock(&process.opening);
+        if let Some(open) = is_open() {
+            return Ok(open);
+        }
+        let user = (process.pid, self.settings.claim);
+        let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
+        process.opened(&main, &database);
+        // From here on, all its files of the database are opened here. Before, the kernel may have opened some.
+        if Mappings::of(question.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
+            database.refuse_writers();
+        }
+        Ok(database)
+    }
+}
+
+/// Says how the content of a file gets into a database.
+pub(super) fn refuse_copy(path: &Path, main: &Path) {
+    report::tell(&format!(
+        "no program can copy a file to {}, which is a replicated database: `quire restore FILE --db {}` does that",
+        path.display(),
+        main.file_stem().unwrap_or_default().display()
+    ));
+}

@@ -1,0 +1,191 @@
+//! `quire run --dir`: every database below a directory is replicated, at the same path on all machines.
+
+use super::{Machine, printed, refused};
+use anyhow::ensure;
+use quire_tests::admin::quire_json;
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::stock;
+use quire_tests::http::ok;
+use quire_tests::{Owned, programs, retry};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Nodes, each on a machine with an app's directory.
+struct Machines(TestCluster);
+
+impl Machines {
+    fn data(&self, node: u64) -> PathBuf {
+        let data = self.0.node(node).dir.with_extension("app").join("data");
+        std::fs::create_dir_all(&data).unwrap();
+        data
+    }
+
+    fn command(&self, node: u64, script: &str) -> Command {
+        let mut command = Command::new(&programs().quire);
+        command.args(["run", "--dir", ".", "--ignore", "scratch", "--data-dir"]).arg(&self.0.node(node).dir);
+        command.args([
+            "--",
+            "sh",
+            "-ec",
+            &format!("sql() {{ sqlite3 -cmd '.timeout 60000' \"$@\"; }}\n{script}"),
+        ]);
+        command.current_dir(self.data(node)).env("XDG_CACHE_HOME", self.0.dir.path().join("cache"));
+        command
+    }
+
+    fn run(&self, node: u64, script: &str) {
+        printed(&self.command(node, script).output().unwrap());
+    }
+
+    /// Waits until a script that reads prints this. A node's databases may lag behind its catalog.
+    fn expect(&self, node: u64, script: &str, expected: &str) {
+        let read = || {
+            let output = self.command(node, script).output()?;
+            let found = String::from_utf8_lossy(&output.stdout).trim().replace('\n', " ");
+            ensure!(found == expected, "node {node}: {found} {}", String::from_utf8_lossy(&output.stderr));
+            Ok(())
+        };
+        retry(read).unwrap();
+    }
+
+    /// The links in a machine's directory.
+    fn links(&self, node: u64) -> String {
+        let found = Command::new("sh")
+            .args(["-c", "find . -type l | LC_ALL=C sort"])
+            .current_dir(self.data(node))
+            .output();
+        String::from_utf8_lossy(&found.unwrap().stdout).trim().replace("./", "").replace('\n', " ")
+    }
+}
+
+fn create(path: &Path, value: u32) {
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    stock(path, &format!("CREATE TABLE t AS SELECT {value} AS a")).unwrap();
+}
+
+/// Databases that an app created later were ignored, and their commits were gone after a failover.
+#[test]
+fn databases_that_the_app_creates_are_on_the_next_machine_after_a_failover() {
+    let mut machines = Machines(TestCluster::start(3, &[]));
+    create(&machines.data(1).join("old/first"), 1);
+    std::fs::write(machines.data(1).join("notes.db"), "no database").unwrap();
+    let script = "
+        mkdir -p 'users/an n' scratch
+        sql 'users/an n/é.sqlite' 'CREATE TABLE t AS SELECT 2 AS a'
+        touch touched.db && sql touched.db 'PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 3 AS a' >/dev/null
+        cp old/first.before-quire copied.db && sql copied.db 'UPDATE t SET a = 4'
+        /usr/bin/python3 -c \"
+import os, sqlite3
+first = sqlite3.connect('python.db', timeout=60, isolation_level=None)
+first.execute('CREATE TABLE t AS SELECT 0 AS a')
+sqlite3.connect('python.db', timeout=60, isolation_level=None).execute('UPDATE t SET a = a + 2')
+first.execute('UPDATE t SET a = a + 3')
+os.write(os.open('lock.db', os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW), b'no database either')\"
+        sql scratch/local.db 'CREATE TABLE t(a)'";
+    machines.run(1, script);
+    let all = "copied.db old/first python.db touched.db users/an n/é.sqlite";
+    assert_eq!(machines.links(1), all);
+    assert!(!machines.data(1).join("copied.db.before-quire").exists());
+
+    machines.0.make_leader(2);
+    machines.0.kill(1);
+    let read = "for db in old/first users/*/*.sqlite touched.db copied.db python.db; do sql \"$db\" 'SELECT a FROM t'; done";
+    machines.expect(2, read, "1 2 3 4 5");
+    assert_eq!(machines.links(2), all);
+}
+
+#[test]
+fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
+    let machines = Machines(TestCluster::start(3, &[]));
+    machines.run(
+        1,
+        "mkdir sub; for db in a b c d sub/e; do sql $db.db \"CREATE TABLE t AS SELECT '$db' AS a\"; done",
+    );
+    // One machine is away meanwhile, and the app runs on another.
+    machines.run(3, "true");
+    let _running = Owned(machines.command(2, "exec sleep 600").spawn().unwrap());
+    machines.0.wait("the links", || machines.links(2) == "a.db b.db c.db d.db sub/e.db");
+    create(&machines.data(1).join("scratch/restored.db"), 7);
+    let script = "
+        mv a.db renamed.db; mv sub moved; mv scratch/restored.db c.db
+        mv d.db ../outside.db; mv ../outside.db back.db
+        rm b.db; sql b.db 'CREATE TABLE t AS SELECT 6 AS a'";
+    let output = machines.command(1, script).output().unwrap();
+    printed(&output);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("quire db drop data.b\n") && !said.contains("drop data.a"), "{said}");
+
+    let read = "for db in renamed b c back moved/e; do sql $db.db 'SELECT a FROM t'; done";
+    let all = "b.db back.db c.db moved/e.db renamed.db";
+    machines.0.wait("the changed links", || machines.links(2) == all);
+    for node in [1, 3] {
+        machines.expect(node, read, "a 6 7 d sub/e");
+        assert_eq!(machines.links(node), all, "node {node}");
+    }
+    let deleted = ok(&machines.0.node(1).http, "/db/query?db=data.b", r#"["SELECT a FROM t"]"#);
+    assert!(deleted.contains(r#"[["b"]]"#), "{deleted}");
+    assert_eq!(quire_json(&["verify", "--http-addr", &machines.0.node(1).http])["identical"], true);
+}
+
+#[test]
+fn machines_that_create_the_same_path_at_once_share_the_database() {
+    let machines = Machines(TestCluster::start(3, &[]));
+    let script = "for n in 1 2 3; do sql $n.db 'BEGIN IMMEDIATE; CREATE TABLE IF NOT EXISTS t(a); INSERT INTO t VALUES (1); COMMIT'; done";
+    let machines = &machines;
+    std::thread::scope(|scope| {
+        (1..=3).for_each(|node| drop(scope.spawn(move || machines.run(node, script))))
+    });
+    machines.expect(1, "for n in 1 2 3; do sql $n.db 'SELECT count(*) FROM t'; done", "3 3 3");
+}
+
+#[test]
+fn what_would_not_be_replicated_is_refused() {
+    let machine = Machine::new();
+    let place = machine.place("app");
+    let run = |arguments: &[&str]| machine.quire(&place, &[&["run"], arguments].concat()).output().unwrap();
+    // As a SQLite does that copies the file's name before it opens it.
+    let unrecognized =
+        "import os; [os.open('data/a.db' + end, os.O_RDWR | os.O_CREAT) for end in ('', '-journal')]";
+    let said = refused(&run(&["--dir", "data", "--", "/usr/bin/python3", "-c", unrecognized]));
+    assert!(said.contains("a.db is not replicated"), "{said}");
+    std::fs::write(place.join("data/secret.db"), [7; 4096]).unwrap();
+    let said = refused(&run(&["--dir", "data", "--", "sqlite3", "data/secret.db", "CREATE TABLE t(a)"]));
+    assert!(said.contains("encrypted") && said.contains("--ignore"), "{said}");
+
+    // Another app's directory has the same name.
+    let said = refused(&run(&["--dir", "other/data", "--", "true"]));
+    assert!(said.contains("--name"), "{said}");
+    printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
+
+    // The app must not begin with empty databases.
+    printed(&run(&["--dir", "data", "--", "sqlite3", "data/b.db", "CREATE TABLE t(a)"]));
+    std::fs::remove_dir_all(machine.data()).unwrap();
+    let said = refused(&run(&["--dir", "data", "--", "true"]));
+    assert!(said.contains("the cluster has no database data.b"), "{said}");
+}
+
+#[test]
+fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
+    let machine = Machine::new();
+    let place = machine.place("app");
+    let run = |arguments: &[&str]| {
+        printed(&machine.quire(&place, &[&["run"], arguments].concat()).output().unwrap())
+    };
+    create(&place.join("data/a.db"), 1);
+    run(&["--db", "data/a.db", "--", "true"]);
+    run(&[
+        "--dir",
+        "data",
+        "--",
+        "sh",
+        "-ec",
+        "mv data/a.db data/b.db; sqlite3 data/c.db 'CREATE TABLE t AS SELECT 2 AS a'",
+    ]);
+    run(&["--undo", "--dir", "data"]);
+    for (file, value) in [("data/b.db", "1"), ("data/c.db", "2")] {
+        assert!(!place.join(file).is_symlink());
+        assert_eq!(stock(&place.join(file), "SELECT a FROM t").unwrap(), value);
+    }
+    assert_eq!(run(&["--dir", "data", "--", "sqlite3", "data/c.db", "SELECT a FROM t"]), "2");
+    assert!(place.join("data/b.db").is_symlink());
+}

@@ -1,0 +1,116 @@
+//! No write bypasses the node, whichever SQLite of a process makes it.
+
+use super::{Machine, printed, refused};
+use quire_tests::hosts::stock;
+use std::process::Output;
+
+/// Writes through a private copy of SQLite, as libsql and Chroma do, after Python's own has loaded the extension.
+const OWN_SQLITE: &str = "
+import ctypes, shutil, sqlite3, sys
+shutil.copy(next(line.split()[-1] for line in open('/proc/self/maps') if 'libsqlite3' in line), '../own.so')
+own, db = ctypes.CDLL('../own.so', mode=ctypes.RTLD_LOCAL | 8), ctypes.c_void_p()  # RTLD_DEEPBIND
+own.sqlite3_open(b'app.db', ctypes.byref(db))
+own.sqlite3_busy_timeout(db, int(sys.argv[1]))
+own.sqlite3_exec(db, sys.argv[2].encode(), None, None, None)
+sys.exit(own.sqlite3_exec(db, b'CREATE TABLE IF NOT EXISTS t(a); INSERT INTO t VALUES (1)', None, None, None))
+";
+
+fn run(machine: &Machine, arguments: &[&str]) -> Output {
+    machine.quire(&machine.place("app"), &[&["run", "--db", "app.db"], arguments].concat()).output().unwrap()
+}
+
+fn rows(machine: &Machine) -> String {
+    let query =
+        [quire_tests::programs().quire.to_str().unwrap(), "shell", "--db", "app", "SELECT count(*) FROM t"];
+    printed(&run(machine, &[&["--"], &query[..]].concat()))
+}
+
+/// On a new database it created an ordinary file, and its commits were lost at a failover.
+#[test]
+fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
+    let machine = Machine::new();
+    let app = |timeout, first| ["--", "/usr/bin/python3", "-c", OWN_SQLITE, timeout, first];
+    for first in
+        ["", "PRAGMA journal_mode = OFF", "PRAGMA journal_mode = WAL", "PRAGMA locking_mode = EXCLUSIVE"]
+    {
+        let said = refused(&run(&machine, &app("0", first)));
+        assert!(said.contains("--supervise"), "{first}: {said}");
+        assert_eq!(machine.place("app").join("app.db").metadata().unwrap().len(), 0, "{first}");
+    }
+    // The refusals leave nothing that the app would take for its database.
+    printed(&run(&machine, &["--", "test", "!", "-e", "app.db"]));
+    printed(&run(&machine, &[&["--supervise"], &app("60000", "")[..]].concat()));
+    assert_eq!(rows(&machine), "1");
+    let names = std::fs::read_dir(machine.data().join("db")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name.to_string_lossy().contains("aside")).count(), 0);
+
+    let said = refused(&run(&machine, &app("0", "")));
+    assert!(said.contains("--supervise"), "{said}");
+    // Below a shell, it has a supervisor anyway.
+    printed(&run(&machine, &[&["--", "env"], &app("60000", "")[1..]].concat()));
+    assert_eq!(rows(&machine), "2");
+}
+
+#[test]
+fn an_app_with_the_extension_gets_no_advice_when_it_fails() {
+    let machine = Machine::new();
+    let app = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
+    printed(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
+    let said = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
+    assert!(said.contains("already exists") && !said.contains("--supervise"), "{said}");
+}
+
+/// Opens the database by each of these VFSs in turn, and prints whether that connection can write.
+const MIXES_VFSS: &str = "
+import os, sqlite3, sys
+connections = []
+for vfs in sys.argv[1:]:
+    if vfs == 'fork':
+        if os.fork():
+            sys.exit(os.wait()[1])
+        continue
+    if vfs == 'quire':
+        loader = sqlite3.connect(':memory:')
+        loader.enable_load_extension(True)
+        loader.load_extension(os.environ['QUIRE_EXTENSION'])
+    db = sqlite3.connect(f'file:app.db?vfs={vfs.rstrip(\"?\")}', uri=True, timeout=0 if '?' in vfs else 60, isolation_level=None)
+    connections.append(db)
+    try:
+        db.execute('INSERT INTO t VALUES (1)')
+        print('written', flush=True)
+    except sqlite3.OperationalError:
+        print('refused', flush=True)
+";
+
+/// After the extension was loaded, a WAL was opened past the supervisor, which still granted the process its turn.
+#[test]
+fn a_process_that_loads_the_extension_later_commits_through_the_node() {
+    let machine = Machine::new();
+    stock(&machine.place("app").join("app.db"), "CREATE TABLE t(a)").unwrap();
+    let mut acknowledged = 0;
+    for (order, expected) in [
+        (&["unix", "quire", "unix", "quire"][..], Some("written written written written")),
+        (&["quire", "unix?", "quire"], Some("written refused written")),
+        // SQLite doesn't support connections that cross a fork. Whatever they acknowledge has to be there.
+        (&["unix", "fork", "quire", "unix?"], None),
+    ] {
+        let said = printed(&run(
+            &machine,
+            &[&["--", "env", "/usr/bin/python3", "-I", "-c", MIXES_VFSS], order].concat(),
+        ));
+        assert!(expected.is_none_or(|expected| said.replace('\n', " ") == expected), "{order:?}: {said}");
+        acknowledged += said.matches("written").count();
+        assert_eq!(rows(&machine), acknowledged.to_string(), "{order:?}");
+    }
+}
+
+/// The app went on with an ordinary file.
+#[test]
+fn the_extension_refuses_a_file_that_has_replaced_the_link() {
+    let machine = Machine::new();
+    let app =
+        "import os, sqlite3; os.remove('app.db'); sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
+    let said = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
+    assert!(said.contains("app.db doesn't lead to its replicated database any more"), "{said}");
+    assert!(!machine.place("app").join("app.db").exists());
+}
