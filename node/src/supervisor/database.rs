@@ -16,7 +16,7 @@
 //! the call. The second time, it gets the same answer and has no further effect.
 
 use super::kernel::SyscallReply;
-use super::locks::{ReadMarks, Slots, each};
+use super::locks::{ReadMarks, ReaderSlots, each};
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
 use super::question::Question;
@@ -196,8 +196,8 @@ impl SupervisedDb {
         let first = request.l_start.saturating_sub(FIRST_LOCK);
         let end = if request.l_len == 0 { i64::MAX } else { first.saturating_add(request.l_len) };
         let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
-        let slots = each(Slots::MAX).filter(|slot| covers(READER + *slot as c_int));
-        let slots = slots.fold(0, |all: Slots, slot| all | 1 << slot);
+        let slots = each(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
+        let slots = slots.fold(0, |all: ReaderSlots, slot| all | 1 << slot);
         let is_write_lock = first == i64::from(WAL_WRITE_LOCK) && request.l_len == 1;
         match c_int::from(request.l_type) {
             libc::F_UNLCK => {
@@ -234,7 +234,7 @@ impl SupervisedDb {
         question: &Question<'_>,
         open: &OpenFile,
         first: c_int,
-        slots: Slots,
+        slots: ReaderSlots,
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
         if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.lets_read()) {
@@ -493,12 +493,12 @@ fn set_lock(file: impl AsFd, kind: c_int, start: i64, len: i64) -> Result<(), Er
 }
 
 /// Releases those of these slots that this process holds for the program.
-fn unlock_exclusive(open: &OpenFile, slots: Slots) {
+fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
     let mut locks = lock(&open.locks);
     unlock_slots(open, locks.unlock_exclusive(slots));
 }
 
-fn unlock_slots(open: &OpenFile, slots: Slots) {
+fn unlock_slots(open: &OpenFile, slots: ReaderSlots) {
     for (file, slot) in each(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
         // Releasing a lock doesn't fail.
         let _ = set_lock(file, libc::F_UNLCK, FIRST_LOCK + i64::from(READER) + slot as i64, 1);

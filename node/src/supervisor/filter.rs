@@ -1,7 +1,7 @@
 //! Selects the system calls of a program that the kernel asks about. All others run at full speed.
 //!
 //! A filter sees numbers and not memory. So the files of replicated databases get descriptor numbers from
-//! reserved [`Numbers`], by which the filter tells their calls from all others. A program with many files
+//! reserved [`ReservedFds`], by which the filter tells their calls from all others. A program with many files
 //! reaches these numbers by itself, so the filter only ever asks: the supervisor knows which file is meant.
 
 use nix::libc::{self, SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_int, c_long, sock_filter};
@@ -55,11 +55,11 @@ const MIN_LIMIT: u64 = 256;
 /// from [`FIRST_END`] on, and one below the hard limit. The kernel hands out the lowest free number, so there
 /// is always a range that the program hasn't reached, until it is close to its limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Numbers(Vec<Range<u32>>);
+pub(super) struct ReservedFds(Vec<Range<u32>>);
 
-impl Numbers {
+impl ReservedFds {
     /// The ranges for a hard limit on open files; `None` if that is too low.
-    pub(super) fn below(limit: u64) -> Option<Numbers> {
+    pub(super) fn below(limit: u64) -> Option<ReservedFds> {
         let limit = Some(limit.min(LAST_END)).filter(|limit| *limit >= MIN_LIMIT)?;
         let powers = std::iter::successors(Some(FIRST_END), |end| Some(2 * end));
         let mut previous = 0;
@@ -67,7 +67,7 @@ impl Numbers {
             let start = (end - MAX_RANGE_LEN.min(end / 8)).max(std::mem::replace(&mut previous, end));
             start as u32..end as u32
         };
-        Some(Numbers(powers.take_while(|end| *end < limit).chain([limit]).map(range).collect()))
+        Some(ReservedFds(powers.take_while(|end| *end < limit).chain([limit]).map(range).collect()))
     }
 
     pub(super) fn ranges(&self) -> &[Range<u32>] {
@@ -109,7 +109,7 @@ enum Test<'a> {
     OneOf(u32, &'a [c_int]),
     AnyBit(u32, u32),
     AtLeast(u32, u32),
-    Within(u32, &'a Numbers),
+    Within(u32, &'a ReservedFds),
 }
 
 /// A jump says how many instructions to skip if its condition holds, and if it doesn't.
@@ -131,7 +131,7 @@ impl Test<'_> {
                     |(n, value): (usize, &c_int)| instruction(EQUAL, *value as u32, values.len() - n, 0);
                 (place, values.iter().enumerate().map(equal).collect())
             }
-            Test::Within(place, Numbers(ranges)) => {
+            Test::Within(place, ReservedFds(ranges)) => {
                 let within = |(n, range): (usize, &Range<u32>)| {
                     let left = 2 * (ranges.len() - n) - 1;
                     [instruction(AT_LEAST, range.start, 0, left), instruction(AT_LEAST, range.end, 0, left)]
@@ -144,7 +144,7 @@ impl Test<'_> {
 }
 
 /// The filter of a program whose databases have these numbers.
-pub(super) fn filter(numbers: &Numbers, extras: Extras) -> Vec<sock_filter> {
+pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> {
     /// Opening to read needs no question.
     const WRITES: u32 = (libc::O_ACCMODE | libc::O_CREAT) as u32;
     const OPEN_FILES: &[c_int] = &[libc::RLIMIT_NOFILE as c_int];
@@ -229,9 +229,9 @@ mod tests {
 
     #[test]
     fn there_is_a_range_below_each_power_of_two_and_the_limit() {
-        let ranges = |limit| Numbers::below(limit).map(|Numbers(ranges)| ranges);
+        let ranges = |limit| ReservedFds::below(limit).map(|ReservedFds(ranges)| ranges);
         assert_eq!(ranges(255), None);
-        assert_eq!(Numbers::below(1024).unwrap().lowest(), 896..1024);
+        assert_eq!(ReservedFds::below(1024).unwrap().lowest(), 896..1024);
         assert_eq!(ranges(16_500).unwrap(), [14_336..16_384, 16_384..16_500]);
         assert_eq!(ranges(65_536).unwrap(), [14_336..16_384, 30_720..32_768, 63_488..65_536]);
         assert_eq!(ranges(u64::MAX).unwrap().len(), 9);
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn only_calls_that_may_concern_a_database_are_asked_about() {
-        let program = filter(&Numbers::below(u64::MAX).unwrap(), Extras::default());
+        let program = filter(&ReservedFds::below(u64::MAX).unwrap(), Extras::default());
         let asks = |call, arguments| asks(&program, ARCHITECTURE, call, arguments);
         let (ours, lock) = (15_000, i64::from(libc::F_SETLK));
         let reserved = [14_336, 16_383, 30_720, 32_767, (1 << 22) - 1].map(|number| (number, true));
@@ -289,7 +289,7 @@ mod tests {
     /// A signal can fail any call that is asked about, and `unlink` of unrelated files did.
     #[test]
     fn deletions_and_changes_of_user_are_asked_about_only_on_request() {
-        let numbers = Numbers::below(1024).unwrap();
+        let numbers = ReservedFds::below(1024).unwrap();
         for is_wanted in [false, true] {
             let program = filter(&numbers, Extras { renames: is_wanted, users: is_wanted });
             for call in [libc::SYS_unlinkat, RENAMEAT, libc::SYS_renameat2, libc::SYS_setresuid] {

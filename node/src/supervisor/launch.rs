@@ -1,7 +1,7 @@
 //! Launches a program with its supervisor: installs the filter in a new process before that becomes the program, and
 //! sends the listener to `quire run` over a socket.
 
-use super::filter::{Extras, Numbers, filter};
+use super::filter::{Extras, ReservedFds, filter};
 use super::kernel::{Installed, Listener, install};
 use crate::node::limits;
 use nix::cmsg_space;
@@ -116,13 +116,13 @@ pub fn submit() -> io::Result<bool> {
     Ok(listener.is_some())
 }
 
-fn numbers(limit: u32) -> io::Result<Numbers> {
-    Numbers::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
+fn numbers(limit: u32) -> io::Result<ReservedFds> {
+    ReservedFds::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
 /// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process has
 /// ended before.
-pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Numbers)>> {
+pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, ReservedFds)>> {
     let mut bytes = [0; 12];
     let mut room = cmsg_space!(RawFd);
     let (len, listener) = {

@@ -20,10 +20,10 @@ use quire_vfs::format::wal_index::READ_MARK_COUNT;
 const GRACE_TICKS: u8 = 5;
 
 /// Reader slots, with bit `n` for slot `n`.
-pub(super) type Slots = u8;
+pub(super) type ReaderSlots = u8;
 
 /// The slots of a set.
-pub(super) fn each(slots: Slots) -> impl Iterator<Item = usize> {
+pub(super) fn each(slots: ReaderSlots) -> impl Iterator<Item = usize> {
     (0..READ_MARK_COUNT).filter(move |slot| slots & 1 << slot != 0)
 }
 
@@ -46,7 +46,7 @@ impl Age {
 #[derive(Clone, Copy, Debug)]
 struct WriteLock {
     /// The held slots that may be the transaction's. Others belong to older readers, or were lost.
-    slots: Slots,
+    slots: ReaderSlots,
     age: Age,
 }
 
@@ -62,12 +62,12 @@ pub(super) struct ReadMarks {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LostLocks {
     pub(super) write: bool,
-    pub(super) exclusive: Slots,
+    pub(super) exclusive: ReaderSlots,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct IndexLocks {
-    shared: Slots,
+    shared: ReaderSlots,
     exclusive: [Option<Age>; READ_MARK_COUNT],
     write: Option<WriteLock>,
 }
@@ -86,7 +86,7 @@ impl IndexLocks {
         self.is_writing() || self.exclusive.iter().any(Option::is_some)
     }
 
-    pub(super) fn lock_shared(&mut self, slots: Slots) {
+    pub(super) fn lock_shared(&mut self, slots: ReaderSlots) {
         self.shared |= slots;
         // A writer that restarts the WAL moves to another slot (`walRestartLog`).
         if let Some(write) = &mut self.write {
@@ -94,16 +94,16 @@ impl IndexLocks {
         }
     }
 
-    pub(super) fn lock_exclusive(&mut self, slots: Slots, interrupted: u64) {
+    pub(super) fn lock_exclusive(&mut self, slots: ReaderSlots, interrupted: u64) {
         each(slots).for_each(|slot| self.exclusive[slot] = Some(Age { interrupted, ticks: 0 }));
     }
 
     /// Returns those of the slots that were locked exclusively.
-    pub(super) fn unlock_exclusive(&mut self, slots: Slots) -> Slots {
+    pub(super) fn unlock_exclusive(&mut self, slots: ReaderSlots) -> ReaderSlots {
         each(slots).filter(|slot| self.exclusive[*slot].take().is_some()).fold(0, |all, slot| all | 1 << slot)
     }
 
-    pub(super) fn unlock_shared(&mut self, slots: Slots) {
+    pub(super) fn unlock_shared(&mut self, slots: ReaderSlots) {
         self.shared &= !slots;
         if let Some(write) = &mut self.write {
             write.slots &= !slots;
@@ -115,7 +115,8 @@ impl IndexLocks {
         let marked = self.shared & !1;
         let highest = each(marked).map(|slot| index.marks[slot]).max();
         let newest = each(marked).filter(|slot| Some(index.marks[*slot]) == highest);
-        let slots = newest.fold(self.shared & Slots::from(index.is_backfilled), |all, slot| all | 1 << slot);
+        let slots =
+            newest.fold(self.shared & ReaderSlots::from(index.is_backfilled), |all, slot| all | 1 << slot);
         self.write = Some(WriteLock { slots, age: Age { interrupted, ticks: 0 } });
     }
 
@@ -131,7 +132,7 @@ impl IndexLocks {
         let write = ended.is_some_and(|write| write.age.tick(interrupted));
         let mut exclusive = 0;
         for (slot, age) in self.exclusive.iter_mut().enumerate() {
-            exclusive |= Slots::from(age.as_mut().is_some_and(|age| age.tick(interrupted))) << slot;
+            exclusive |= ReaderSlots::from(age.as_mut().is_some_and(|age| age.tick(interrupted))) << slot;
         }
         LostLocks { write, exclusive }
     }

@@ -56,7 +56,7 @@ pub use launch::{SUPERVISED, VARIABLE, check, submit};
 
 use crate::core::lock::lock;
 use crate::db::alive;
-use filter::Numbers;
+use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
 use nix::libc;
@@ -100,7 +100,7 @@ pub struct SupervisorSettings {
 }
 
 struct Supervisor {
-    numbers: Numbers,
+    numbers: ReservedFds,
     settings: SupervisorSettings,
     links: Links,
     processes: Mutex<HashMap<u32, Arc<Process>>>,
@@ -135,7 +135,7 @@ impl Launch {
 }
 
 impl Supervisor {
-    fn new(numbers: Numbers, settings: SupervisorSettings) -> Arc<Supervisor> {
+    fn new(numbers: ReservedFds, settings: SupervisorSettings) -> Arc<Supervisor> {
         let (processes, threads, warnings) = Default::default();
         let links = Links::new(&settings.links);
         Arc::new(Supervisor { numbers, settings, links, processes, threads, warnings })

@@ -4,7 +4,7 @@
 
 use super::credentials::with_descriptor_limit;
 use super::database::SupervisedDb;
-use super::filter::Numbers;
+use super::filter::ReservedFds;
 use super::locks::IndexLocks;
 use super::paths::FileKind;
 use super::question::Question;
@@ -63,7 +63,7 @@ pub(super) enum Held {
 
 pub(super) struct Process {
     pub(super) pid: u32,
-    numbers: Numbers,
+    numbers: ReservedFds,
     /// An open file of its memory. It fails once the process runs another program.
     memory: File,
     held: Mutex<HashMap<u32, Held>>,
@@ -184,7 +184,7 @@ fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
 
 impl Process {
     /// Registers the asking process, and ties it to this one by a [`tether`].
-    pub(super) fn new(question: &Question<'_>, pid: u32, numbers: Numbers) -> io::Result<Process> {
+    pub(super) fn new(question: &Question<'_>, pid: u32, numbers: ReservedFds) -> io::Result<Process> {
         let memory = File::open(format!("/proc/{}/mem", question.thread()))?;
         let (ours, theirs) = UnixStream::pair()?;
         let (held, databases, opening) = Default::default();

@@ -37,7 +37,7 @@ const MAX_NAME_LEN: usize = 32;
 /// Room at the end of a database's name for a number that makes it unique.
 const NUMBER_LEN: usize = 8;
 
-pub(super) struct Directory {
+pub(super) struct AppDirectory {
     root: PathBuf,
     name: String,
     ignored: Ignored,
@@ -55,8 +55,8 @@ struct Links {
     reader: Option<(Catalog, Option<i64>)>,
 }
 
-impl Directory {
-    pub(super) fn new(root: &Path, args: &RunArgs, data_dir: &Path) -> anyhow::Result<Directory> {
+impl AppDirectory {
+    pub(super) fn new(root: &Path, args: &RunArgs, data_dir: &Path) -> anyhow::Result<AppDirectory> {
         std::fs::create_dir_all(root)?;
         let (root, data_dir) = (root.canonicalize()?, data_dir.canonicalize()?);
         ensure!(
@@ -78,7 +78,7 @@ impl Directory {
         };
         let excluded = args.db.iter().filter_map(located).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
-        let directory = Directory { root, name, ignored, excluded, databases, links: Mutex::default() };
+        let directory = AppDirectory { root, name, ignored, excluded, databases, links: Mutex::default() };
         directory.record_use(args.name.is_some() || args.undo)?;
         Ok(directory)
     }
@@ -374,7 +374,7 @@ impl Directory {
     }
 }
 
-impl ManagedDirectory for Directory {
+impl ManagedDirectory for AppDirectory {
     fn covers(&self, path: &Path) -> bool {
         path.starts_with(&self.root)
             && !self.excluded.iter().any(|excluded| path.starts_with(excluded))

@@ -2,7 +2,7 @@
 
 use super::super::node::PARENT;
 use super::diagnosis::{Diagnosis, Expectation};
-use super::directory::Directory;
+use super::directory::AppDirectory;
 use super::hooks::{self, Way};
 use super::paths::{AppPath, follow};
 use crate::cli::local::find_extension;
@@ -30,7 +30,7 @@ pub(super) struct Launcher<'a> {
     /// The links to its databases.
     links: Vec<PathBuf>,
     environment: Vec<(&'static str, OsString)>,
-    directory: Option<Arc<Directory>>,
+    directory: Option<Arc<AppDirectory>>,
     expectation: Expectation,
 }
 
@@ -41,7 +41,7 @@ impl<'a> Launcher<'a> {
         config: &Config,
         program: PathBuf,
         way: Way,
-        directory: Option<Arc<Directory>>,
+        directory: Option<Arc<AppDirectory>>,
     ) -> anyhow::Result<Launcher<'a>> {
         let unpacked = hooks::unpack(&config.data_dir, hooks::libc(&program))
             .with_context(|| program.display().to_string())?;

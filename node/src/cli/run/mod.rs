@@ -51,7 +51,7 @@ use crate::supervisor;
 use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
-use directory::Directory;
+use directory::AppDirectory;
 use hooks::Way;
 use keeper::Keeper;
 use launcher::Launcher;
@@ -169,7 +169,7 @@ async fn prepare(
     config: &Config,
     is_reached: bool,
     keeper: &mut Keeper,
-) -> anyhow::Result<Option<Arc<Directory>>> {
+) -> anyhow::Result<Option<Arc<AppDirectory>>> {
     keeper.start(args.undo).await?;
     let flags = keeper::node_flags();
     if keeper.pid().is_none() && !flags.is_empty() {
@@ -194,7 +194,7 @@ async fn prepare(
             done.with_context(|| file.display().to_string())?;
         }
         let prepare = |root: &PathBuf| {
-            let directory = Arc::new(Directory::new(root, &args, &data_dir)?);
+            let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
             match args.undo {
                 true => directory.undo(&stop)?,
                 false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
@@ -210,7 +210,7 @@ fn app<'a>(
     args: &'a RunArgs,
     config: &Config,
     (program, way): (PathBuf, Way),
-    directory: Option<Arc<Directory>>,
+    directory: Option<Arc<AppDirectory>>,
 ) -> anyhow::Result<App<'a>> {
     let mut launcher = Launcher::new(args, config, program, way, directory)?;
     if let Some(relay) = Relay::new()? {
