@@ -5,10 +5,9 @@ use super::kernel::SyscallReply;
 use super::question::Question;
 use nix::errno::Errno;
 use nix::libc;
-use nix::sys::uio::{RemoteIoVec, process_vm_writev};
-use nix::unistd::{AccessFlags, Pid, access, geteuid};
+use nix::unistd::{AccessFlags, access, geteuid};
 use std::ffi::CString;
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -110,11 +109,7 @@ impl Supervisor {
             return SyscallReply::GoOn;
         };
         let before = [before.rlim_cur, before.rlim_max].map(u64::to_ne_bytes);
-        let there = [RemoteIoVec { base: old as usize, len: size_of_val(&before) }];
-        let write = || {
-            process_vm_writev(Pid::from_raw(thread as i32), &[IoSlice::new(before.as_flattened())], &there)
-        };
-        if old != 0 && (!question.is_pending() || write().is_err()) {
+        if old != 0 && question.write(old, before.as_flattened()).is_err() {
             return SyscallReply::Fail(libc::EFAULT);
         }
         SyscallReply::Done(0)

@@ -86,6 +86,8 @@ pub(super) struct Extras {
     pub(super) renames: bool,
     /// Switching to another user, which only root can do.
     pub(super) users: bool,
+    /// Installing signal handlers, for `--restart-syscalls`.
+    pub(super) handlers: bool,
 }
 
 const LOAD: u16 = 0x20; // BPF_LD | BPF_W | BPF_ABS
@@ -188,6 +190,9 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
     if extras.users {
         ask(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);
     }
+    if extras.handlers {
+        ask(&[libc::SYS_rt_sigaction], &[Test::AnyBit(1, u32::MAX)]);
+    }
     program.push(ALLOW);
     program
 }
@@ -288,12 +293,19 @@ mod tests {
 
     /// A signal can fail any call that is asked about, and `unlink` of unrelated files did.
     #[test]
-    fn deletions_and_changes_of_user_are_asked_about_only_on_request() {
+    fn deletions_users_and_handlers_are_asked_about_only_on_request() {
         let numbers = ReservedFds::below(1024).unwrap();
         for is_wanted in [false, true] {
-            let program = filter(&numbers, Extras { renames: is_wanted, users: is_wanted });
-            for call in [libc::SYS_unlinkat, RENAMEAT, libc::SYS_renameat2, libc::SYS_setresuid] {
-                assert_eq!(asks(&program, ARCHITECTURE, call, [0; 4]), is_wanted, "call {call}");
+            let program =
+                filter(&numbers, Extras { renames: is_wanted, users: is_wanted, handlers: is_wanted });
+            for call in [
+                libc::SYS_unlinkat,
+                RENAMEAT,
+                libc::SYS_renameat2,
+                libc::SYS_setresuid,
+                libc::SYS_rt_sigaction,
+            ] {
+                assert_eq!(asks(&program, ARCHITECTURE, call, [0, 8, 0, 0]), is_wanted, "call {call}");
             }
             assert!(!asks(&program, ARCHITECTURE, libc::SYS_unlinkat, [0, 0, libc::AT_REMOVEDIR.into(), 0]));
         }

@@ -1,6 +1,7 @@
 //! Launches a program with its supervisor: installs the filter in a new process before that becomes the program, and
 //! sends the listener to `quire run` over a socket.
 
+use super::SupervisorSettings;
 use super::filter::{Extras, ReservedFds, filter};
 use super::kernel::{Installed, Listener, install};
 use crate::node::limits;
@@ -16,11 +17,12 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Environment variable with the number of the socket, followed by [`RENAMES`] if those are to be asked about.
+/// Environment variable with the number of the socket, followed by the [`Extras`] that settings ask for.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
 pub const SUPERVISED: &str = "QUIRE_SUPERVISED";
 const RENAMES: &str = "+renames";
+const HANDLERS: &str = "+handlers";
 
 /// Why programs can't have a supervisor on this machine, if so.
 pub fn check() -> Result<(), String> {
@@ -79,9 +81,11 @@ fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
 }
 
 /// Gives a command, which will call [`submit`], one end of a socket. Returns the other end.
-pub(super) fn offer(command: &mut Command, renames: bool) -> io::Result<UnixStream> {
+pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
-    command.env(VARIABLE, format!("{}{}", theirs.as_raw_fd(), if renames { RENAMES } else { "" }));
+    let renames = if settings.directory.is_some() { RENAMES } else { "" };
+    let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
+    command.env(VARIABLE, format!("{}{renames}{handlers}", theirs.as_raw_fd()));
     let (soft, hard) = open_files()?;
     let keep = move || {
         // SAFETY: takes numbers, and is async-signal-safe. The descriptor is this closure's.
@@ -96,8 +100,9 @@ pub(super) fn offer(command: &mut Command, renames: bool) -> io::Result<UnixStre
 /// Gives this process a supervisor, if one is offered, and all programs that it becomes or starts.
 pub fn submit() -> io::Result<bool> {
     let offered = std::env::var(VARIABLE).unwrap_or_default();
-    let Ok(number) = offered.trim_end_matches(RENAMES).parse::<RawFd>() else { return Ok(false) };
-    let extras = Extras { renames: offered.ends_with(RENAMES), users: nix::unistd::geteuid().is_root() };
+    let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
+    let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
+    let extras = Extras { renames, handlers, users: nix::unistd::geteuid().is_root() };
     // SAFETY: the number of a socket that was left open for this process by `offer`, and is used here alone.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);

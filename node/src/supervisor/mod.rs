@@ -95,6 +95,8 @@ pub struct SupervisorSettings {
     pub databases: PathBuf,
     /// The directory whose databases are all replicated, if there is one.
     pub directory: Option<Arc<dyn ManagedDirectory>>,
+    /// Whether all of the program's signal handlers get `SA_RESTART`.
+    pub restarts_syscalls: bool,
     /// Tells the user something.
     pub tell: fn(&str),
 }
@@ -115,7 +117,7 @@ pub struct Launch(UnixStream, SupervisorSettings);
 impl Launch {
     /// Prepares the command, which calls [`submit`] before it becomes the program.
     pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
-        Ok(Launch(launch::offer(command, settings.directory.is_some())?, settings))
+        Ok(Launch(launch::offer(command, &settings)?, settings))
     }
 
     /// Waits for the program in the background, and then answers its calls until its last process has ended.
@@ -231,9 +233,8 @@ impl Supervisor {
         }
         for open in blocking.iter().filter(|open| open.database.release_lost(open, interrupted)) {
             self.warn_once(&format!(
-                "a signal kept process {} from unlocking {}, so quire run has released the lock. If the process now gets \
-                 \"database is locked\", it has to reopen the database. To prevent this, install its signal handlers with \
-                 SA_RESTART, or have it load the extension",
+                "a signal kept process {} from unlocking {}, so quire run has released the lock. The process may get \
+                 errors until it reopens the database. To prevent this, add --restart-syscalls to quire run",
                 process.pid,
                 open.database.path().display()
             ));
@@ -285,8 +286,22 @@ impl Supervisor {
             libc::SYS_prlimit64 => SyscallReply::GoOn,
             libc::SYS_setuid => self.check_user(question, a as u32),
             libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(question, b as u32),
+            libc::SYS_rt_sigaction => add_restart_flag(question, b),
             libc::SYS_close_range => self.close_range(question),
             call => self.on_descriptor(question, call)?,
         }))
     }
+}
+
+/// Adds `SA_RESTART` to the `struct sigaction` at an address, which the C library has built for this call. If that
+/// fails, the handler is installed as it is.
+fn add_restart_flag(question: &Question<'_>, action: u64) -> SyscallReply {
+    let mut fields = [[0; 8]; 2];
+    if question.read(action, fields.as_flattened_mut()).is_ok() {
+        let [handler, flags] = fields.map(u64::from_ne_bytes);
+        if handler > libc::SIG_IGN as u64 {
+            let _ = question.write(action + 8, &(flags | libc::SA_RESTART as u64).to_ne_bytes());
+        }
+    }
+    SyscallReply::GoOn
 }

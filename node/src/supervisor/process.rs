@@ -12,12 +12,12 @@ use crate::core::lock::lock;
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::uio::{RemoteIoVec, process_vm_readv};
+use nix::sys::uio::{RemoteIoVec, process_vm_readv, process_vm_writev};
 use nix::unistd::Pid;
 use quire_vfs::gate::lock::is_marked_in;
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -84,6 +84,15 @@ fn read(thread: u32, at: u64, out: &mut [u8]) -> io::Result<usize> {
 pub(super) fn read_all(thread: u32, at: u64, out: &mut [u8]) -> io::Result<()> {
     match read(thread, at, out)? {
         n if n == out.len() => Ok(()),
+        _ => Err(Errno::EFAULT.into()),
+    }
+}
+
+/// Writes to memory of a thread's process.
+pub(super) fn write_all(thread: u32, at: u64, bytes: &[u8]) -> io::Result<()> {
+    let there = [RemoteIoVec { base: at as usize, len: bytes.len() }];
+    match process_vm_writev(Pid::from_raw(thread as i32), &[IoSlice::new(bytes)], &there)? {
+        n if n == bytes.len() => Ok(()),
         _ => Err(Errno::EFAULT.into()),
     }
 }

@@ -166,6 +166,15 @@ impl Question<'_> {
         self.check_pending()
     }
 
+    /// Writes to the memory of the asking process, if it still waits in this call.
+    pub(super) fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.is_pending() {
+            process::write_all(self.thread(), at, bytes)
+        } else {
+            Err(Errno::EINTR.into())
+        }
+    }
+
     /// Puts a file into the program. It replaces any other under that number.
     pub(super) fn put(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.questions.listener.put(self.notice.id, file, number)

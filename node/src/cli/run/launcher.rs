@@ -23,7 +23,7 @@ const SUPERVISE: &str =
     "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
 
 pub(super) struct Launcher<'a> {
-    command: &'a [OsString],
+    args: &'a RunArgs,
     program: PathBuf,
     /// How the app's writes reach the node.
     way: Way,
@@ -80,7 +80,7 @@ impl<'a> Launcher<'a> {
         }
         let databases = config.data_dir.join("db").canonicalize()?;
         let expectation = Expectation { databases, own, extension: unpacked.canonicalize()?, remedy };
-        Ok(Launcher { command: &args.app, program, way, links, environment, directory, expectation })
+        Ok(Launcher { args, program, way, links, environment, directory, expectation })
     }
 
     /// Adds a variable to the app's environment.
@@ -91,7 +91,7 @@ impl<'a> Launcher<'a> {
     /// Starts the app, by way of [`super::become_app`].
     pub(super) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        command.args(["app", "--"]).args(self.command).envs(self.environment.iter().cloned());
+        command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
         // Only the node may see the invitation.
         command.env_remove("QUIRE_JOIN").env(PARENT, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.
@@ -112,6 +112,7 @@ impl<'a> Launcher<'a> {
             links: self.links.clone(),
             databases: self.expectation.databases.clone(),
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
+            restarts_syscalls: self.args.restart_syscalls,
             tell: |text| note!("{text}"),
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;

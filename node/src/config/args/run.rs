@@ -34,6 +34,10 @@ pub struct RunArgs {
     /// runtimes whose driver has its own SQLite, such as libsql.
     #[arg(long, conflicts_with = "undo")]
     pub supervise: bool,
+    /// Add SA_RESTART to the signal handlers of a supervised app, so that signals can't fail its database calls.
+    /// They then don't interrupt its blocking reads and waits either.
+    #[arg(long, conflicts_with = "undo")]
+    pub restart_syscalls: bool,
     /// Restart the app and the node when they fail.
     #[arg(long)]
     pub restart: bool,

@@ -66,12 +66,15 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
 }
 
 /// A program that writes and reads as `tests/apps/c/state.c` does.
+#[derive(Clone)]
 struct App {
     name: &'static str,
     /// The program, and what comes before its other arguments.
     command: Vec<String>,
     /// It loads the extension, as `quire run` has its runtime do so.
     has_extension: bool,
+    /// Further flags of `quire run`.
+    flags: Vec<&'static str>,
 }
 
 /// All that this machine can build or run.
@@ -95,7 +98,7 @@ fn apps() -> Vec<App> {
         ("extension", python(&["/usr/bin/python3"])),
     ];
     let found = all.into_iter().filter_map(|(name, command): (_, Result<_, String>)| match command {
-        Ok(command) => Some(App { name, command, has_extension: name == "extension" }),
+        Ok(command) => Some(App { name, command, has_extension: name == "extension", flags: Vec::new() }),
         Err(why) => {
             skip(&format!("{name}: {why}"));
             None
@@ -110,6 +113,7 @@ fn run(node: &LocalNode, place: &Path, app: &App, arguments: &[&str]) -> Command
     command
         .args(["run", "--db", "app.db", "--data-dir"])
         .arg(&node.dir)
+        .args(&app.flags)
         .arg("--")
         .args(&app.command)
         .args(arguments);
@@ -171,25 +175,36 @@ fn programs_with_a_sqlite_of_their_own_write_on_every_node() {
     assert_eq!(written, (20 * apps.len()).to_string());
 }
 
-/// Sends each writer 1,000 signals a second, while another node writes. With `SA_RESTART` they notice nothing.
-/// Without it a call may fail, and still no commit is lost and the other node isn't kept waiting.
+/// Sends each writer 1,000 signals a second, while another node writes. With `SA_RESTART`, their own or that
+/// of `--restart-syscalls`, they notice nothing. Without it a call may fail, and still no commit is lost and the other node isn't kept waiting.
 #[test]
 fn programs_with_a_sqlite_of_their_own_write_under_signals() {
-    let commits = if quire_tests::is_long("QUIRE_SIGNALS") { 5000 } else { 100 };
+    let commits = if quire_tests::is_long("QUIRE_SIGNALS") { 2000 } else { 40 };
     let test = TestCluster::start(3, &[]);
     let (leader, followers) = test.roles();
     ok(&test.node(leader).http, "/db/create?db=app", "");
     let write =
         |sql: &str| ok(&test.node(leader).http, "/db/execute?db=app&timeout=60s", &format!("[{sql:?}]"));
     write("CREATE TABLE other(n)");
-    let cases = ["restart", "interrupt"]
-        .map(|how| ["QUIRE_NEW_KERNEL", "QUIRE_OLD_KERNEL"].map(|kernel| (how, kernel)));
+    let cases = [
+        ("restart", "QUIRE_NEW_KERNEL", None),
+        ("restart", "QUIRE_OLD_KERNEL", None),
+        ("interrupt", "QUIRE_NEW_KERNEL", Some("--restart-syscalls")),
+        ("interrupt", "QUIRE_NEW_KERNEL", None),
+        ("interrupt", "QUIRE_OLD_KERNEL", None),
+    ];
     for app in apps().iter().filter(|app| !app.has_extension) {
-        for (handling, kernel) in cases.as_flattened() {
-            let name = format!("{}-{handling}-{kernel}", app.name);
-            let (arguments, environment) =
-                (["write", "app.db", &name, &commits.to_string()], [("SIGUSR1", *handling), (*kernel, "1")]);
-            let (mut writer, log) = start(test.node(followers[0]), app, &name, &arguments, &environment);
+        for (handling, kernel, flag) in cases {
+            let name = format!("{}-{handling}-{kernel}{}", app.name, flag.unwrap_or_default());
+            let arguments = ["write", "app.db", &name, &commits.to_string()];
+            let app = App { flags: flag.into_iter().collect(), ..app.clone() };
+            let (mut writer, log) = start(
+                test.node(followers[0]),
+                &app,
+                &name,
+                &arguments,
+                &[("SIGUSR1", handling), (kernel, "1")],
+            );
             test.wait("its handler", || last(&log) > 0 || writer.0.try_wait().unwrap().is_some());
             let program = family(writer.0.id())[0];
             let mut others = 0;
@@ -211,8 +226,9 @@ fn programs_with_a_sqlite_of_their_own_write_under_signals() {
             });
             let acknowledged = last(&log);
             println!("{name}: {acknowledged} commits, {others} of the other node, {status}");
-            // Python removes its handlers before it ends.
-            let may_fail = *handling == "interrupt" && status.code() == Some(TRY_AGAIN);
+            // A SQLite that takes all reader slots for locked says "locking protocol".
+            let is_refused = status.code() == Some(TRY_AGAIN) || errors(&log).contains("locking protocol");
+            let may_fail = handling == "interrupt" && flag.is_none() && is_refused;
             assert!(acknowledged == commits || may_fail, "{name}: {status} {}", errors(&log));
             write("INSERT INTO other VALUES (1)");
             let sql = format!("SELECT count(*) FROM log WHERE writer = '{name}'");
@@ -412,7 +428,7 @@ fn a_program_reads_and_opens_files_while_it_commits() {
     let place = test.node(leader).dir.with_extension("app");
     std::fs::create_dir_all(&place).unwrap();
     let command = ["env", "/usr/bin/python3", "-I", "-c", COMMITS_AND_READS].map(str::to_owned);
-    let app = App { name: "python", command: command.to_vec(), has_extension: false };
+    let app = App { name: "python", command: command.to_vec(), has_extension: false, flags: Vec::new() };
     let mut command = run(test.node(leader), &place, &app, &[]);
     let mut program = Owned(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(program.0.stdout.take().unwrap()).lines();

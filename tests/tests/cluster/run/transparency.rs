@@ -112,13 +112,13 @@ print('written')
     assert_eq!(script.line(), "written");
 }
 
-/// The kernel restarted a call whose answer it had dropped, and the supervisor took it for a new one.
+/// The kernel restarted a call whose answer it had dropped, and the supervisor took it for a new one. Python's
+/// handler lacks `SA_RESTART`, so this also shows that the flag adds it.
 #[test]
 fn restarted_calls_have_no_second_effect() {
     let machine = Machine::new();
     let script = "
 signal.signal(signal.SIGALRM, lambda *_: None)
-signal.siginterrupt(signal.SIGALRM, False)
 signal.setitimer(signal.ITIMER_REAL, .001, .001)
 db = write()
 for _ in range(499):
@@ -128,6 +128,7 @@ print(*db.execute('SELECT count(*) FROM t').fetchone(), *db.execute('PRAGMA inte
 ";
     let run = [
         "run",
+        "--restart-syscalls",
         "--supervise",
         "--db",
         "app.db",
