@@ -408,20 +408,29 @@ pub fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<(), LoadE
 }
 
 /// Copies what a connection reads into the database, in one transaction. Both have the same page size.
-pub fn copy(
+pub fn copy(from: &Connection, to: (Connection, GateLog), stop: &Stop) -> Result<(), LoadError> {
+    copy_if(from, to, stop, || Ok(()))
+}
+
+/// The same, if a check passes once no other writer can change the database.
+pub fn copy_if(
     from: &Connection,
     (mut to, gate_log): (Connection, GateLog),
     stop: &Stop,
+    check: impl FnOnce() -> Result<(), LoadError>,
 ) -> Result<(), LoadError> {
+    let mut check = Some(check);
     let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(why) = stop.why() {
             return Err(LoadError::Stopped(why.into()));
         }
-        match backup.step(STEP).map_err(|error| not_written(&error, gate_log.take()))? {
+        // A step of no pages only takes the write lock.
+        let pages = if check.is_some() { 0 } else { STEP };
+        match backup.step(pages).map_err(|error| not_written(&error, gate_log.take()))? {
             StepResult::Done => return Ok(()),
-            StepResult::More => {}
+            StepResult::More => check.take().map_or(Ok(()), |check| check())?,
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
             _ => {
                 let why = gate_log.take().refusal.map(|refusal| refusal.to_string());

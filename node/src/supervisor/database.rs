@@ -33,6 +33,7 @@ use quire_vfs::shim::connection::{Connection, Verdict};
 use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
 use quire_vfs::shim::reads::{ReadLevel, Reads};
+use quire_vfs::shim::report;
 use quire_vfs::shim::vfs::{OpenRequest, open_gate};
 use std::ffi::c_int;
 use std::fs::File;
@@ -285,6 +286,14 @@ impl SupervisedDb {
             let newest = last_pid();
             let given =
                 state.connection.gate_lock().map(|gate| process.give_gate(question, &open.database, gate));
+            if let Some(Err(error)) = &given
+                && error.raw_os_error() == Some(libc::EMFILE)
+            {
+                report::tell(&format!(
+                    "no write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
+                    self.path().display()
+                ));
+            }
             state.gate_given = matches!(given, Some(Ok(()))).then_some(newest);
         }
         // An interrupted call keeps the grant for its restart, which could be interrupted as well while it waits

@@ -31,6 +31,12 @@ use std::path::{Path, PathBuf};
 /// The most bytes of URI parameters between the names of a database and its journal.
 const MAX_PARAMETERS: usize = 4096;
 
+const HARD_LINKS: &[libc::c_long] = &[
+    libc::SYS_linkat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_link,
+];
+
 /// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last part may be a
 /// link. Errors are messages for the user.
 pub trait ManagedDirectory: Send + Sync {
@@ -39,6 +45,9 @@ pub trait ManagedDirectory: Send + Sync {
 
     /// Makes the path a link to a replicated database, which gets the content of the file that is there.
     fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), String>;
+
+    /// Whether a path is a replicated database's file, or the link to one.
+    fn is_database(&self, path: &Path) -> bool;
 
     /// Whether renaming or deleting at these paths changes the directory's replicated databases.
     fn is_affected_by(&self, paths: &[PathBuf]) -> bool;
@@ -54,6 +63,12 @@ pub trait ManagedDirectory: Send + Sync {
 
 /// A path in a system call: the descriptor that it is relative to, and its address.
 type PathArgument = (u64, u64);
+
+/// The path of this process for one in a thread's call.
+fn locate(thread: u32, (directory, address): PathArgument) -> Option<PathBuf> {
+    let path = process::read_path(thread, address).ok()?;
+    Some(paths::entry(thread, directory as i32, &path).ok()??.path())
+}
 
 /// Whether the name at an address is followed by that of its journal, as when SQLite opens a database.
 fn precedes_journal(thread: u32, address: u64, name: &Path) -> bool {
@@ -108,6 +123,10 @@ impl Supervisor {
             main.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) || has_sqlite_header(&main)
         };
         match kind {
+            // Had this SQLite opened the file to write, it would be replicated.
+            FileKind::Wal if follows_journal(thread, address) && has_sqlite_header(&main) => {
+                return Ok(false);
+            }
             FileKind::Wal if follows_journal(thread, address) => {}
             FileKind::Wal | FileKind::Journal if is_database() => {}
             _ => return Ok(false),
@@ -132,6 +151,15 @@ impl Supervisor {
         to: PathArgument,
         flags: u32,
     ) -> io::Result<SyscallReply> {
+        question.pass_on();
+        // `mv` tries this first. Nothing is to be imported for it.
+        let exists = || locate(question.thread(), to).is_some_and(|to| to.symlink_metadata().is_ok());
+        if flags & libc::RENAME_NOREPLACE != 0
+            && locate(question.thread(), from).is_some_and(|from| from.is_file())
+            && exists()
+        {
+            return Ok(SyscallReply::Fail(libc::EEXIST));
+        }
         self.change(question, [from, to], |[from, to]| {
             let (old, new) = (CString::new(from.name.as_bytes())?, CString::new(to.name.as_bytes())?);
             let (from, to) = (from.directory.as_raw_fd(), to.directory.as_raw_fd());
@@ -141,6 +169,38 @@ impl Supervisor {
             })?;
             Ok(())
         })
+    }
+
+    /// Refuses a second link to a replicated database below the directory. `cp -r` makes one, and the copy would
+    /// share its content with the original.
+    pub(super) fn link(
+        &self,
+        question: &Question<'_>,
+        target: PathArgument,
+        link: PathArgument,
+    ) -> SyscallReply {
+        question.pass_on();
+        let thread = question.thread();
+        let (Some(directory), Some(target), Some(link)) =
+            (&self.settings.directory, locate(thread, target), locate(thread, link))
+        else {
+            return SyscallReply::GoOn;
+        };
+        // A link to the app's own link is an alias, as it would be of an ordinary file.
+        let is_alias = target.is_symlink() && !HARD_LINKS.contains(&question.call().0.into());
+        if is_alias
+            || !directory.is_database(&target)
+            || !directory.covers(&link)
+            || process::is_quire(thread)
+        {
+            return SyscallReply::GoOn;
+        }
+        report::tell(&format!(
+            "can't create {}: it would be a second link to a replicated database, and no copy. Copy a database by SQLite's \
+             backup, as in: sqlite3 FILE '.backup COPY'",
+            link.display()
+        ));
+        SyscallReply::Fail(libc::EPERM)
     }
 
     /// Runs a call in the program's place if it affects replicated databases, so that the cluster learns of it.

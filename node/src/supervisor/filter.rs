@@ -82,7 +82,7 @@ impl ReservedFds {
 /// Calls beyond those on databases that a supervisor needs to see.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Extras {
-    /// Deleting and renaming files, for `--dir`.
+    /// Deleting, renaming and linking files, for `--dir`.
     pub(super) renames: bool,
     /// Switching to another user, which only root can do.
     pub(super) users: bool,
@@ -180,12 +180,12 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         ask(&[libc::SYS_creat], &[]);
         ask(&[libc::SYS_setrlimit], &[Test::OneOf(0, OPEN_FILES)]);
         if extras.renames {
-            ask(&[libc::SYS_unlink, libc::SYS_rename], &[]);
+            ask(&[libc::SYS_unlink, libc::SYS_rename, libc::SYS_link, libc::SYS_symlink], &[]);
         }
     }
     if extras.renames {
         ask(&[libc::SYS_unlinkat], &[Test::OneOf(2, &[0])]);
-        ask(&[RENAMEAT, libc::SYS_renameat2], &[]);
+        ask(&[RENAMEAT, libc::SYS_renameat2, libc::SYS_linkat, libc::SYS_symlinkat], &[]);
     }
     if extras.users {
         ask(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);

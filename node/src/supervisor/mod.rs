@@ -268,6 +268,10 @@ impl Supervisor {
             libc::SYS_rename => self.rename(question, (HERE, a), (HERE, b), 0)?,
             #[cfg(target_arch = "x86_64")]
             libc::SYS_setrlimit => self.set_limit(question, b, 0),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_link | libc::SYS_symlink => self.link(question, (HERE, a), (HERE, b)),
+            libc::SYS_linkat => self.link(question, (a, b), (c, d)),
+            libc::SYS_symlinkat => self.link(question, (HERE, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
                 // The first field of `struct open_how`. If it can't be read, the kernel says why.

@@ -22,7 +22,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 impl Supervisor {
     /// Handles the opening of the path at an address, relative to a descriptor.
@@ -54,6 +54,13 @@ impl Supervisor {
         }
         let resolve = || paths::look(thread, directory, &path, &self.links);
         let (mut resolved, mut flags) = (resolve(), flags);
+        if !self.fits_main_file(thread, &path, &resolved) {
+            let shown = path.display();
+            report::tell(&format!(
+                "can't open {shown}: its database was renamed or deleted while it was open; close it first"
+            ));
+            return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+        }
         if let Ok(Resolved::Other(entry)) = &resolved {
             match self.replicate(question, entry, (address, &path), flags) {
                 Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
@@ -82,6 +89,25 @@ impl Supervisor {
             }
             Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => SyscallReply::GoOn,
         }))
+    }
+
+    /// False if a path is that of a WAL, and may be another database's than the connection has. SQLite opens the
+    /// WAL at its first read, by the name that it had for the main file. For the connection that has created the
+    /// database, that name is a link by now, which may have changed since.
+    fn fits_main_file(&self, thread: u32, path: &Path, resolved: &nix::Result<Resolved>) -> bool {
+        let (FileKind::Wal, main) = FileKind::split(path.as_os_str()) else { return true };
+        let awaiting =
+            self.known(thread).map(|process| process.awaiting_wal(Path::new(main))).unwrap_or_default();
+        let fits = |open: &Arc<OpenFile>| match resolved {
+            Ok(Resolved::Database(target)) => target.path() == open.database.path(),
+            Ok(_) => false,
+            Err(_) => true, // It isn't opened.
+        };
+        let is_fit = awaiting.iter().all(fits);
+        if let Some(open) = awaiting.first().filter(|_| is_fit && resolved.is_ok()) {
+            lock(&open.awaits_wal).take();
+        }
+        is_fit
     }
 
     fn open_database(
@@ -140,7 +166,8 @@ impl Supervisor {
             FileKind::Index => Some(open()?),
             FileKind::Main | FileKind::Journal => None,
         };
-        let held = Held::File(Arc::new(OpenFile::new(kind, database, own)));
+        let awaits_wal = Mutex::new((kind == FileKind::Main).then(|| path.to_owned()));
+        let held = Held::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
         process.give(question, held, |number| question.answer_with(opened.as_fd(), number))?;
         Ok(None)
     }

@@ -42,11 +42,13 @@ pub(super) struct OpenFile {
     pub(super) file: Option<File>,
     /// What is locked through an index.
     pub(super) locks: Mutex<IndexLocks>,
+    /// The name by which a main file was opened, until a WAL is opened by that name.
+    pub(super) awaits_wal: Mutex<Option<PathBuf>>,
 }
 
 impl OpenFile {
     pub(super) fn new(kind: FileKind, database: Arc<SupervisedDb>, file: Option<File>) -> OpenFile {
-        OpenFile { kind, database, file, locks: Mutex::default() }
+        OpenFile { kind, database, file, locks: Mutex::default(), awaits_wal: Mutex::default() }
     }
 }
 
@@ -241,6 +243,15 @@ impl Process {
             Held::Gate(_) | Held::Tether => false,
         };
         lock(&self.held).values().any(is_one)
+    }
+
+    /// Its main files that were opened by this name, and have no WAL yet.
+    pub(super) fn awaiting_wal(&self, name: &Path) -> Vec<Arc<OpenFile>> {
+        let awaiting = |held: &Held| match held {
+            Held::File(open) if lock(&open.awaits_wal).as_deref() == Some(name) => Some(open.clone()),
+            _ => None,
+        };
+        lock(&self.held).values().filter_map(awaiting).collect()
     }
 
     /// Whether it has a copy of a database's gate lock.

@@ -4,6 +4,7 @@ state.py write DB WRITER COUNT   commits COUNT transactions; prints the number o
 state.py read DB                 looks twice in each transaction, until it finds a mixed state; counts by 100
 """
 
+import atexit
 import itertools
 import os
 import signal
@@ -54,6 +55,8 @@ def read(db: sqlite3.Connection) -> None:
 if "SIGUSR1" in os.environ:
     signal.signal(signal.SIGUSR1, lambda *_: None)
     signal.siginterrupt(signal.SIGUSR1, os.environ["SIGUSR1"] != "restart")
+    # Python removes its handlers while it ends.
+    atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
 try:
     db = sqlite3.connect(sys.argv[2], timeout=10, isolation_level=None)
     if sys.argv[1] == "read":

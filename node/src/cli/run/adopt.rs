@@ -24,6 +24,7 @@
 use super::super::invite::quoted;
 use super::look;
 use super::paths::{AppPath, IMPORTING, LinkTarget, follow, name_of};
+use super::source::{KEPT, Source, are_same, check_unused, has_content, journal, page_size, set_journal};
 use crate::backup::load::{self, LoadError};
 use crate::backup::stop::Stop;
 use crate::core::files::{beside, remove_if_there, sync_dir};
@@ -39,21 +40,16 @@ use quire_vfs::gate::proto::{Hello, RefusalCode};
 use quire_vfs::shim::reads::ReadLevel;
 use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate};
 use rusqlite::backup::Backup;
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, OpenFlags};
 use std::ffi::OsStr;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// What is added to the name of the app's file after its import.
-pub(super) const KEPT: &str = ".before-quire";
-pub(super) const NO_DATABASE: &str =
-    "this is no SQLite database, or an encrypted one, which can't be replicated";
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for another process that has the app's file locked.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// SQLite's code for a read whose level the node can't guarantee at present (`SQLITE_IOERR_SHMLOCK`).
 const UNCONFIRMED: i32 = 5130;
 /// Pause between two attempts to copy a locked database.
@@ -251,7 +247,7 @@ impl Databases {
             Ok(found) if found.is_dir() => bail!("this is a directory"),
             // A missing file counts as an empty database.
             Ok(found) if found.len() > 0 => {
-                self.import_as(place, may_share, true, stop)?;
+                Source::with(&file, |source| self.import(source, place, may_share, stop))?;
                 let kept = beside(&file, KEPT);
                 let kept = kept.display();
                 note!("{shown} leads to the database {name}, which has its content; the file is {kept} now");
@@ -300,7 +296,7 @@ impl Databases {
     }
 
     /// Guards the place of a database that the app is to create.
-    fn guard(&self, database: &Path) -> anyhow::Result<()> {
+    pub(super) fn guard(&self, database: &Path) -> anyhow::Result<()> {
         creation::guard(database).with_context(|| database.display().to_string())?;
         // The node may have begun to create it for another app.
         if self.knows(database)? {
@@ -309,50 +305,61 @@ impl Databases {
         Ok(())
     }
 
-    /// Imports a file as a database of this name, which may have the same content already.
-    pub(super) fn import_file(
+    /// Gives a database the content of a file, unless it has the same already. The file stays in its place.
+    pub(super) fn fill(
         &self,
+        source: &mut Source,
+        file: &Path,
+        name: &str,
+        stop: &Stop,
+    ) -> anyhow::Result<()> {
+        let empty = self.open_for(source, file, name, stop)?;
+        empty.map_or(Ok(()), |empty| self.copy(source, &empty, &self.path(name), stop))
+    }
+
+    /// Puts a link in the place of a file whose content a database has.
+    pub(super) fn replace(
+        &self,
+        source: &Source,
         file: &Path,
         name: &str,
         keeps_original: bool,
-        stop: &Stop,
     ) -> anyhow::Result<()> {
-        self.import_as(LinkTarget { directory: &self.directory, name, file }, true, keeps_original, stop)
+        check_unused(&source.file, None)?;
+        if keeps_original {
+            remove_if_there(&beside(file, IMPORTING))?;
+            std::fs::hard_link(file, beside(file, IMPORTING))?;
+        }
+        link(&self.path(name), file)?;
+        if keeps_original { keep(file) } else { Ok(()) }
     }
 
-    fn import_as(
+    /// Opens the database that a file is to be imported into. `None` if it has the file's content already.
+    fn open_for(
         &self,
-        place: LinkTarget<'_>,
-        may_share: bool,
-        keeps_original: bool,
+        source: &mut Source,
+        file: &Path,
+        name: &str,
         stop: &Stop,
-    ) -> anyhow::Result<()> {
-        let mut source = Source::hold(place.file)?;
-        let (journal, page_size) = (source.journal.clone(), u64::from(source.page_size.get()));
-        let has_pages = source.file.len() > page_size;
-        let imported = self.import(&mut source, place, may_share, stop);
-        drop(source);
-        let restore_journal =
-            |file: &Path| set_journal(file, &journal).with_context(|| file.display().to_string());
-        match imported {
-            Err(why) => {
-                let _ = restore_journal(place.file);
-                return Err(why);
-            }
-            Ok(()) if keeps_original => {
-                keep(place.file).and_then(|()| restore_journal(&beside(place.file, KEPT)))?
-            }
-            Ok(()) => remove_with_journals(&beside(place.file, IMPORTING))?,
+    ) -> anyhow::Result<Option<Connection>> {
+        load::check_pages(&mut source.reader, stop)?;
+        let found = self.open_or_create(&self.path(name), source.page_size)?;
+        if !has_content(&found)? {
+            load::check_room_to_copy(&self.directory, source.file.len())?;
+            return Ok(Some(found));
         }
-        // Some programs judge a database by the size of its file.
-        let (database, deadline) = (place.database(), Instant::now() + CHECKPOINT_TIMEOUT);
-        while has_pages && database.metadata()?.len() <= page_size && Instant::now() < deadline {
-            std::thread::sleep(PAUSE);
+        if !are_same(&source.reader, &found) {
+            bail!(
+                "this file and the cluster's database {name} both have content. To go on with the database, move the file \
+                 away. To go on with the file, have it replace what the database has: quire run -- quire restore {} --db \
+                 {name} --force; or give it a database of its own with --name",
+                quoted(&file.display().to_string())
+            );
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Makes the steps 1 to 4. If one before the fourth fails, all is as it was.
+    /// Makes the steps 1 to 5. If one before the fourth fails, all is as it was.
     fn import(
         &self,
         source: &mut Source,
@@ -361,21 +368,8 @@ impl Databases {
         stop: &Stop,
     ) -> anyhow::Result<()> {
         let (file, name, database) = (place.file, place.name, &place.database());
-        load::check_pages(&mut source.reader, stop)?;
         let importing = beside(file, IMPORTING);
-        let found = self.open_or_create(database, source.page_size)?;
-        let is_there = has_content(&found)?;
-        if is_there && !are_same(&source.reader, &found) {
-            bail!(
-                "this file and the cluster's database {name} both have content. To go on with the database, move the file \
-                 away. To go on with the file, have it replace what the database has: quire run -- quire restore {} --db \
-                 {name} --force; or give it a database of its own with --name",
-                quoted(&file.display().to_string())
-            );
-        }
-        if !is_there {
-            load::check_room_to_copy(&self.directory, source.file.len())?;
-        }
+        let empty = self.open_for(source, file, name, stop)?;
         // An attempt that ended after the first step has left a second name of the same file.
         if importing.metadata().is_ok_and(|found| look::is_same(&found, &source.file)) {
             remove_if_there(&importing)?;
@@ -387,34 +381,48 @@ impl Databases {
         let moved = link(&nowhere, file).and_then(|()| {
             drop(claimed);
             check_unused(&source.file, None)?;
-            if !is_there {
-                self.copy(source, &found, database, stop)?;
+            if let Some(empty) = &empty {
+                self.copy(source, empty, database, stop)?;
             }
             link(database, file)
         });
-        moved.or_else(|why| put_back(file).and(Err(why)))
+        moved.or_else(|why| put_back(file).and(Err(why)))?;
+        keep(file)
     }
 
     fn copy(&self, source: &Source, found: &Connection, database: &Path, stop: &Stop) -> anyhow::Result<()> {
         let writer = || anyhow::Ok(sql::writer(database, Box::new(self.gate(database, false)?))?);
         let size = page_size(found)?;
+        // An app on another machine may be writing to it.
+        let is_empty = || match has_content(found) {
+            Ok(false) => Ok(()),
+            _ => Err(LoadError::Refused(
+                "another app has just written to the database; nothing was imported".into(),
+            )),
+        };
         let copied = if size == source.page_size {
-            load::copy(&source.reader, writer()?, stop)
+            load::copy_if(&source.reader, writer()?, stop, is_empty)
         } else {
             // The database existed, and was empty.
             let aside =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
             let converted = aside.path().join("converted");
             load::convert(&source.reader, size, &converted, stop)?;
-            load::copy(&Connection::open(&converted)?, writer()?, stop)
+            load::copy_if(&Connection::open(&converted)?, writer()?, stop, is_empty)
         };
         match copied {
             Err(LoadError::Unknown(why)) => {
                 let found = self.open(database, None, ReadLevel::Linearizable)?;
-                if are_same(&source.reader, &found) { Ok(()) } else { Err(LoadError::Unknown(why).into()) }
+                if !are_same(&source.reader, &found) {
+                    bail!(LoadError::Unknown(why));
+                }
             }
-            copied => Ok(copied?),
+            copied => copied?,
         }
+        if has_content(found)? {
+            await_checkpoint(database, size)?;
+        }
+        Ok(())
     }
 
     /// Opens a database as soon as the cluster confirms what is the newest state, which takes a majority of its nodes.
@@ -480,59 +488,24 @@ impl Databases {
     }
 }
 
+/// Waits until the file of an imported database has more than its first page, as some programs judge it by its
+/// size. A node of an earlier version makes no checkpoint for that, so after one timeout, no import waits.
+fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()> {
+    static HAS_TIMED_OUT: AtomicBool = AtomicBool::new(false);
+    let began = Instant::now();
+    while database.metadata()?.len() <= page_size.get().into() && !HAS_TIMED_OUT.load(Ordering::Relaxed) {
+        std::thread::sleep(PAUSE);
+        HAS_TIMED_OUT.fetch_or(began.elapsed() >= CHECKPOINT_TIMEOUT, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
 /// Whether a file is one that an import or its undoing leaves beside the app's.
 pub(super) fn is_own_file(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    [KEPT, IMPORTING, ".quire-link", ".quire-undo"].iter().any(|infix| name.contains(infix))
-}
-
-fn has_content(database: &Connection) -> rusqlite::Result<bool> {
-    database.pragma_query_value(None, "page_count", |row| Ok(row.get::<_, u32>(0)? > 1))
-}
-
-fn journal(database: &Connection) -> rusqlite::Result<String> {
-    database.pragma_query_value(None, "journal_mode", |row| row.get(0))
-}
-
-/// Restores the file's journal mode, as apps may set WAL mode only once.
-fn set_journal(file: &Path, journal: &str) -> rusqlite::Result<()> {
-    if journal != "wal" {
-        return Ok(());
-    }
-    Connection::open(file)?.pragma_update(None, "journal_mode", journal)
-}
-
-fn page_size(database: &Connection) -> anyhow::Result<PageSize> {
-    let size = database.pragma_query_value(None, "page_size", |row| row.get(0))?;
-    PageSize::new(size).with_context(|| format!("{size} is no page size"))
-}
-
-/// Whether a database has the tables and rows of another one, in the same order: it is a copy.
-fn are_same(one: &Connection, other: &Connection) -> bool {
-    let compare = || -> rusqlite::Result<bool> {
-        let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
-        let mut tables = one.prepare(tables)?;
-        let tables = tables.query_map([], |row| {
-            Ok(format!("SELECT * FROM \"{}\"", row.get::<_, String>(0)?.replace('"', "\"\"")))
-        })?;
-        let schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema".to_owned();
-        for query in std::iter::once(Ok(schema)).chain(tables) {
-            let query = query?;
-            let (mut one, mut other) = (one.prepare(&query)?, other.prepare(&query)?);
-            let columns = one.column_count();
-            let (mut one, mut other) = (one.query([])?, other.query([])?);
-            loop {
-                match (one.next()?, other.next()?) {
-                    (None, None) => break,
-                    (Some(one), Some(other)) if (0..columns).all(|i| one.get_ref(i) == other.get_ref(i)) => {}
-                    _ => return Ok(false),
-                }
-            }
-        }
-        Ok(true)
-    };
-    // Tables that can't be compared count as different, such as those that use the app's own functions.
-    compare().unwrap_or(false)
+    let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    [KEPT, IMPORTING, ".quire-link", ".quire-undo"].iter().any(|end| name.ends_with(end))
 }
 
 /// Writes the content of a database to a new file, with the permissions and the journal mode of the original.
@@ -553,7 +526,7 @@ fn write(from: &Connection, file: &Path, like: &Path) -> anyhow::Result<()> {
 }
 
 /// Removes a file and what SQLite may have left beside it, which must not become part of the next one.
-fn remove_with_journals(file: &Path) -> std::io::Result<()> {
+pub(super) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
     ["-journal", "-wal", "-shm", ""].iter().try_for_each(|end| remove_if_there(&beside(file, end)).map(drop))
 }
 
@@ -608,53 +581,4 @@ fn check_kept(file: &Path, has_content: bool) -> anyhow::Result<()> {
         bail!("the database is empty, and {kept} has what was imported once. To use that: mv {kept} {file}");
     }
     Ok(())
-}
-
-fn check_unused(file: &Metadata, except: Option<&Metadata>) -> anyhow::Result<()> {
-    match &look::users(file, except)[..] {
-        [] => Ok(()),
-        [first, rest @ ..] => {
-            let others = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-            bail!("{first}{others} has it open; stop that first")
-        }
-    }
-}
-
-/// An app's file, locked against other writers.
-struct Source {
-    reader: Connection,
-    page_size: PageSize,
-    file: Metadata,
-    /// Which kind of journal the file had.
-    journal: String,
-    /// After `reader`.
-    _lock: Connection,
-}
-
-impl Source {
-    fn hold(path: &Path) -> anyhow::Result<Source> {
-        // SQLite has to be the only one in this process that opens the file: closing it would end all locks.
-        let file = path.metadata()?;
-        check_unused(&file, None)?;
-        let held = || -> rusqlite::Result<(Connection, Connection, String)> {
-            let lock = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-            lock.busy_timeout(PATIENCE)?;
-            let journal = journal(&lock)?;
-            // Puts the WAL, if there is one, into the file, and fails while others have that open.
-            lock.pragma_update(None, "journal_mode", "DELETE")?;
-            lock.execute_batch("BEGIN IMMEDIATE")?;
-            Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
-        };
-        let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy) => anyhow!("another process uses it; stop that first"),
-            Some(ErrorCode::NotADatabase) => anyhow!(NO_DATABASE),
-            Some(ErrorCode::ReadOnly | ErrorCode::CannotOpen) => {
-                anyhow!("this user may not write it ({error}); run this as its owner")
-            }
-            _ => error.into(),
-        })?;
-        // Its WAL is in it by now.
-        let file = path.metadata()?;
-        Ok(Source { page_size: page_size(&reader)?, reader, file, journal, _lock: lock })
-    }
 }

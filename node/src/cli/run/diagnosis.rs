@@ -112,7 +112,11 @@ impl Diagnosis {
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
             let maps = String::from_utf8_lossy(&maps);
             let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
-            Some(format!("{} has opened {} without the extension", look::process(pid), found.display()))
+            Some(format!(
+                "{} has opened {} without the extension, so its",
+                look::process(pid),
+                found.display()
+            ))
         };
         if let Some(found) = look::family(app).into_iter().find_map(lacks_extension) {
             self.report(&found);
@@ -130,14 +134,17 @@ impl Diagnosis {
             is_stray || is_suspect && status.code().is_some_and(|code| code != 0)
         };
         if let Some(database) = expectation.own.iter().find(lacked_extension) {
-            self.report(&format!("{} was opened without the extension", database.display()));
+            self.report(&format!(
+                "a process has opened {} without the extension. If that was the app, its",
+                database.display()
+            ));
         }
     }
 
     fn report(&mut self, found: &str) {
         let Some(Expectation { remedy, .. }) = self.expectation.take() else { return };
         self.events = None;
-        note!("{found}, so writes to it fail with \"database is locked\" or \"disk I/O error\". {remedy}");
+        note!("{found} writes fail with \"database is locked\" or \"disk I/O error\". {remedy}");
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! | the app | the catalog | its machine |
 //! |---|---|---|
-//! | opens a new database, or a file that it has copied there | gets a row | imports the content, and makes the link |
+//! | opens a new database, or a file that it has copied there | gets the path once the database has the content | makes the link |
 //! | renames a database or a directory | gets the new paths | renames, within the catalog's transaction |
 //! | deletes one, replaces it, or moves it out | loses the path | the same |
 //!
@@ -16,15 +16,17 @@ use super::adopt::{self, Databases};
 use super::catalog::{self, Catalog, Layout};
 use super::ignore::Ignored;
 use super::paths::{AppPath, follow, plain};
+use super::source::{KEPT, NO_DATABASE, Source};
 use crate::backup::stop::Stop;
 use crate::config::args::RunArgs;
-use crate::core::files::{has_sqlite_header, remove_if_there};
+use crate::core::files::{beside, has_sqlite_header, remove_if_there};
 use crate::core::lock::lock;
 use crate::core::name;
+use crate::db::side_file::side_path;
 use crate::supervisor::ManagedDirectory;
 use anyhow::{Context as _, bail, ensure};
 use std::io;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -135,20 +137,30 @@ impl AppDirectory {
         }
         files.retain(|file| file.exists());
         for file in &files {
-            let name = self.reserve(&catalog, file)?;
-            let imported = self.databases.import_file(file, &name, true, stop);
+            let imported = self.import(&catalog, &self.databases, file, true, stop);
             imported.with_context(|| format!("{} (--ignore leaves it out)", file.display()))?;
         }
         match files.len() {
             0 => {}
-            1 => note!("imported {0}; the original is kept as {0}{1}", files[0].display(), adopt::KEPT),
+            1 => note!("imported {0}; the original is kept as {0}{1}", files[0].display(), KEPT),
             count => note!(
                 "imported {count} databases below {}; the originals are kept as *{}",
                 self.root.display(),
-                adopt::KEPT
+                KEPT
             ),
         }
-        self.apply(&mut links.layout, catalog.layout()?);
+        let next = catalog.layout()?;
+        let mut stale = links.layout.iter().filter(|(path, _)| !next.contains_key(*path));
+        if let Some((path, name)) = stale.next() {
+            let more =
+                Some(stale.count()).filter(|more| *more > 0).map(|more| format!(", and {more} more links"));
+            note!(
+                "removed the link {} to the database {name}{}: the cluster has no database at that path",
+                path.display(),
+                more.unwrap_or_default()
+            );
+        }
+        self.apply(&mut links.layout, next);
         links.reader = Some((catalog, None));
         Ok(())
     }
@@ -163,6 +175,10 @@ impl AppDirectory {
     ) -> anyhow::Result<Option<String>> {
         let name = self.databases.resume(link, database, stop)?;
         if catalog.has(&name)? {
+            // It was dropped, and the app will create it again.
+            if !side_path(database).exists() && !self.databases.knows(database)? {
+                self.databases.guard(database)?;
+            }
             return Ok(Some(name));
         }
         // An earlier `--db` has made it.
@@ -252,35 +268,74 @@ impl AppDirectory {
             _ if present.as_deref() == name => Ok(()),
             None => Ok(remove_if_there(path).map(drop)?),
             Some(name) => {
-                let is_free = present.is_some()
-                    || path.symlink_metadata().ok().is_none_or(|found| found.is_file() && found.len() == 0);
+                let database = self.databases.path(name);
+                // As after the node's data directory has moved.
+                let dangles = !path.exists()
+                    && std::fs::read_link(path).is_ok_and(|to| to.file_name() == database.file_name());
+                let is_free = match path.symlink_metadata() {
+                    Ok(found) if found.is_dir() => std::fs::remove_dir(path).is_ok(),
+                    Ok(found) => present.is_some() || dangles || found.is_file() && found.len() == 0,
+                    Err(_) => true,
+                };
                 ensure!(
                     is_free,
                     "another file is in the place of the database {name}; move it away, and restart quire run"
                 );
-                std::fs::create_dir_all(path.parent().unwrap_or(&self.root))?;
-                adopt::link(&self.databases.path(name), path)
+                create_parents(path)?;
+                adopt::link(&database, path)
             }
         }
     }
 
-    /// The name of the database at a path. If there is none, the catalog gets a new one.
-    fn reserve(&self, catalog: &Catalog, path: &Path) -> anyhow::Result<String> {
+    /// Adds a database to the catalog, without a path: other machines must not find it before it has its content.
+    /// Returns its name. To be called in a transaction.
+    fn add(&self, catalog: &Catalog, path: &Path) -> anyhow::Result<String> {
+        let base = base_name(&self.name, self.relative(path));
+        let mut name = base.clone();
+        for number in 2.. {
+            if !catalog.has(&name)? && !self.databases.knows(&self.databases.path(&name))? {
+                break;
+            }
+            name = format!("{base}.{number}");
+        }
+        catalog.set(&name, None)?;
+        Ok(name)
+    }
+
+    /// The name of the database at a path. If there is none, the path goes to the one that `new` names.
+    fn publish(
+        &self,
+        catalog: &Catalog,
+        path: &Path,
+        new: impl FnOnce() -> anyhow::Result<String>,
+    ) -> anyhow::Result<String> {
         let path = self.relative(path);
         catalog.write(|| {
-            if let Some(name) = catalog.layout()?.remove(path) {
-                return Ok(name);
-            }
-            let base = base_name(&self.name, path);
-            let mut name = base.clone();
-            for number in 2.. {
-                if !catalog.has(&name)? && !self.databases.knows(&self.databases.path(&name))? {
-                    break;
-                }
-                name = format!("{base}.{number}");
-            }
+            let name = catalog.layout()?.remove(path).map_or_else(new, Ok)?;
             catalog.set(&name, Some(path))?;
             Ok(name)
+        })
+    }
+
+    /// Replaces a file with a link to a database that has its content.
+    fn import(
+        &self,
+        catalog: &Catalog,
+        databases: &Databases,
+        file: &Path,
+        keeps_original: bool,
+        stop: &Stop,
+    ) -> anyhow::Result<()> {
+        Source::with(file, |source| {
+            let known = catalog.layout()?.remove(self.relative(file));
+            let own = known.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
+            databases.fill(source, file, &own, stop)?;
+            let name = self.publish(catalog, file, || Ok(own.clone()))?;
+            // Another machine was faster, perhaps with the same file.
+            if name != own {
+                databases.fill(source, file, &name, stop)?;
+            }
+            databases.replace(source, file, &name, keeps_original)
         })
     }
 
@@ -323,33 +378,59 @@ impl AppDirectory {
             return Ok(());
         }
         let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
-        ensure!(!has_content || has_sqlite_header(path), "{}; --ignore leaves it out", adopt::NO_DATABASE);
+        ensure!(!has_content || has_sqlite_header(path), "{}; --ignore leaves it out", NO_DATABASE);
         let (catalog, databases) = (self.catalog(claim)?, self.databases.under(claim));
-        let name = self.reserve(&catalog, path)?;
         if has_content {
-            databases.import_file(path, &name, false, &Stop::after(super::IMPORT))?;
+            self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT))?;
         } else {
+            let name = self.publish(&catalog, path, || self.add(&catalog, path))?;
             databases.connect(&name)?;
+            // SQLite discards the journal of an empty database, too.
+            remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;
         }
         self.apply(&mut links.layout, catalog.layout()?);
         Ok(())
     }
 
-    /// Runs an operation, and records what it has done to the links at these paths.
-    fn record(
+    /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
+    /// imported first, so that all machines have one or the other at any time.
+    fn run_change(
         &self,
         paths: &[PathBuf],
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
         let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
-        let mut deleted = Layout::new();
+        let (from, to) = match paths {
+            [from, to] if !from.is_symlink() && has_sqlite_header(from) && self.covers(to) => (from, to),
+            _ => return self.record(&catalog, layout, paths, operation),
+        };
+        Source::with(from, |source| {
+            let (databases, name) = (self.databases.under(claim), catalog.write(|| self.add(&catalog, to))?);
+            databases.fill(source, from, &name, &Stop::after(super::IMPORT))?;
+            let mut replace = || {
+                operation().and_then(|()| adopt::link(&databases.path(&name), to).map_err(io::Error::other))
+            };
+            self.record(&catalog, layout, paths, &mut replace)
+        })
+    }
+
+    /// Runs an operation, and records what it has done to the links at these paths.
+    fn record(
+        &self,
+        catalog: &Catalog,
+        layout: &mut Layout,
+        paths: &[PathBuf],
+        operation: &mut dyn FnMut() -> io::Result<()>,
+    ) -> anyhow::Result<io::Result<()>> {
+        let (mut deleted, mut has_run) = (Layout::new(), false);
         let recorded = catalog.write(|| {
             self.apply(layout, catalog.layout()?);
             if let Err(error) = operation() {
                 return Ok(Err(error));
             }
+            has_run = true;
             let is_affected =
                 |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
             (deleted, *layout) = std::mem::take(layout).into_iter().partition(|(path, _)| is_affected(path));
@@ -362,11 +443,20 @@ impl AppDirectory {
             deleted.retain(|_, name| !moved.values().any(|other| other == name));
             Ok(Ok(()))
         });
-        // If the change wasn't committed, the links go back.
+        // If the change isn't known to be committed, the links go back, and with them a directory's other files.
+        if let (Err(_), [from, to]) = (&recorded, paths)
+            && has_run
+            && from.symlink_metadata().is_err()
+        {
+            let _ = std::fs::rename(to, from);
+            layout.extend(self.links_at(from));
+            layout.retain(|path, _| self.root.join(path).is_symlink());
+        }
         self.apply(layout, catalog.layout()?);
         for (path, name) in deleted.iter().filter(|_| recorded.is_ok()) {
             note!(
-                "{} was deleted or replaced. Its content is kept until you run: quire db drop {name}",
+                "{} was deleted, replaced or moved out. Its content is kept as the database {name}; if you don't need it, run: \
+                 quire db drop {name}",
                 path.display()
             );
         }
@@ -400,17 +490,24 @@ impl ManagedDirectory for AppDirectory {
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> Result<io::Result<()>, String> {
-        let result = self.record(paths, claim, operation).map_err(|why| format!("{why:#}"))?;
-        // A file that has replaced a database is imported at once, or other machines would have neither.
-        for path in paths.iter().filter(|path| result.is_ok() && self.covers(path) && !path.is_symlink()) {
-            if has_sqlite_header(path)
-                && let Err(why) = self.replicate(path, claim)
-            {
-                note!("ATTENTION: {} is NOT REPLICATED until the app opens it: {why}", path.display());
-            }
-        }
-        Ok(result)
+        self.run_change(paths, claim, operation).map_err(|why| format!("{why:#}"))
     }
+
+    fn is_database(&self, path: &Path) -> bool {
+        self.databases.linked(path).is_some() || path.parent() == Some(self.databases.directory())
+    }
+}
+
+/// Creates the missing directories above a path, each with the owner and the mode of its own parent: the app may be
+/// another user.
+fn create_parents(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|parent| !parent.exists()) else { return Ok(()) };
+    create_parents(parent)?;
+    let like = parent.parent().unwrap_or(parent).metadata()?;
+    std::fs::create_dir_all(parent)?;
+    // Only root may; other users are the app's.
+    let _ = chown(parent, Some(like.uid()), Some(like.gid()));
+    std::fs::set_permissions(parent, like.permissions())
 }
 
 /// The name for a new database, unless that is taken: `data.users-ann` for `users/ann.db` in `data`.

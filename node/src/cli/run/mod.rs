@@ -3,7 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `keeper` | has a node run on the data directory |
-//! | `adopt` | has the path of an app's database lead to a replicated one, and undoes that |
+//! | `adopt`, `source` | has the path of an app's database lead to a replicated one, and undoes that |
 //! | `directory`, `catalog`, `ignore` | the same for all databases below a directory |
 //! | `paths`, `watch` | which paths lead to which database, and whether they still do |
 //! | `hooks` | has the app's runtime load the extension, or says that the app needs a supervisor |
@@ -41,6 +41,7 @@ pub(super) mod manager;
 pub(super) mod paths;
 mod signals;
 mod single;
+mod source;
 mod watch;
 
 use super::node::{PARENT, end_with_parent};

@@ -5,15 +5,20 @@ use anyhow::ensure;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::stock;
-use quire_tests::http::ok;
+use quire_tests::http::{ok, post};
 use quire_tests::{Owned, programs, retry};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// Nodes, each on a machine with an app's directory.
 struct Machines(TestCluster);
 
 impl Machines {
+    fn start(count: u64) -> Machines {
+        Machines(TestCluster::start(count, &["--checkpoint-idle-s", "5"]))
+    }
+
     fn data(&self, node: u64) -> PathBuf {
         let data = self.0.node(node).dir.with_extension("app").join("data");
         std::fs::create_dir_all(&data).unwrap();
@@ -66,7 +71,7 @@ fn create(path: &Path, value: u32) {
 /// Databases that an app created later were ignored, and their commits were gone after a failover.
 #[test]
 fn databases_that_the_app_creates_are_on_the_next_machine_after_a_failover() {
-    let mut machines = Machines(TestCluster::start(3, &[]));
+    let mut machines = Machines::start(3);
     create(&machines.data(1).join("old/first"), 1);
     std::fs::write(machines.data(1).join("notes.db"), "no database").unwrap();
     let script = "
@@ -96,7 +101,7 @@ os.write(os.open('lock.db', os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW), b'no databa
 
 #[test]
 fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
-    let machines = Machines(TestCluster::start(3, &[]));
+    let machines = Machines::start(3);
     machines.run(
         1,
         "mkdir sub; for db in a b c d sub/e; do sql $db.db \"CREATE TABLE t AS SELECT '$db' AS a\"; done",
@@ -129,13 +134,78 @@ fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
 
 #[test]
 fn machines_that_create_the_same_path_at_once_share_the_database() {
-    let machines = Machines(TestCluster::start(3, &[]));
+    let machines = Machines::start(3);
     let script = "for n in 1 2 3; do sql $n.db 'BEGIN IMMEDIATE; CREATE TABLE IF NOT EXISTS t(a); INSERT INTO t VALUES (1); COMMIT'; done";
     let machines = &machines;
     std::thread::scope(|scope| {
         (1..=3).for_each(|node| drop(scope.spawn(move || machines.run(node, script))))
     });
     machines.expect(1, "for n in 1 2 3; do sql $n.db 'SELECT count(*) FROM t'; done", "3 3 3");
+}
+
+/// The path was published before the import, which then overwrote what another machine had committed.
+#[test]
+fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
+    let machines = Machines::start(3);
+    machines.run(1, "sql a.db 'CREATE TABLE t(a)'");
+    let writes = "until [ -e ../stop ]; do sql a.db 'INSERT INTO t VALUES (1)' && echo ok; done";
+    let writer = machines.command(2, writes).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut writer = Owned(writer);
+    let mut lines = BufReader::new(writer.0.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    machines.run(1, "mkdir scratch; for n in 1 2 3 4 5; do sql scratch/new 'CREATE TABLE t(a)'; mv scratch/new a.db; done");
+    std::fs::write(machines.data(2).with_file_name("stop"), "").unwrap();
+    let acknowledged = 1 + lines.count() as u64;
+    let rows = |name: &str| {
+        let path = format!("/db/query?db=data.{name}&level=linearizable");
+        post(&machines.0.node(1).http, &path, r#"["SELECT count(*) FROM t"]"#).json()["results"][0]["values"]
+            [0][0]
+            .as_u64()
+    };
+    let stored: Option<u64> = ["a", "a.2", "a.3", "a.4", "a.5", "a.6"].into_iter().map(rows).sum();
+    assert_eq!(stored, Some(acknowledged));
+}
+
+/// Other machines got a link to an empty database.
+#[test]
+fn a_failed_import_publishes_no_path() {
+    let machines = Machines::start(1);
+    create(&machines.data(1).join("scratch/a.db"), 1);
+    machines.run(1, "cp scratch/a.db a.db; ! sql a.db 'SELECT a FROM t' 3<a.db");
+    let paths =
+        ok(&machines.0.node(1).http, "/db/query?db=data.dir", r#"["SELECT count(path) FROM databases"]"#);
+    assert!(paths.contains("[[0]]"), "{paths}");
+    machines.expect(1, "sql a.db 'SELECT a FROM t'", "1");
+}
+
+/// The connection that had created a database opened the WAL of the next one at that path, and destroyed its tables.
+#[test]
+fn a_connection_to_a_deleted_database_does_not_write_to_its_successor() {
+    let machines = Machines::start(1);
+    let script = "/usr/bin/python3 -I -c \"
+import os, sqlite3, subprocess
+old = sqlite3.connect('a.db', isolation_level=None)
+os.remove('a.db')
+subprocess.run(['sqlite3', 'a.db', 'CREATE TABLE t AS SELECT 1 AS a'], check=True)
+try:
+    old.execute('CREATE TABLE other(a)')
+except sqlite3.OperationalError:
+    print('refused')\"; sql a.db .tables";
+    assert_eq!(printed(&machines.command(1, script).output().unwrap()), "refused\nt");
+}
+
+/// `cp -r` copied the links, so two tenants shared one database.
+#[test]
+fn a_copy_of_a_link_is_refused_and_a_backup_is_replicated() {
+    let machines = Machines::start(1);
+    let script = "mkdir template; sql template/a.db 'CREATE TABLE t AS SELECT 1 AS a'
+        if cp -r template ann || ln template/a.db hard.db; then exit 1; fi
+        sql template/a.db '.backup ann/a.db'; sql ann/a.db 'UPDATE t SET a = 2'
+        sql template/a.db 'SELECT a FROM t'";
+    let output = machines.command(1, script).output().unwrap();
+    assert_eq!(printed(&output), "1");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("a second link to a replicated database"));
+    assert_eq!(machines.links(1), "ann/a.db template/a.db");
 }
 
 #[test]

@@ -1,0 +1,133 @@
+//! An app's own database file while it is imported, and what an import asks of SQLite.
+
+use super::look;
+use crate::core::files::beside;
+use anyhow::{Context as _, anyhow, bail};
+use quire_vfs::format::PageSize;
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::fs::Metadata;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// What is added to the name of the app's file after its import.
+pub(super) const KEPT: &str = ".before-quire";
+pub(super) const NO_DATABASE: &str =
+    "this is no SQLite database, or an encrypted one, which can't be replicated";
+/// How long to wait for another process that has the app's file locked.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn has_content(database: &Connection) -> rusqlite::Result<bool> {
+    database.pragma_query_value(None, "page_count", |row| Ok(row.get::<_, u32>(0)? > 1))
+}
+
+pub(super) fn journal(database: &Connection) -> rusqlite::Result<String> {
+    database.pragma_query_value(None, "journal_mode", |row| row.get(0))
+}
+
+/// Restores the file's journal mode, as apps may set WAL mode only once.
+pub(super) fn set_journal(file: &Path, journal: &str) -> rusqlite::Result<()> {
+    if journal != "wal" {
+        return Ok(());
+    }
+    Connection::open(file)?.pragma_update(None, "journal_mode", journal)
+}
+
+pub(super) fn page_size(database: &Connection) -> anyhow::Result<PageSize> {
+    let size = database.pragma_query_value(None, "page_size", |row| row.get(0))?;
+    PageSize::new(size).with_context(|| format!("{size} is no page size"))
+}
+
+/// Whether a database has the tables and rows of another one, in the same order: it is a copy.
+pub(super) fn are_same(one: &Connection, other: &Connection) -> bool {
+    let compare = || -> rusqlite::Result<bool> {
+        let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
+        let mut tables = one.prepare(tables)?;
+        let tables = tables.query_map([], |row| {
+            Ok(format!("SELECT * FROM \"{}\"", row.get::<_, String>(0)?.replace('"', "\"\"")))
+        })?;
+        let schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema".to_owned();
+        for query in std::iter::once(Ok(schema)).chain(tables) {
+            let query = query?;
+            let (mut one, mut other) = (one.prepare(&query)?, other.prepare(&query)?);
+            let columns = one.column_count();
+            let (mut one, mut other) = (one.query([])?, other.query([])?);
+            loop {
+                match (one.next()?, other.next()?) {
+                    (None, None) => break,
+                    (Some(one), Some(other)) if (0..columns).all(|i| one.get_ref(i) == other.get_ref(i)) => {}
+                    _ => return Ok(false),
+                }
+            }
+        }
+        Ok(true)
+    };
+    // Tables that can't be compared count as different, such as those that use the app's own functions.
+    compare().unwrap_or(false)
+}
+
+pub(super) fn check_unused(file: &Metadata, except: Option<&Metadata>) -> anyhow::Result<()> {
+    match &look::users(file, except)[..] {
+        [] => Ok(()),
+        [first, rest @ ..] => {
+            let others = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+            bail!("{first}{others} has it open; stop that first")
+        }
+    }
+}
+
+/// An app's file, locked against other writers.
+pub(super) struct Source {
+    pub reader: Connection,
+    pub page_size: PageSize,
+    pub file: Metadata,
+    /// Which kind of journal the file had.
+    pub journal: String,
+    /// After `reader`.
+    _lock: Connection,
+}
+
+impl Source {
+    /// Runs a function while a file is locked and has no WAL. If the file is then at its path, or kept beside it,
+    /// it gets its journal mode back.
+    pub(super) fn with<T>(
+        path: &Path,
+        run: impl FnOnce(&mut Source) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let mut source = Source::hold(path)?;
+        let result = run(&mut source);
+        let (file, journal) = (source.file.clone(), source.journal.clone());
+        drop(source);
+        let is_there =
+            |place: &PathBuf| place.symlink_metadata().is_ok_and(|found| look::is_same(&found, &file));
+        let now = [path.to_owned(), beside(path, KEPT)].into_iter().find(is_there);
+        let restored =
+            now.map_or(Ok(()), |now| set_journal(&now, &journal).with_context(|| now.display().to_string()));
+        result.and_then(|value| restored.map(|()| value))
+    }
+
+    pub(super) fn hold(path: &Path) -> anyhow::Result<Source> {
+        // SQLite has to be the only one in this process that opens the file: closing it would end all locks.
+        let file = path.metadata()?;
+        check_unused(&file, None)?;
+        let held = || -> rusqlite::Result<(Connection, Connection, String)> {
+            let lock = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            lock.busy_timeout(BUSY_TIMEOUT)?;
+            let journal = journal(&lock)?;
+            // Puts the WAL, if there is one, into the file, and fails while others have that open.
+            lock.pragma_update(None, "journal_mode", "DELETE")?;
+            lock.execute_batch("BEGIN IMMEDIATE")?;
+            Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
+        };
+        let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy) => anyhow!("another process uses it; stop that first"),
+            Some(ErrorCode::NotADatabase) => anyhow!(NO_DATABASE),
+            Some(ErrorCode::ReadOnly | ErrorCode::CannotOpen) => {
+                anyhow!("this user may not write it ({error}); run this as its owner")
+            }
+            _ => error.into(),
+        })?;
+        // Its WAL is in it by now.
+        let file = path.metadata()?;
+        Ok(Source { page_size: page_size(&reader)?, reader, file, journal, _lock: lock })
+    }
+}
