@@ -18,6 +18,7 @@
 //!  11 Past     u8 kind, 3 × 0, u32 wait in ms, string name, string moment
 //!  12 Page     u8 kind, 3 × 0, u32 number
 //!  13 Reserve  u8 kind, 3 × 0, u32 wait in ms
+//!  14 Report   u8 kind, 3 × 0, u32 size, JSON
 //! node → app
 //!   1 Welcome  u8 kind, 0, u16 version, u32 page size, u64 node id, u32 commit deadline in ms, u64 max
 //!              transaction in bytes, u64 WAL limit in bytes, u32 bytes of pages in one message
@@ -30,9 +31,10 @@
 //!   8 Claim    u8 kind, u8 (0 another has it, 1 yours, 2 lost), 6 × 0, u64 node or 0, or claim, string address or reason
 //!   9 Past     u8 kind, 3 × 0, u32 page size, u32 pages, u64 index, u64 time in ms since 1970
 //!  10 Page     u8 kind, 3 × 0, u32 size, the page
+//!  11 Summary  u8 kind, 3 × 0, u32 size, JSON
 //! ```
 //!
-//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim and Past.
+//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Past and Report.
 //!
 //! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused;
 //! Commit and Resolve by Outcome; Part by Taken, or by a refusing Outcome; Release by nothing; Read by
@@ -42,6 +44,10 @@
 //! one node of the cluster at a time. The node answers with Claim, and again whenever the claim's state
 //! changes. The claim ends with the connection. The app's own connections say Under after Welcome, which has
 //! no answer, and can write only as long as the claim lasts.
+//!
+//! On another connection, every `quire run` sends Reports of its app instead of Hello; the first one is empty. The node
+//! answers each with a Summary of itself, and keeps the last one until the connection ends. `node/src/core/apps.rs`
+//! defines the JSON of both.
 //!
 //! An app that reads before it writes may send Reserve before it reads. The node answers Granted or Refused; for a moment
 //! after Granted, nobody else gets to write. Acquire, Release and the end of that moment end the reservation. Only Acquire
@@ -72,8 +78,10 @@ pub const COMMIT_PREFIX: usize = 48;
 pub const PART_BYTES: u32 = 4 << 20;
 /// The longest message that is neither a Commit nor a Part, in bytes.
 pub const MAX_SMALL: usize = 4096;
-/// The longest message that a node sends, but for a page of a past state.
+/// The longest message that a node sends, but for a Summary or a page of a past state.
 pub const MAX_RESPONSE: usize = MAX_SMALL;
+/// The longest Summary, and the longest Report after the first one.
+pub const MAX_REPORT: usize = 32 << 10;
 /// The longest message with a page of a past state.
 pub const MAX_PAGE: usize = 8 + 65_536;
 
@@ -265,6 +273,8 @@ pub enum Request {
         /// How long the app is willing to queue.
         wait_ms: u32,
     },
+    /// The state of a `quire run`, as JSON.
+    Report(String),
 }
 
 /// The state of a [`Request::Claim`].
@@ -338,6 +348,8 @@ pub enum Response {
     Past(PastState),
     /// See the module's head.
     Page(Vec<u8>),
+    /// The state of the node for `quire run`, as JSON.
+    Summary(String),
 }
 
 /// A past state of a database.

@@ -153,6 +153,12 @@ fn golden_messages_of_claims() {
 }
 
 #[test]
+fn golden_messages_of_reports() {
+    let requests = [Request::Report(String::new()), Request::Report(r#"{"app":"shop"}"#.into())];
+    golden_dialogue("gate-3-reports", &requests, &[Response::Summary(r#"{"voters":3}"#.into())]);
+}
+
+#[test]
 fn golden_messages_of_the_past() {
     let (name, at) = ("app".to_owned(), "-10m".to_owned());
     let requests = [Request::Past { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];

@@ -51,6 +51,13 @@ impl<'a> Reader<'a> {
         String::from_utf8(bytes.to_vec()).map_err(|_| self.err("a string is not UTF-8".into()))
     }
 
+    /// The rest of a Report or Summary.
+    fn json(&mut self) -> Result<String, FormatError> {
+        self.zeros(3)?;
+        let size = self.u32()? as usize;
+        String::from_utf8(self.take(size)?.to_vec()).map_err(|_| self.err("JSON is not UTF-8".into()))
+    }
+
     fn zeros(&mut self, n: usize) -> Result<(), FormatError> {
         if self.take(n)?.iter().any(|&b| b != 0) {
             return Err(self.err("reserved bytes are not zero".into()));
@@ -81,6 +88,12 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     }
     out.extend_from_slice(&(end as u16).to_le_bytes());
     out.extend_from_slice(&text.as_bytes()[..end]);
+}
+
+fn put_json(out: &mut Vec<u8>, kind: u8, json: &str) {
+    out.extend_from_slice(&[kind, 0, 0, 0]);
+    out.extend_from_slice(&(json.len() as u32).to_le_bytes());
+    out.extend_from_slice(json.as_bytes());
 }
 
 fn put_target(out: &mut Vec<u8>, target: &WalTarget) {
@@ -152,6 +165,7 @@ impl Request {
                 out.extend_from_slice(&[12, 0, 0, 0]);
                 out.extend_from_slice(&page.0.to_le_bytes());
             }
+            Request::Report(json) => put_json(&mut out, 14, json),
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -240,6 +254,7 @@ impl Request {
                 r.zeros(3)?;
                 Request::Reserve { wait_ms: r.u32()? }
             }
+            14 => Request::Report(r.json()?),
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;
@@ -322,6 +337,7 @@ impl Response {
                 out.extend_from_slice(&(image.len() as u32).to_le_bytes());
                 out.extend_from_slice(image);
             }
+            Response::Summary(json) => put_json(&mut out, 11, json),
         }
         frame(out)
     }
@@ -414,6 +430,7 @@ impl Response {
                 let size = r.u32()? as usize;
                 Response::Page(r.take(size)?.to_vec())
             }
+            11 => Response::Summary(r.json()?),
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

@@ -41,6 +41,7 @@ fn request() -> impl Strategy<Value = Request> {
         }),
         any::<u32>().prop_map(|page| Request::Page { page: PageNo(page) }),
         any::<u32>().prop_map(|wait_ms| Request::Reserve { wait_ms }),
+        ".{0,80}".prop_map(Request::Report),
     ]
 }
 
@@ -83,6 +84,7 @@ fn response() -> impl Strategy<Value = Response> {
             Response::Past(PastState { page_size: PageSize::DEFAULT, pages, index, time })
         }),
         proptest::collection::vec(any::<u8>(), 1..600).prop_map(Response::Page),
+        ".{0,80}".prop_map(Response::Summary),
     ]
 }
 
