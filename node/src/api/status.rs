@@ -4,6 +4,7 @@ use super::common::{Api, ApiState};
 use super::refused::HttpResult;
 use super::{Params, RQLITE_VERSION, body};
 use crate::cluster::{self, PeerRequest, PeerResponse, read_index, report};
+use crate::core::apps::{self, AppStatus, NodeApps};
 use crate::core::clock;
 use crate::core::leadership::NO_QUORUM;
 use crate::db::head::UNVERIFIED;
@@ -240,7 +241,7 @@ fn raft(status: &RaftStatus) -> Value {
 }
 
 /// The members of the cluster, and whether this node reaches them; with `details`, the state of their
-/// databases.
+/// databases, and with `ver=2` also of the cluster's apps.
 pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let timeout = params.duration("timeout")?.unwrap_or(REACH);
@@ -259,7 +260,10 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     });
     let entries = futures_util::future::join_all(probes).await;
     let value = if params.get("ver") == Some("2") {
-        json!({ "nodes": entries })
+        match params.flag("details") {
+            true => json!({ "apps": app_statuses(&entries), "nodes": entries }),
+            false => json!({ "nodes": entries }),
+        }
     } else {
         let by_id = entries.into_iter().map(|mut entry| {
             let id = entry["id"].take().as_str().unwrap_or_default().to_owned();
@@ -269,6 +273,15 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
         Value::Object(by_id.collect::<Map<_, _>>())
     };
     Ok(body(&value, params.flag("pretty")))
+}
+
+/// The apps in the members' details. Those of earlier versions have none.
+fn app_statuses(members: &[Value]) -> Vec<AppStatus> {
+    let report = |member: &Value| {
+        let apps: NodeApps = serde_json::from_value(member["details"].get("apps")?.clone()).ok()?;
+        Some((member["id"].as_str()?.parse().ok()?, apps))
+    };
+    apps::statuses(&members.iter().filter_map(report).collect())
 }
 
 /// A member in `/nodes`.

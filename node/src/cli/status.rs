@@ -1,9 +1,13 @@
 //! `quire status`: a cluster's nodes and databases, as one of its nodes sees them.
 
+mod apps;
+
 use super::client::{Client, list, text};
 use crate::config::args::ClientArgs;
+use crate::core::apps::{AppState, AppStatus};
 use crate::core::clock;
 use crate::db::alive::LongWriter;
+use serde::Deserialize as _;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -14,18 +18,21 @@ const ARCHIVE_FAILS: u8 = 3;
 const BEHIND: u64 = 5000;
 
 /// Prints the status. Fails if a node is unreachable, there is no leader, a node can't serve a database, its disk is full or it was
-/// removed; with another code if only the archive fails.
+/// removed, or an app is down or crash-looping; with another code if only the archive fails.
 pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(args)?;
     let status = client.get("/status")?;
     let nodes = client.get("/nodes?nonvoters&ver=2&details")?;
+    // A node of an earlier version lists none.
+    let apps: Vec<AppStatus> = list(&nodes["apps"]).map(AppStatus::deserialize).collect::<Result<_, _>>()?;
     let (store, nodes) = (&status["store"], &nodes["nodes"]);
     let reached = list(nodes).all(|node| node["reachable"] == true)
         && list(nodes).any(|node| node["leader"] == true)
         && store["removed"].is_null()
         && store["membership_change"].is_null();
     let (own, faults) = (faults_of(store), elsewhere(nodes, text(&store["node_id"])));
-    let healthy = reached && own.is_empty() && faults.is_empty();
+    let apps_run = apps.iter().all(|app| app.state == AppState::Running);
+    let healthy = reached && own.is_empty() && faults.is_empty() && apps_run;
     let archive = archive_faults(store, nodes);
     let code = match (healthy, archive.is_empty()) {
         (false, _) => ExitCode::FAILURE,
@@ -35,6 +42,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     if args.json {
         let all = serde_json::json!({
             "status": status, "nodes": nodes, "healthy": healthy, "archive_healthy": archive.is_empty(),
+            "apps": apps,
         });
         println!("{all}");
         return Ok(code);
@@ -113,6 +121,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
             println!("{line}");
         }
     }
+    apps::lines(&apps).iter().for_each(|line| println!("{line}"));
     if let Some(line) =
         archive_state(leader.map_or(&store["archive"], |leader| &leader["details"]["archive"]))
     {

@@ -77,7 +77,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
     node.raft().stand_for_election(true);
     let config = node.config();
     let mut has_lent = parting::has_lent(&node);
-    let wants_vote = !config.non_voter && (has_lent || !config.join.is_empty());
+    let wants_vote = wants_vote(&node);
     let tick = config.election_timeout.min(Duration::from_secs(1));
     let mut heard = Instant::now();
     let mut next = Instant::now();
@@ -154,6 +154,12 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         }
         tokio::time::sleep(tick).await;
     }
+}
+
+/// Whether this node asks for a vote if it has none.
+pub(crate) fn wants_vote(node: &Node) -> bool {
+    let config = node.config();
+    !config.non_voter && (parting::has_lent(node) || !config.join.is_empty())
 }
 
 /// Announces this node to the leader. Until that is found, it asks every node that may lead.

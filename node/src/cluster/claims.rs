@@ -130,6 +130,7 @@ impl Claim {
     pub(crate) fn new(node: Arc<Node>, session: SessionId, app: String, address: String) -> Claim {
         let address = reachable(address, &node.peer.raft_addr);
         let state = watch::Sender::new(ClaimState::StandsBy { node: None, address: String::new() });
+        node.apps.update_claim(session, |report| report.app.clone_from(&app));
         Claim { node, session, app, address, state, number: None }
     }
 
@@ -168,6 +169,11 @@ impl Claim {
             let left = GIVE_UP.saturating_sub(renewed.elapsed());
             let patience = if self.number.is_some() { left.min(RENEWING) } else { ATTEMPT };
             let answer = attempt(&self.node, &request, patience, patience).await;
+            let holder = match answer {
+                PeerResponse::Claim { node_id, .. } => node_id,
+                _ => None,
+            };
+            self.node.apps.update_claim(self.session, |report| report.holder = holder);
             let pause = match answer {
                 PeerResponse::Claim { number: Some(number), .. } => {
                     renewed = asked;
@@ -184,6 +190,8 @@ impl Claim {
                             continue;
                         }
                         self.set(ClaimState::Holds(number));
+                        let since = Some(crate::core::clock::unix_millis());
+                        self.node.apps.update_claim(self.session, |report| report.since = since);
                     }
                     RENEWAL
                 }
@@ -238,6 +246,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
+        self.node.apps.remove(self.session);
         if let Some(number) = self.number {
             self.node.claims.lose(number);
         }

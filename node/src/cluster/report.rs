@@ -44,6 +44,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         "removed": node.leadership().removed(),
         "archive": node.archive().status(),
         "ignored_flags": node.settings().ignored(),
+        "apps": node.apps.report(),
         "database_count": total,
         "databases": databases,
         "arriving": arriving,

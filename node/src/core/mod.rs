@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs an app that runs on one at a time |
+//! | `apps` | where apps run, and whether they are healthy |
 //! | [`head`] | what the log says of a database, and what the next entry does to it |
 //! | [`heads`], [`head_table`] | the same for all databases, decided once; as manifests store it |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
@@ -13,6 +14,7 @@
 
 pub mod abridged;
 pub mod allocator;
+pub(crate) mod apps;
 pub(crate) mod blocking;
 pub mod boot;
 pub mod claim;

@@ -7,6 +7,7 @@
 //! | `parts` | large transactions in a session |
 //! | `past` | a database as it was |
 //! | [`reads`] | reads that are to find what is committed elsewhere |
+//! | `report` | what `quire run` reports of its app |
 //! | [`session`] | one connection, from Hello to its end |
 //! | `takeover` | what was done to a database file while no node ran becomes a transaction |
 //! | `wire` | the socket of one connection |
@@ -15,6 +16,7 @@ pub mod own;
 mod parts;
 mod past;
 pub mod reads;
+mod report;
 pub mod server;
 pub mod session;
 pub(crate) mod takeover;

@@ -53,13 +53,15 @@ pub enum SessionError {
     Order(&'static str),
     #[error("the app did not complete its message in time")]
     Slow,
+    #[error("report: {0}")]
+    Report(serde_json::Error),
 }
 
 /// Reads messages; buffered, so that waiting for one can be interrupted.
 pub(super) struct Inbox {
     stream: Box<dyn AsyncRead + Send + Sync + Unpin>,
     buffer: BytesMut,
-    max: usize,
+    pub(super) max: usize,
 }
 
 impl Inbox {
@@ -186,6 +188,11 @@ pub(crate) async fn run(
     let hello = match hello {
         Ok(Request::Hello(hello)) => hello,
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
+        Ok(Request::Report(json)) => {
+            let result = session.serve_reports(json).await;
+            session.node.apps.remove(id);
+            return result;
+        }
         Ok(Request::Past { wait_ms, name, at }) => {
             return session.past(&pasts, &name, &at, Duration::from_millis(wait_ms.into())).await;
         }
@@ -263,7 +270,11 @@ impl Session {
         self.send(&Response::Welcome(welcome)).await?;
         while let Some(message) = self.inbox.next().await? {
             let response = match Request::decode(&message)? {
-                Request::Hello(_) | Request::Claim { .. } | Request::Past { .. } | Request::Page { .. } => {
+                Request::Hello(_)
+                | Request::Claim { .. }
+                | Request::Report(_)
+                | Request::Past { .. }
+                | Request::Page { .. } => {
                     return Err(SessionError::Order("what only a new connection may ask for"));
                 }
                 Request::Under { claim } => {

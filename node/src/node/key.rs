@@ -3,8 +3,10 @@
 
 use crate::core::files::replace_file;
 use crate::core::lock::lock;
+use crate::core::text::hex;
 use crate::node::Node;
 use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret};
+use ring::hmac;
 use std::io::ErrorKind::NotFound;
 use std::path::Path;
 use tracing::info;
@@ -37,6 +39,16 @@ impl Node {
     /// The latest generation that it trusts.
     pub(crate) fn latest_key_generation(&self) -> u64 {
         lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
+    }
+
+    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, first that
+    /// of the one that signs. They reveal nothing of the secrets.
+    pub(crate) fn forwarding_keys(&self) -> Vec<String> {
+        let derive = |secret: &KeySecret| {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.bytes);
+            hex(hmac::sign(&key, b"quire run forwarding v1").as_ref())
+        };
+        lock(&self.parts.key).secrets().map(derive).collect()
     }
 
     /// Takes a phase of a rotation, durably. Blocks.

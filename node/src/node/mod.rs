@@ -1,6 +1,7 @@
 //! A running node: a handle to its parts. What starts and stops them is in [`crate::start`].
 
 pub mod access;
+pub(crate) mod apps;
 pub(crate) mod archived;
 pub(crate) mod calendar;
 pub(crate) mod claims;
@@ -25,6 +26,7 @@ use crate::core::text::hex;
 use crate::db::context::Context;
 use crate::db::registry::Registry;
 use crate::node::access::Access;
+use crate::node::apps::LocalApps;
 use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
@@ -76,6 +78,7 @@ pub struct Node {
     pub(crate) confirmations: Confirmations,
     /// The claims of apps that run on one node at a time.
     pub(crate) claims: Claims,
+    pub(crate) apps: LocalApps,
     archive: ArchiveState,
     /// Whether everything that the log had at the start was applied.
     pub(crate) ready: watch::Sender<bool>,
@@ -119,6 +122,7 @@ impl Node {
             parts,
             confirmations: Confirmations::default(),
             claims: Claims::default(),
+            apps: LocalApps::default(),
             archive,
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),

@@ -1,0 +1,41 @@
+//! The apps in `quire status`.
+
+use crate::core::apps::{AppState, AppStatus, OnNode, printable};
+use crate::core::clock;
+
+/// The table of apps, with their last exits and unreplicated paths. Empty if there are no apps.
+pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
+    if apps.is_empty() {
+        return Vec::new();
+    }
+    let time = |millis: u64| clock::rfc3339(millis / 1000);
+    let row = |name: &str, state: &str, node: &str, since: &str, standby: &str| {
+        format!("{name:<20} {state:<14} {node:<6} {since:<21} {standby}")
+    };
+    let mut lines = vec![String::new(), row("app", "state", "node", "since", "standby")];
+    for app in apps {
+        let state = match app.state {
+            AppState::Running => "running",
+            AppState::CrashLooping => "crash-looping",
+            AppState::Down => "down",
+        };
+        let since = app.since.map_or_else(|| "-".into(), time);
+        let standby = if app.standby.is_empty() { "-".into() } else { app.standby.join(", ") };
+        lines.push(row(&app.name, state, app.node.as_deref().unwrap_or("-"), &since, &standby));
+        for OnNode { node, item: exit } in &app.exits {
+            let (at, uptime) = (time(exit.time), exit.uptime_ms as f64 / 1000.0);
+            lines.push(format!("  exited on node {node} at {at}, after {uptime:.1} s: {}", exit.reason));
+        }
+        for OnNode { node, item: paths } in &app.unreplicated {
+            for (kind, list) in [("DATABASES", &paths.databases), ("files", &paths.files)] {
+                if !list.is_empty() {
+                    lines.push(format!("  unreplicated {kind} on node {node}: {}", list.join(", ")));
+                }
+            }
+            if paths.truncated {
+                lines.push(format!("  more unreplicated paths on node {node} are not listed"));
+            }
+        }
+    }
+    lines.iter().map(|line| printable(line)).collect()
+}
