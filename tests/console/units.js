@@ -283,6 +283,16 @@ async function conclusions() {
   assert.equal(sound.mood, 'good');
   assert.match(sound.text, /^Up to date, back to .*2026.*, 2.9 MiB, with 2 gaps$/);
   assert.equal(picture([member('1')], 10).archive, null);
+
+  const { describeApp } = await load('apps.js');
+  const exits = [{ node: '1', time: 0, uptime_ms: 1500, reason: 'exit status: 3' }];
+  const unreplicated = [{ node: '1', databases: ['/a.db'], files: [], truncated: false }];
+  const app = { name: 'shop', state: 'running', node: '2', since: 0, standby: ['1'], exits, unreplicated };
+  const { text, details } = describeApp(app);
+  assert.match(text, /^shop is running on node 2 since .*\. Standby: node 1\.$/);
+  assert.match(details[0], /^Exited on node 1 at .*, after 1.5 s: exit status: 3$/);
+  assert.equal(details[1], 'Unreplicated databases on node 1: /a.db');
+  assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }).text, 'shop is down.');
 }
 
 module.exports = { statements, answers, values, saving, completions, browsing, editing, indenting, conclusions };

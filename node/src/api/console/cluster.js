@@ -2,6 +2,7 @@
 // that one may have to do about it.
 
 import { breathe, reason } from './api.js';
+import { appElement } from './apps.js';
 import { chart } from './chart.js';
 import { button, fill, h, icon } from './dom.js';
 import { notify, openDialog } from './dialog.js';
@@ -35,6 +36,7 @@ export class ClusterView {
     this.app = app;
     this.summary = h('div', { class: 'summary', role: 'status' });
     this.nodes = h('div', { class: 'cards' });
+    this.apps = h('section', { hidden: true });
     this.work = h('section', { hidden: true });
     this.archive = h('section', { hidden: true });
     this.chart = h('section', {});
@@ -63,6 +65,7 @@ export class ClusterView {
       this.summary,
       this.verified,
       this.nodes,
+      this.apps,
       this.work,
       this.archive,
       this.chart,
@@ -109,6 +112,9 @@ export class ClusterView {
     const members = picture.members.map((member) => ({ ...member, time: 0, details: member.details?.ready }));
     if (this.isNew('nodes', [members, [...picture.behind]]))
       fill(this.nodes, ...picture.members.map((member) => this.card(member, picture)));
+    this.apps.hidden = picture.apps.length === 0;
+    if (this.isNew('apps', picture.apps))
+      fill(this.apps, h('h2', {}, 'Apps'), ...picture.apps.map((one) => appElement(one, statement)));
     this.work.hidden = picture.work.length === 0;
     fill(this.work, h('h2', {}, 'In progress'), h('ul', {}, ...picture.work.map((text) => h('li', {}, text))));
     this.archive.hidden = !archive;

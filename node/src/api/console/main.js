@@ -5,7 +5,7 @@
 // | asking the node | api.js, answer.js (results as they come), watch.js (again and again), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
 // | values | value.js, save.js (CSV, JSON) |
-// | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js; tree.js at the side |
+// | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js and apps.js; tree.js at the side |
 // | changing a table | typing.js (cells), edits.js (what isn't saved yet), definition.js (columns), csv.js, filters.js |
 // | the past | history.js (commits) with feed.js, past.js (a state that the whole page shows), undo.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
@@ -364,7 +364,8 @@ export class App {
     }
     const { nodes, copies, archive, leader, members } = picture;
     const isArchived = archive?.mood !== 'bad';
-    const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived ? 'bad' : copies.mood;
+    const failing = picture.apps.find((app) => app.state !== 'running');
+    const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived || failing ? 'bad' : copies.mood;
     const isRemoved = members.some(({ details }) => details?.removed);
     const short = leader ? `Node ${leader.id} leads` : isRemoved ? 'Removed from the cluster' : 'No leader';
     const isComplete = members.every(({ reachable }) => reachable);
@@ -374,7 +375,8 @@ export class App {
       bad: 'a copy is out of service',
     }[copies.mood];
     this.health.title = `${nodes.text} ${copies.text} ${archive?.why ?? ''}`.trim();
-    const state = copies.mood === 'good' && !isArchived ? 'the archive fails' : agree;
+    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'the archive fails';
+    const state = copies.mood === 'good' && fault ? fault : agree;
     fill(this.health, dot(mood), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 

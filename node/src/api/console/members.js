@@ -82,6 +82,7 @@ const BEHIND = 5000;
  * @property {Finding} copies whether all agree
  * @property {Finding} nodes whether all are there, and who leads
  * @property {Finding | null} archive how far the archive is, if there is one
+ * @property {import('./apps.js').AppStatus[]} apps
  * @property {string[]} work what the nodes do beside serving: transfers, repairs, scrubs
  */
 
@@ -89,9 +90,10 @@ const BEHIND = 5000;
  * Draws conclusions.
  * @param {Member[]} members
  * @param {number} before what was committed when they were last asked: a node that has that much isn't behind
+ * @param {import('./apps.js').AppStatus[]} apps
  * @returns {Picture}
  */
-export function picture(members, before) {
+export function picture(members, before, apps = []) {
   const leader = members.find((member) => member.leader) ?? null;
   const commit = Math.max(0, ...members.map((member) => member.details?.commit_index ?? 0));
   const behind = new Map(
@@ -109,6 +111,7 @@ export function picture(members, before) {
     copies: judgeCopies(members, databases, behind),
     nodes: judgeNodes(members, leader),
     archive: describeArchive(members),
+    apps,
     work: work(members),
   };
 }

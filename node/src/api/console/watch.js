@@ -67,7 +67,7 @@ export class Watch {
       const response = await fetch(path, { signal, headers: MARK });
       const answer = response.ok ? await response.json() : null;
       this.answered();
-      if (seesCluster && answer) this.draw(answer.nodes);
+      if (seesCluster && answer) this.draw(answer.nodes, answer.apps);
     } catch {
       this.misses += 1;
       this.silentSince ||= Date.now();
@@ -85,11 +85,14 @@ export class Watch {
     this.silentSince = 0;
   }
 
-  /** @param {import('./members.js').Member[]} members */
-  draw(members) {
+  /**
+   * @param {import('./members.js').Member[]} members
+   * @param {import('./apps.js').AppStatus[]} apps
+   */
+  draw(members, apps) {
     const before = this.picture;
     const now = performance.now();
-    this.picture = picture(members, before?.commit ?? 0);
+    this.picture = picture(members, before?.commit ?? 0, apps);
     const commits = this.picture.commit - (before?.commit ?? this.picture.commit);
     if (before && commits >= 0) this.points.push({ at: Date.now(), rate: commits / ((now - this.askedAt) / 1000) });
     if (this.points.length > MOST_POINTS) this.points.shift();
