@@ -23,6 +23,7 @@ mod hooks;
 mod left;
 mod manager;
 mod paths;
+mod report;
 mod supervisor;
 mod transparency;
 

@@ -1,16 +1,19 @@
 //! `quire run --single`: an app runs on one node at a time, and never writes on two, whatever happens to nodes and links.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::cluster::QUICK_ELECTIONS;
+use quire_node::cli::local::LocalNode;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::stock;
-use quire_tests::retry;
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::Sort;
+use quire_tests::{programs, retry};
+use serde_json::{Value, json};
 use std::path::Path;
+use std::process::Command;
 use std::time::Instant;
 
 fn count(database: &Path, sql: &str) -> u64 {
@@ -144,4 +147,40 @@ fn each_start_of_an_app_has_a_claim_of_its_own() {
     scene.test.wait("three starts", || claims().lines().count() == 3);
     let claims: Vec<u64> = claims().lines().map(|line| line.parse().unwrap()).collect();
     assert!(claims.is_sorted_by(|one, next| one < next), "{claims:?}");
+}
+
+/// The app `counter` in a node's `quire status`, once the cluster is healthy and the app runs on `runs_on`.
+fn healthy_app(node: &LocalNode, runs_on: u64) -> Value {
+    let app = retry(|| {
+        let output =
+            Command::new(&programs().quire).args(["status", "--json", "--http-addr", &node.http]).output()?;
+        let app = serde_json::from_slice::<Value>(&output.stdout)?["apps"][0].clone();
+        ensure!(output.status.success() && app["node"] == json!(runs_on.to_string()), "{app}");
+        Ok(app)
+    });
+    app.unwrap()
+}
+
+/// With `--restart` it was retried on the same machine for ever; without, the command ended.
+#[test]
+fn an_app_that_keeps_failing_moves_and_every_node_shows_it() {
+    for arguments in [&["--restart"][..], &[]] {
+        let test = TestCluster::start(3, &[]);
+        let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);
+        test.wait("a failure", || broken.said().contains("exit status: 3"));
+        let _sound = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
+        let app = healthy_app(test.node(3), 2);
+        assert_eq!((&app["name"], &app["standby"]), (&json!("counter"), &json!(["1"])), "{app}");
+        assert_eq!(
+            (&app["exits"][0]["node"], &app["exits"][0]["reason"]),
+            (&json!("1"), &json!("exit status: 3"))
+        );
+        assert!(app["since"].is_u64(), "{app}");
+
+        test.make_leader(test.followers()[0]);
+        for node in 1..=3 {
+            let exits = healthy_app(test.node(node), 2)["exits"].take();
+            assert!(exits.as_array().unwrap().iter().any(|exit| exit["node"] == "1"), "{exits}");
+        }
+    }
 }

@@ -13,6 +13,8 @@
 //! | `manager` | what a service manager wants of the app, and gives it |
 //! | `single`, `claim` | an app that runs on one node of the cluster at a time |
 //! | `forward` | an address that leads to it |
+//! | `channel`, `report`, `banner` | what this command and its node report to each other |
+//! | `unreplicated` | files that the app changes on this machine only |
 //! | `look` | what processes have open |
 
 /// Prints a line for the user. A closed terminal ends neither this command nor the node.
@@ -25,7 +27,9 @@ macro_rules! note {
 
 mod adopt;
 mod app;
+mod banner;
 mod catalog;
+mod channel;
 mod claim;
 mod course;
 mod diagnosis;
@@ -39,9 +43,11 @@ mod left;
 mod look;
 pub(super) mod manager;
 pub(super) mod paths;
+mod report;
 mod signals;
 mod single;
 mod source;
+mod unreplicated;
 mod watch;
 
 use super::node::{PARENT, end_with_parent};
@@ -154,13 +160,14 @@ async fn run_app(
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
     tokio::spawn(Watch::new(&args.db).run());
+    let summaries = app.start_reporting(args, config).await;
     if args.single.is_some() {
-        return single::run(args, config, app, keeper, signals).await;
+        return single::run(args, config, app, summaries, keeper, signals).await;
     }
     match app.run(keeper, signals, None, &mut Restarts::default()).await? {
         AppExit::Ended(code) => Ok(code),
         AppExit::Moved(why) => bail!(why),
-        AppExit::Failed => bail!("the app has failed"),
+        AppExit::Failed { .. } => bail!("the app has failed"),
     }
 }
 
@@ -218,5 +225,5 @@ fn app<'a>(
         launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());
     }
-    Ok(App { launcher, restarts: args.restart, patience: Duration::from_secs(args.stop_timeout) })
+    App::new(args, config, launcher)
 }

@@ -2,20 +2,22 @@
 //! stand by. When the node fails or the command ends, one of them starts the app.
 //!
 //! The leader decides which command runs it ([`crate::core::claim`]). A command that loses its claim ends its
-//! app, which can't write any more by then, and stands by again.
+//! app, which can't write any more by then, and stands by again. So does one whose app fails: at once, or with
+//! `--restart` when the app is crash-looping. It asks again after a backoff, in which another node can take over.
 
 use super::app::{App, AppExit, Restarts};
 use super::claim::ClaimRequest;
 use super::forward::{AppLocation, Forwarder};
 use super::keeper::Keeper;
 use super::manager;
+use super::report::Summaries;
 use super::signals::Signals;
 use crate::config::Config;
 use crate::config::args::RunArgs;
 use anyhow::Context as _;
 use quire_vfs::gate::proto::ClaimState;
 use quire_vfs::shim::vfs::SOCKET;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
@@ -24,15 +26,6 @@ use tokio::time::{sleep, timeout};
 
 /// Pause between two attempts to reach a node.
 const PAUSE: Duration = Duration::from_millis(200);
-
-/// The name of the app in the cluster: as given, or that of its database, or of its program.
-fn name(args: &RunArgs) -> String {
-    let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
-    let given = args.single.clone().filter(|name| !name.is_empty());
-    let database = || args.name.clone().or_else(|| stem(args.db.first().or(args.dir.as_ref())?));
-    let program = || Path::new(args.app.first()?).file_name().map(|name| name.to_string_lossy().into_owned());
-    given.or_else(database).or_else(program).unwrap_or_default()
-}
 
 /// This command's role in running the app.
 struct Single<'a> {
@@ -44,11 +37,12 @@ struct Single<'a> {
     args: &'a RunArgs,
 }
 
-/// Runs the app where and when it is its turn, until it ends by itself, and returns its exit status.
+/// Runs the app where and when it is its turn, until it exits cleanly or is asked to end, and returns its exit status.
 pub(super) async fn run(
     args: &RunArgs,
     config: &Config,
     app: &App<'_>,
+    _summaries: Summaries,
     keeper: &mut Keeper,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
@@ -59,7 +53,7 @@ pub(super) async fn run(
     };
     let address = forwarder.as_ref().map(Forwarder::address).transpose()?;
     let single = Single {
-        name: name(args),
+        name: app.name.clone(),
         socket: config.data_dir.join("db").join(SOCKET),
         address: address.map_or_else(String::new, |address| address.to_string()),
         place,
@@ -80,11 +74,12 @@ pub(super) async fn run(
 impl Single<'_> {
     async fn run(&self, app: &App<'_>, keeper: &mut Keeper, signals: &mut Signals) -> anyhow::Result<u8> {
         let mut restarts = Restarts::default();
+        let mut delay = Duration::ZERO;
         loop {
             let mut claim = tokio::select! {
                 signal = signals.end() => return Ok(128 + signal as u8),
                 why = keeper.keep() => return Err(why),
-                claim = self.stand_by() => claim?,
+                claim = self.stand_by(std::mem::take(&mut delay)) => claim?,
             };
             note!("{} runs here now", self.name);
             self.tell(self.args.on_active.as_deref()).await;
@@ -96,14 +91,15 @@ impl Single<'_> {
             drop(claim);
             match outcome? {
                 AppExit::Ended(code) => return Ok(code),
-                AppExit::Failed => {}
+                AppExit::Failed { backoff } => delay = backoff,
                 AppExit::Moved(why) => note!("{} has ended here: {why}", self.name),
             }
         }
     }
 
-    /// Waits until the app may run here.
-    async fn stand_by(&self) -> anyhow::Result<ClaimRequest> {
+    /// Waits until the app may run here, which it asks for after a delay.
+    async fn stand_by(&self, delay: Duration) -> anyhow::Result<ClaimRequest> {
+        sleep(delay).await;
         let mut said = None;
         loop {
             // The node may be restarting.

@@ -41,12 +41,15 @@ pub struct RunArgs {
     /// Restart the app and the node when they fail.
     #[arg(long)]
     pub restart: bool,
+    /// Print no summary at the start, and no unreplicated files other than databases. For cron jobs.
+    #[arg(long, short)]
+    pub quiet: bool,
     /// Kill the app if it still runs this many seconds after SIGTERM.
     #[arg(long, default_value_t = 10, value_name = "S")]
     pub stop_timeout: u64,
     /// Run the app on one node of the cluster at a time. Start this command on several nodes: the others
-    /// stand by. NAME identifies the app in the cluster [default: the database's name, or else the
-    /// program's].
+    /// stand by, and take over if it fails. NAME identifies the app in the cluster [default: the database's
+    /// name, or else the program's].
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(conflicts_with = "undo", help_heading = SINGLE)]
     pub single: Option<String>,

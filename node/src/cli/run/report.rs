@@ -1,0 +1,74 @@
+//! Keeps the node informed of the app, and this command of the node ([`crate::core::apps`]). The app never depends on
+//! it: the node may be restarting, or of a version that refuses reports.
+
+use super::banner::Banner;
+use super::channel::GateChannel;
+use crate::core::apps::{NodeSummary, RunReport};
+use quire_vfs::gate::proto::{Request, Response};
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// How often the summary is refreshed, or the connection retried, while the report doesn't change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the app's start waits for the first answer. A later one still prints the banner.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The node's last summary, if it has sent one.
+pub(super) type Summaries = watch::Receiver<Option<NodeSummary>>;
+
+struct Reporter {
+    socket: PathBuf,
+    report: watch::Receiver<RunReport>,
+    summary: watch::Sender<Option<NodeSummary>>,
+    banner: Banner,
+}
+
+/// Reports to the node at a socket until the report's sender is dropped.
+pub(super) async fn start(socket: PathBuf, report: watch::Receiver<RunReport>, banner: Banner) -> Summaries {
+    let (summary, mut summaries) = watch::channel(None);
+    tokio::spawn(Reporter { socket, report, summary, banner }.run());
+    let _ = timeout(START_TIMEOUT, summaries.changed()).await;
+    summaries
+}
+
+impl Reporter {
+    async fn run(mut self) {
+        loop {
+            if self.exchange().await.is_err() {
+                // Don't hold up the start for a node that is gone.
+                self.summary.send_modify(|_| {});
+            }
+            if !self.wait().await {
+                return;
+            }
+        }
+    }
+
+    /// Serves one connection.
+    async fn exchange(&mut self) -> anyhow::Result<()> {
+        // Empty, as a first message must be short.
+        let mut channel = GateChannel::open(&self.socket, &Request::Report(String::new())).await?;
+        let mut is_first = true;
+        loop {
+            let summary: Option<NodeSummary> = match channel.receive().await? {
+                Response::Summary(json) => Some(serde_json::from_str(&json)?),
+                _ => None,
+            };
+            self.banner.update(summary.as_ref()).iter().for_each(|line| note!("{line}"));
+            let is_refused = summary.is_none();
+            self.summary.send_replace(summary);
+            if is_refused || !std::mem::take(&mut is_first) && !self.wait().await {
+                return Ok(());
+            }
+            let json = serde_json::to_string(&*self.report.borrow_and_update())?;
+            channel.send(&Request::Report(json)).await?;
+        }
+    }
+
+    /// Waits until the next report is due. False if there will be none.
+    async fn wait(&mut self) -> bool {
+        !matches!(timeout(POLL_INTERVAL, self.report.changed()).await, Ok(Err(_)))
+    }
+}

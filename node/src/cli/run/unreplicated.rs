@@ -1,0 +1,376 @@
+//! Reports the databases and other files that change beside the app's replicated databases while it runs.
+//!
+//! It polls, so it works however the app writes. Candidates are the files below the directories of `--db` and `--dir`,
+//! and the databases that the app's processes have open for writing. One counts if its inode has changed since the app's
+//! start; which process changed it is unknown. A scan of a large tree is spread over many steps.
+
+use super::ignore::Ignored;
+use super::look::{children, family};
+use crate::config::args::RunArgs;
+use crate::core::apps::{RunReport, Unreplicated, printable};
+use crate::core::files::beside;
+use crate::core::lock::lock;
+use nix::libc;
+use quire_vfs::gate::MARKER;
+use std::collections::BTreeSet;
+use std::fs::{File, Metadata};
+use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use walkdir::WalkDir;
+
+/// Between two steps of a scan. The interval between two scans starts there, and grows up to `MAX_INTERVAL`.
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(15);
+/// Directory entries, and descriptors, that one step inspects: some 20 ms of work.
+const STEP_ENTRIES: usize = 5000;
+/// The same for the scan after the app's exit, which delays its restart.
+const FINAL_ENTRIES: usize = 20_000;
+/// Limit for that scan, if a file system hangs.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The top levels of all roots are scanned first, so that one large subtree can't use up the final scan.
+const SHALLOW_DEPTH: usize = 2;
+/// The most databases, and the most other paths, that are listed.
+const MAX_LISTED: usize = 10;
+/// Longer paths lose their beginning, so that a report fits into a gate message.
+const MAX_PATH_CHARS: usize = 200;
+/// Descriptors that are inspected per process. A server opens its databases before its many sockets.
+const MAX_DESCRIPTORS: usize = 1024;
+/// The most open files that are remembered, to check them after they were closed.
+const MAX_OPEN_FILES: usize = 256;
+/// Directories that hold code, not an app's data.
+const CODE_DIRECTORIES: [&str; 3] = [".git", "node_modules", "__pycache__"];
+
+/// Seconds and nanoseconds since 1970.
+type FileTime = (i64, i64);
+
+/// Scans in the background, prints what is new, and adds it to the command's report.
+pub(super) struct FileMonitor {
+    scanner: Arc<Mutex<Scanner>>,
+    is_quiet: bool,
+}
+
+impl FileMonitor {
+    pub(super) fn new(args: &RunArgs, data_dir: &Path) -> anyhow::Result<FileMonitor> {
+        let resolve = |file: &PathBuf| {
+            let file = std::path::absolute(file).ok()?;
+            Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
+        };
+        let replicated: Vec<PathBuf> = args.db.iter().filter_map(resolve).collect();
+        let parents = replicated.iter().filter_map(|file| Some(file.parent()?.to_owned()));
+        let outputs = [1, 2].iter().filter_map(|fd| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok());
+        let scanner = Scanner {
+            roots: parents.chain(args.dir.iter().filter_map(|dir| dir.canonicalize().ok())).collect(),
+            // `watch` reports a file that takes a link's place.
+            skipped: replicated.into_iter().chain(outputs).chain(data_dir.canonicalize()).collect(),
+            ignored: Ignored::new(&args.ignore)?,
+            cwd: std::env::current_dir().unwrap_or_else(|_| "/".into()),
+            ..Scanner::default()
+        };
+        Ok(FileMonitor { scanner: Arc::new(Mutex::new(scanner)), is_quiet: args.quiet })
+    }
+
+    /// Drives one run of the app, and scans meanwhile and afterwards.
+    pub(super) async fn observe<T>(
+        &self,
+        report: &watch::Sender<RunReport>,
+        run: impl Future<Output = T>,
+    ) -> T {
+        let since = file_clock();
+        let mut run = Box::pin(run);
+        let (mut interval, mut delay) = (STEP_INTERVAL, STEP_INTERVAL);
+        let outcome = loop {
+            let step = async {
+                sleep(delay).await;
+                self.step(report, move |scanner| scanner.step(since, STEP_ENTRIES)).await
+            };
+            tokio::select! {
+                outcome = &mut run => break outcome,
+                is_complete = step => {
+                    interval = if is_complete { MAX_INTERVAL.min(interval * 5 / 4) } else { interval };
+                    delay = if is_complete { interval } else { STEP_INTERVAL };
+                }
+            }
+        };
+        let last = self.step(report, move |scanner| {
+            scanner.pending = None;
+            scanner.step(since, FINAL_ENTRIES)
+        });
+        let _ = timeout(FINAL_TIMEOUT, last).await;
+        outcome
+    }
+
+    async fn step(
+        &self,
+        report: &watch::Sender<RunReport>,
+        step: impl FnOnce(&mut Scanner) -> bool + Send + 'static,
+    ) -> bool {
+        let scanner = self.scanner.clone();
+        let stepped = spawn_blocking(move || {
+            let mut scanner = lock(&scanner);
+            (step(&mut scanner), scanner.found.clone(), scanner.cwd.clone())
+        });
+        let Ok((is_complete, found, cwd)) = stepped.await else { return true };
+        report.send_if_modified(|report| {
+            let before = std::mem::replace(&mut report.unreplicated, found);
+            for line in messages(&before, &report.unreplicated, &cwd, self.is_quiet) {
+                note!("{line}");
+            }
+            before != report.unreplicated
+        });
+        is_complete
+    }
+}
+
+/// The lines for what was found since `before`.
+fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: bool) -> Vec<String> {
+    let prefix = printable(&cwd.join("").to_string_lossy());
+    let new = |all: &[String], known: usize| {
+        let relative = all.iter().skip(known).map(|path| path.strip_prefix(&prefix).unwrap_or(path));
+        Some(relative.collect::<Vec<_>>().join(", ")).filter(|list| !list.is_empty())
+    };
+    let databases = new(&now.databases, before.databases.len()).map(|list| {
+        format!(
+            "ATTENTION: unreplicated SQLite database: {list}. Its commits stay on this machine, and a failover loses \
+             them. Replicate it with --db FILE or --dir DIR, or silence this with --ignore PATTERN"
+        )
+    });
+    let files = new(&now.files, before.files.len())
+        .map(|list| format!("changed on this machine only: {list} (--ignore PATTERN silences this)"));
+    let more =
+        (now.truncated && !before.truncated).then(|| "more unreplicated paths are not listed".to_owned());
+    databases.into_iter().chain(files.into_iter().chain(more).filter(|_| !is_quiet)).collect()
+}
+
+/// The clock that stamps files. It lags the system's clock by up to a tick.
+fn file_clock() -> FileTime {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is to a `timespec` that outlives the call.
+    unsafe { libc::clock_gettime(libc::CLOCK_REALTIME_COARSE, &raw mut now) };
+    (now.tv_sec, now.tv_nsec)
+}
+
+#[derive(Default)]
+struct Scanner {
+    roots: BTreeSet<PathBuf>,
+    /// Files and directories that are never reported.
+    skipped: Vec<PathBuf>,
+    ignored: Ignored,
+    cwd: PathBuf,
+    /// The walks that remain of the current scan, the next one last.
+    pending: Option<Vec<(PathBuf, walkdir::IntoIter)>>,
+    open_files: BTreeSet<PathBuf>,
+    /// Only ever appended to.
+    found: Unreplicated,
+}
+
+impl Scanner {
+    /// Continues the scan, or begins one. Returns whether it is complete.
+    fn step(&mut self, since: FileTime, entries: usize) -> bool {
+        self.check_open_files(since);
+        let mut pending = self.pending.take().unwrap_or_else(|| {
+            let walk = |root: &PathBuf, depth| {
+                (
+                    root.clone(),
+                    WalkDir::new(root).min_depth(1).max_depth(depth).same_file_system(true).into_iter(),
+                )
+            };
+            let roots = self.roots.iter().filter(|root| !self.is_skipped(root, root) && !is_quires(root));
+            [usize::MAX, SHALLOW_DEPTH]
+                .iter()
+                .flat_map(|depth| roots.clone().map(|root| walk(root, *depth)))
+                .collect()
+        });
+        for _ in 0..entries {
+            let Some((root, walk)) = pending.last_mut() else { return true };
+            match walk.next() {
+                None => drop(pending.pop()),
+                Some(Ok(entry)) if entry.file_type().is_dir() => {
+                    let path = entry.path();
+                    // walkdir hasn't entered a mount point, and would skip the rest of its parent.
+                    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+                    let is_excluded = CODE_DIRECTORIES.iter().any(|name| entry.file_name() == *name)
+                        || self.roots.contains(path)
+                        || self.is_skipped(root, path)
+                        || is_quires(path);
+                    if is_excluded && device(path) == device(root) {
+                        walk.skip_current_dir();
+                    }
+                }
+                Some(Ok(entry)) if entry.file_type().is_file() => self.check(Some(root), entry.path(), since),
+                // Links, sockets, and what was removed or can't be read.
+                Some(_) => {}
+            }
+        }
+        self.pending = Some(pending);
+        false
+    }
+
+    fn check_open_files(&mut self, since: FileTime) {
+        let processes = family(&children(std::process::id()));
+        let tables = processes.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok());
+        let mut files = std::mem::take(&mut self.open_files);
+        for descriptor in tables.flat_map(|table| table.flatten().take(MAX_DESCRIPTORS)).take(STEP_ENTRIES) {
+            // The link's permissions are the descriptor's access mode.
+            if descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
+                && let Ok(path) = std::fs::read_link(descriptor.path())
+                && path.is_absolute()
+                && files.len() < MAX_OPEN_FILES
+                && !files.contains(&path)
+                && !self.is_skipped(&self.cwd, &path)
+                && !path.parent().is_some_and(is_quires)
+                && is_database(&path)
+            {
+                files.insert(path);
+            }
+        }
+        files.retain(|path| path.exists());
+        for path in &files {
+            self.check(None, path, since);
+            self.check(None, &beside(path, "-wal"), since);
+        }
+        self.open_files = files;
+    }
+
+    /// Lists a file if it has changed. Without a root, only a database counts.
+    fn check(&mut self, root: Option<&Path>, path: &Path, since: FileTime) {
+        // An empty file is a lock, or a database that can't be recognized yet.
+        let is_changed = |found: Metadata| found.len() > 0 && (found.ctime(), found.ctime_nsec()) >= since;
+        if !path.symlink_metadata().is_ok_and(is_changed) {
+            return;
+        }
+        let bytes = path.as_os_str().as_bytes();
+        let owner =
+            ["-wal", "-journal", "-shm"].iter().find_map(|suffix| bytes.strip_suffix(suffix.as_bytes()));
+        let owner = owner.map(|owner| Path::new(std::ffi::OsStr::from_bytes(owner)));
+        let file = owner.filter(|owner| owner.symlink_metadata().is_ok()).unwrap_or(path);
+        let own_root = self.roots.iter().rfind(|root| file.starts_with(root)).unwrap_or(&self.cwd);
+        // Readers change the wal-index, too.
+        if file != path && bytes.ends_with(b"-shm") || file.is_symlink() || self.is_skipped(own_root, file) {
+            return;
+        }
+        let (list, shown) = match root {
+            _ if is_database(file) => (&mut self.found.databases, shorten(file)),
+            Some(root) => (&mut self.found.files, shorten(&collapse(root, file))),
+            None => return,
+        };
+        if !list.contains(&shown) {
+            self.found.truncated |= list.len() >= MAX_LISTED;
+            list.extend((list.len() < MAX_LISTED).then_some(shown));
+        }
+    }
+
+    /// Patterns apply below the root, and below the working directory, relative to which paths are printed.
+    fn is_skipped(&self, root: &Path, path: &Path) -> bool {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.contains(".before-quire")
+            || name.contains(".quire-")
+            || self.skipped.iter().any(|skipped| path.starts_with(skipped))
+            || self.ignored.matches(root, path)
+            || path.starts_with(&self.cwd) && self.ignored.matches(&self.cwd, path)
+    }
+}
+
+/// Whether a directory is a node's, that of its databases, or an archive.
+fn is_quires(directory: &Path) -> bool {
+    [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
+        .iter()
+        .any(|marker| marker.exists())
+}
+
+fn is_database(path: &Path) -> bool {
+    // Closing a file drops this process's locks on it, so a link to a replicated database must not be followed.
+    let open = || File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
+    let mut header = [0; 16];
+    // Devices, pipes and files in /proc are not even opened.
+    path.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() >= 512)
+        && open().and_then(|mut file| file.read_exact(&mut header)).is_ok()
+        && header == *b"SQLite format 3\0"
+}
+
+/// The entry of the root that a file is, or is below; the latter ends in `/`.
+fn collapse(root: &Path, file: &Path) -> PathBuf {
+    let mut names = file.strip_prefix(root).unwrap_or(file).iter();
+    let top = root.join(names.next().unwrap_or_default());
+    if names.next().is_some() { top.join("") } else { top }
+}
+
+fn shorten(path: &Path) -> String {
+    let text = printable(&path.to_string_lossy());
+    match text.chars().count().saturating_sub(MAX_PATH_CHARS) {
+        0 => text,
+        excess => std::iter::once('…').chain(text.chars().skip(excess)).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tree(files: &[&str]) -> (tempfile::TempDir, Scanner) {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        for file in files {
+            let path = root.join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            let header: &[u8] = if file.contains(".db") { b"SQLite format 3\0" } else { b"text" };
+            std::fs::write(path, [header, &[0; 512]].concat()).unwrap();
+        }
+        (dir, Scanner { roots: [root.clone()].into(), cwd: root, ..Scanner::default() })
+    }
+
+    /// Paths below the root; other tests' processes may have databases open elsewhere.
+    fn relative(scanner: &Scanner, list: &[String]) -> Vec<String> {
+        let root = scanner.cwd.join("").display().to_string();
+        let mut list: Vec<_> =
+            list.iter().filter_map(|path| path.strip_prefix(&root)).map(str::to_owned).collect();
+        list.sort();
+        list
+    }
+
+    #[test]
+    fn changes_are_collapsed_and_quires_own_files_are_skipped() {
+        let (_dir, mut scanner) = tree(&[
+            "uploads/a/1.png",
+            "uploads/2.png",
+            "uploads/a/b/index.db",
+            "two\nlines",
+            "other.db",
+            "other.db-wal",
+            "app.db-shm",
+            "app.db.before-quire",
+            "app.db.quire-undo",
+            "data/db/.quire",
+            "data/raft/vote",
+            "archive/quire.json",
+            "__pycache__/app.pyc",
+            "cache/a.db",
+            "app.log",
+        ]);
+        std::os::unix::fs::symlink("other.db", scanner.cwd.join("app.db")).unwrap();
+        scanner.ignored = Ignored::new(&["cache".into(), "*.log".into()]).unwrap();
+        assert!(scanner.step((i64::MAX, 0), STEP_ENTRIES));
+        assert_eq!(scanner.found, Unreplicated::default());
+        assert!(scanner.step((0, 0), STEP_ENTRIES));
+        assert_eq!(relative(&scanner, &scanner.found.databases), ["other.db", "uploads/a/b/index.db"]);
+        assert_eq!(relative(&scanner, &scanner.found.files), ["two\\nlines", "uploads/"]);
+    }
+
+    #[test]
+    fn a_large_tree_takes_several_steps_and_the_list_is_bounded() {
+        let files: Vec<String> = (0..30).map(|n| format!("{n}/deep/er/file")).collect();
+        let (_dir, mut scanner) = tree(&files.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(!scanner.step((0, 0), 10));
+        while !scanner.step((0, 0), 10) {}
+        assert_eq!((scanner.found.files.len(), scanner.found.truncated), (MAX_LISTED, true));
+        let lines = |before, is_quiet| messages(before, &scanner.found, &scanner.cwd, is_quiet).len();
+        let none = Unreplicated::default();
+        assert_eq!((lines(&none, false), lines(&none, true), lines(&scanner.found, false)), (2, 0, 0));
+    }
+}
