@@ -17,7 +17,7 @@ pub use bench::{
 pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
 pub use data::{BackupArgs, ChangesArgs, Db, DiffArgs, ImportArgs, Inspect, RestoreArgs};
 pub use node::{NodeArgs, RecoverArgs};
-pub use run::{ExtensionArgs, InviteArgs, Libc, RunArgs};
+pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
 #[derive(Debug, Parser)]

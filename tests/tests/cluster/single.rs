@@ -5,13 +5,15 @@ use anyhow::{bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_node::cli::local::LocalNode;
-use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, own_address};
 use quire_tests::crash::{Scene, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::Sort;
 use quire_tests::{programs, retry};
 use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -183,4 +185,30 @@ fn an_app_that_keeps_failing_moves_and_every_node_shows_it() {
             assert!(exits.as_array().unwrap().iter().any(|exit| exit["node"] == "1"), "{exits}");
         }
     }
+}
+
+/// The app saw every client as 127.0.0.1. The standby's word counts by a key from its node.
+#[test]
+fn the_app_learns_the_address_of_a_standbys_client() {
+    let test = TestCluster::start(3, &[]);
+    let ip = own_address();
+    // The test is the app.
+    let app = TcpListener::bind((ip, 0)).unwrap();
+    let app_addr = app.local_addr().unwrap().to_string();
+    let listen = |node: u64| format!("{ip}:{}", 8000 + node);
+    let start = |node| {
+        let arguments =
+            ["--listen", &listen(node), "--app-addr", &app_addr, "--client-address", "proxy-protocol"];
+        Standby::start(test.node(node), &arguments, &["/bin/sh", "-c", "exec sleep 600"])
+    };
+    let _active = start(1);
+    healthy_app(test.node(1), 1);
+    let standby = start(2);
+    test.wait("a standby", || standby.said().contains("standing by") && standby.said().contains("console: "));
+    let mut client = TcpStream::connect(listen(2)).unwrap();
+    client.write_all(b"hello\n").unwrap();
+    let mut lines = BufReader::new(app.accept().unwrap().0).lines().map(Result::unwrap);
+    let from = client.local_addr().unwrap();
+    assert_eq!(lines.next().unwrap(), format!("PROXY TCP4 {} {ip} {} 8002", from.ip(), from.port()));
+    assert_eq!(lines.next().unwrap(), "hello");
 }

@@ -1,27 +1,31 @@
-//! An address on every node that leads to the app, wherever it runs: connections are passed on as they are. A command whose
-//! app runs passes them to the app; another one to that command, and says so by a few bytes first, so that no connection
-//! goes in circles while the app moves.
+//! An address on every node that leads to the app, wherever it runs. The command that runs the app connects clients to
+//! it, and tells it their addresses. A standby forwards connections to that command ([`hop`]), which never forwards
+//! them again, so that none goes in circles while the app moves.
 
+mod hop;
+mod http;
+
+use super::report::Summaries;
+use crate::config::args::ClientAddress;
 use anyhow::{Context as _, bail};
+use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
+use std::io::{self, Cursor};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 
-/// First bytes of another command's connection; they can't begin HTTP or TLS.
-const PREAMBLE: &[u8] = b"\0quire run 1\n";
 const MAX_CONNECTIONS: usize = 4096;
 /// Timeout of a client's first bytes.
-const FIRST_BYTES: Duration = Duration::from_secs(30);
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a connection waits while the app moves or starts.
-const MOVE: Duration = Duration::from_secs(15);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a connection to another node, and of sending a refusal.
-const CONNECT: Duration = Duration::from_secs(2);
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 const NOWHERE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
                          Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
 
@@ -35,37 +39,67 @@ pub(super) enum AppLocation {
 }
 
 /// Listens for connections to the app.
-#[derive(Debug)]
 pub(super) struct Forwarder {
     listener: TcpListener,
     target: Arc<Target>,
 }
 
-#[derive(Debug)]
 struct Target {
     app: String,
+    mode: ClientAddress,
     place: watch::Receiver<AppLocation>,
+    summaries: Summaries,
+    /// The address that the app sees its connections come from, for messages.
+    seen_as: &'static str,
+    passthrough_warning: Once,
+}
+
+/// Who has connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caller {
+    Client,
+    /// A standby with version 1 of the handshake.
+    OldStandby,
+    Standby,
 }
 
 impl Forwarder {
     pub(super) async fn bind(
         listen: SocketAddr,
-        app: String,
+        (app, mode): (String, ClientAddress),
         place: watch::Receiver<AppLocation>,
+        summaries: Summaries,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
         let ours = listener.local_addr()?;
-        let is_ours = |address: SocketAddr| {
+        let is_ours = |address: &SocketAddr| {
             address.port() == ours.port() && (ours.ip().is_unspecified() || address.ip() == ours.ip())
         };
-        if lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.any(is_ours) {
+        let found: Vec<_> = lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.collect();
+        if found.iter().any(is_ours) {
             bail!("--listen and --app-addr are the same address: have the app listen on another port");
         }
-        Ok(Forwarder { listener, target: Arc::new(Target { app, place }) })
+        let is_loopback = found.iter().any(|found| found.ip().is_loopback() || found.ip().is_unspecified());
+        let seen_as = if is_loopback { "loopback" } else { "this machine" };
+        let target = Target { app, mode, place, summaries, seen_as, passthrough_warning: Once::new() };
+        Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
-    pub(super) fn address(&self) -> std::io::Result<SocketAddr> {
+    pub(super) fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+
+    /// What the user has to know about the addresses that the app sees.
+    pub(super) fn warning(&self) -> Option<String> {
+        let remedy = match self.target.mode {
+            ClientAddress::ProxyProtocol => return None,
+            ClientAddress::None => "see --client-address",
+            ClientAddress::Auto | ClientAddress::Headers => "have it read X-Forwarded-For",
+        };
+        let seen_as = self.target.seen_as;
+        Some(format!(
+            "warning: the app sees every client as {seen_as}, which defeats rules by address; {remedy}"
+        ))
     }
 
     /// Passes connections on.
@@ -83,149 +117,160 @@ impl Forwarder {
                     });
                 }
                 // For example, too many files are open.
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_BACKOFF).await,
             }
         }
     }
 }
 
 impl Target {
-    async fn pass_on(&self, mut client: TcpStream) -> std::io::Result<()> {
-        let mut first = [0; 1];
-        let peeked = timeout(FIRST_BYTES, client.peek(&mut first)).await;
-        if !matches!(peeked, Ok(Ok(1))) {
-            return Ok(());
+    async fn pass_on(&self, mut client: TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let mut endpoints = Endpoints::of(&client)?;
+        let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
+        let Ok((mut next, place)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
+            // A standby that waits for its nonce answers its client itself.
+            return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
+        };
+        if caller == Caller::Standby {
+            let signed = timeout(FIRST_BYTES_TIMEOUT, hop::challenge(&mut client, &self.keys())).await??;
+            endpoints = signed.unwrap_or(endpoints);
         }
-        let is_passed_on = first[0] == PREAMBLE[0];
-        if is_passed_on {
-            let mut preamble = [0; PREAMBLE.len()];
-            timeout(CONNECT, client.read_exact(&mut preamble)).await??;
-            if preamble != PREAMBLE {
-                return Ok(());
+        let relay = async {
+            match place {
+                AppLocation::Here => self.deliver(client, endpoints, next).await,
+                _ => copy_bidirectional(&mut client, &mut next).await.map(drop),
             }
-        }
-        match self.connect(is_passed_on).await {
-            Some((mut app, place)) => tokio::select! {
-                copied = copy_bidirectional(&mut client, &mut app) => copied.map(drop),
-                // A machine without power closes no connection. So this side does, and the client can connect
-                // again.
-                () = self.moved(place) => Ok(()),
-            },
-            // A TLS client can only be disconnected.
-            None if first[0].is_ascii_uppercase() => refuse(client).await,
-            None => Ok(()),
+        };
+        tokio::select! {
+            relayed = relay => relayed,
+            // A machine without power closes no connection. So this side does, and the client can connect again.
+            () = self.moved(&place) => Ok(()),
         }
     }
 
+    /// Connects a client to the app on this machine.
+    async fn deliver(
+        &self,
+        mut client: TcpStream,
+        endpoints: Endpoints,
+        mut app: TcpStream,
+    ) -> io::Result<()> {
+        let (is_http, first) = match self.mode {
+            ClientAddress::None => (false, Vec::new()),
+            ClientAddress::ProxyProtocol => (false, endpoints.proxy_header().into_bytes()),
+            ClientAddress::Headers => (true, Vec::new()),
+            ClientAddress::Auto => timeout(FIRST_BYTES_TIMEOUT, http::sniff(&mut client)).await??,
+        };
+        if is_http {
+            let (read, write) = client.into_split();
+            let client = tokio::io::join(Cursor::new(first).chain(read), write);
+            return Box::pin(http::proxy(client, endpoints.source.ip(), app)).await;
+        }
+        if self.mode == ClientAddress::Auto {
+            self.passthrough_warning.call_once(|| {
+                note!(
+                    "warning: connections that aren't HTTP/1, such as TLS, pass through unchanged: the app sees their \
+                     clients as {}, and must not trust their headers. See --client-address",
+                    self.seen_as
+                );
+            });
+        }
+        app.write_all(&first).await?;
+        copy_bidirectional(&mut client, &mut app).await.map(drop)
+    }
+
+    fn keys(&self) -> Vec<String> {
+        self.summaries.borrow().as_ref().map(|summary| summary.forwarding_keys.clone()).unwrap_or_default()
+    }
+
     /// Returns once the app runs elsewhere.
-    async fn moved(&self, last: AppLocation) {
+    async fn moved(&self, last: &AppLocation) {
         let mut place = self.place.clone();
-        if place.wait_for(|now| *now != last && *now != AppLocation::Nowhere).await.is_err() {
+        if place.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Connects to the app as soon as that is possible. Returns the connection and the app's place.
-    async fn connect(&self, is_passed_on: bool) -> Option<(TcpStream, AppLocation)> {
-        let mut place = self.place.clone();
-        let deadline = Instant::now() + MOVE;
-        while Instant::now() < deadline {
-            let now = place.borrow_and_update().clone();
-            let attempt = match &now {
-                AppLocation::Here => Some(self.app.as_str()),
-                AppLocation::There(address) if !is_passed_on => Some(address.as_str()),
-                AppLocation::There(_) | AppLocation::Nowhere => None,
+    /// Connects to the app, or to the command that runs it, as soon as that is possible.
+    async fn connect(&self, caller: Caller, endpoints: Endpoints) -> (TcpStream, AppLocation) {
+        loop {
+            let place = self.place.borrow().clone();
+            let attempt = async {
+                let stream = match &place {
+                    AppLocation::Here => dial(&self.app).await,
+                    AppLocation::There(address) if caller == Caller::Client => {
+                        self.hop(address, endpoints).await
+                    }
+                    AppLocation::There(_) | AppLocation::Nowhere => std::future::pending().await,
+                };
+                if stream.is_err() {
+                    sleep(RETRY_BACKOFF).await;
+                }
+                stream
             };
-            if let Some(address) = attempt
-                && let Ok(Ok(mut stream)) = timeout(CONNECT, TcpStream::connect(address)).await
-                && (now == AppLocation::Here || stream.write_all(PREAMBLE).await.is_ok())
-            {
-                return Some((stream, now));
-            }
-            let pause = if attempt.is_some() { Instant::now() + PAUSE } else { deadline };
             tokio::select! {
-                () = sleep_until(pause) => {}
-                changed = place.changed() => changed.ok()?,
+                stream = attempt => if let Ok(stream) = stream {
+                    return (stream, place);
+                },
+                () = self.moved(&place) => {}
             }
         }
-        None
+    }
+
+    /// Connects to another command. Nothing of the client's is sent before that one has reached the app.
+    async fn hop(&self, address: &str, endpoints: Endpoints) -> io::Result<TcpStream> {
+        let mut stream = dial(address).await?;
+        stream.write_all(PREAMBLE_2).await?;
+        let mut nonce = Nonce::default();
+        if stream.read_exact(&mut nonce).await.is_ok() {
+            stream.write_all(&endpoints.sign(&nonce, &self.keys())).await?;
+        } else {
+            stream = dial(address).await?;
+            stream.write_all(PREAMBLE_1).await?;
+        }
+        Ok(stream)
     }
 }
 
-/// Answers an HTTP client with 503, as the app runs nowhere. What it has sent is read first, and what it
-/// still sends for a moment: a connection that is closed with unread bytes loses the answer.
-async fn refuse(mut client: TcpStream) -> std::io::Result<()> {
+async fn dial(address: &str) -> io::Result<TcpStream> {
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Waits for a connection's first byte, and consumes its preamble if it has one.
+async fn identify(stream: &mut TcpStream) -> io::Result<Caller> {
+    if peek(stream).await? != PREAMBLE_1[0] {
+        return Ok(Caller::Client);
+    }
+    let mut preamble = [0; PREAMBLE_1.len()];
+    stream.read_exact(&mut preamble).await?;
+    match &preamble {
+        PREAMBLE_1 => Ok(Caller::OldStandby),
+        PREAMBLE_2 => Ok(Caller::Standby),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+async fn peek(stream: &TcpStream) -> io::Result<u8> {
+    let mut first = [0];
+    match stream.peek(&mut first).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(first[0]),
+    }
+}
+
+/// Answers an HTTP client with 503, as the app runs nowhere; others can only be disconnected. What the client has sent
+/// is read, and what it still sends for a moment: a connection that is closed with unread bytes loses the answer.
+async fn refuse(mut client: TcpStream) -> io::Result<()> {
+    if !timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase() {
+        return Ok(());
+    }
     client.write_all(NOWHERE).await?;
     client.shutdown().await?;
-    let mut rest = [0; 4096];
-    let read = async {
-        while client.read(&mut rest).await? > 0 {}
-        Ok(())
-    };
-    timeout(CONNECT, read).await.unwrap_or(Ok(()))
+    timeout(CONNECT_TIMEOUT, tokio::io::copy(&mut client, &mut tokio::io::sink())).await?.map(drop)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// An app that says who it is, and what it was asked.
-    async fn app(name: &'static str) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        tokio::spawn(async move {
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut asked = [0; 4];
-                stream.read_exact(&mut asked).await.unwrap();
-                stream.write_all(&[name.as_bytes(), &asked].concat()).await.unwrap();
-            }
-        });
-        address
-    }
-
-    async fn forwarder(app: String) -> (String, watch::Sender<AppLocation>) {
-        let place = watch::Sender::new(AppLocation::Nowhere);
-        let forwarder =
-            Forwarder::bind("127.0.0.1:0".parse().unwrap(), app, place.subscribe()).await.unwrap();
-        let address = forwarder.address().unwrap().to_string();
-        tokio::spawn(forwarder.serve());
-        (address, place)
-    }
-
-    async fn ask(address: &str) -> String {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(b"GET ").await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
-    }
-
-    #[tokio::test]
-    async fn every_address_leads_to_the_app_while_it_moves() {
-        let (first, first_place) = forwarder(app("first ").await).await;
-        let (second, second_place) = forwarder(app("second ").await).await;
-        first_place.send_replace(AppLocation::Here);
-        second_place.send_replace(AppLocation::There(first.clone()));
-        assert_eq!((ask(&first).await, ask(&second).await), ("first GET ".into(), "first GET ".into()));
-
-        // Each takes the other for the one that runs it: a connection waits there until one does.
-        first_place.send_replace(AppLocation::There(second.clone()));
-        let asked = tokio::spawn({
-            let first = first.clone();
-            async move { ask(&first).await }
-        });
-        tokio::task::yield_now().await;
-        second_place.send_replace(AppLocation::Here);
-        assert_eq!(asked.await.unwrap(), "second GET ");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_client_of_an_app_that_runs_nowhere_is_told() {
-        let (address, _place) = forwarder("127.0.0.1:1".into()).await;
-        let answer = ask(&address).await;
-        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.ends_with("no node at present"), "{answer}");
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.ends_with(&format!("Content-Length: {}", body.len())));
-    }
-}
+mod tests;

@@ -42,15 +42,20 @@ pub(super) async fn run(
     args: &RunArgs,
     config: &Config,
     app: &App<'_>,
-    _summaries: Summaries,
+    summaries: Summaries,
     keeper: &mut Keeper,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
     let place = watch::Sender::new(AppLocation::Nowhere);
     let forwarder = match (args.listen, args.app_addr.clone()) {
-        (Some(listen), Some(app)) => Some(Forwarder::bind(listen, app, place.subscribe()).await?),
+        (Some(listen), Some(app)) => {
+            Some(Forwarder::bind(listen, (app, args.client_address), place.subscribe(), summaries).await?)
+        }
         _ => None,
     };
+    if let Some(warning) = forwarder.as_ref().and_then(Forwarder::warning).filter(|_| !args.quiet) {
+        note!("{warning}");
+    }
     let address = forwarder.as_ref().map(Forwarder::address).transpose()?;
     let single = Single {
         name: app.name.clone(),

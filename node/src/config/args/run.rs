@@ -66,6 +66,9 @@ pub struct RunArgs {
     /// Where the app itself listens for HTTP.
     #[arg(long, value_name = "HOST:PORT", requires = "listen", help_heading = SINGLE)]
     pub app_addr: Option<String>,
+    /// How the app learns the addresses of the clients of --listen.
+    #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
+    pub client_address: ClientAddress,
     /// The loadable extension [default: the one inside this program].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
@@ -74,6 +77,20 @@ pub struct RunArgs {
     pub app: Vec<OsString>,
     #[command(flatten, next_help_heading = "Flags of the node, as of quire node")]
     pub node: NodeArgs,
+}
+
+/// How `--listen` passes a client's address to the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum ClientAddress {
+    /// Headers for HTTP/1; TLS and other protocols pass through unchanged.
+    #[default]
+    Auto,
+    /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.
+    Headers,
+    /// Begin each connection with a header of the PROXY protocol, version 1.
+    ProxyProtocol,
+    /// Change nothing, as behind a proxy that sets the headers.
+    None,
 }
 
 /// Flags of `quire invite`.

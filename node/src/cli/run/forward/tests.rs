@@ -1,0 +1,229 @@
+use super::*;
+use crate::core::apps::NodeSummary;
+use tokio::net::TcpSocket;
+
+/// The clients' address, which differs from that of the commands.
+const CLIENT: &str = "127.0.0.9";
+const REQUEST: &str = "GET / HTTP/1.1\r\nConnection: close\r\nX-Forwarded-For: 127.0.0.1\r\n\r\n";
+
+async fn serve<F: Future<Output = ()> + Send + 'static>(
+    handle: impl Fn(TcpStream) -> F + Send + 'static,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            tokio::spawn(handle(stream));
+        }
+    });
+    address
+}
+
+/// An app that answers with its name and all that it was sent.
+async fn echo(name: &'static str) -> String {
+    serve(move |mut stream| async move {
+        let mut sent = Vec::new();
+        stream.read_to_end(&mut sent).await.unwrap();
+        let _ = stream.write_all(&[name.as_bytes(), &sent].concat()).await;
+    })
+    .await
+}
+
+async fn read_head(stream: &mut TcpStream) -> Option<String> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.ok()?);
+    }
+    String::from_utf8(head).ok()
+}
+
+/// An app that answers each request with its head, and echoes after an upgrade.
+async fn web() -> String {
+    serve(|mut stream| async move {
+        while let Some(head) = read_head(&mut stream).await {
+            if head.contains("websocket") {
+                let answer = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nhi ";
+                stream.write_all(answer).await.unwrap();
+                let (mut read, mut write) = stream.split();
+                tokio::io::copy(&mut read, &mut write).await.unwrap();
+                return;
+            }
+            let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len());
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        }
+    })
+    .await
+}
+
+async fn forwarder(
+    app: String,
+    mode: ClientAddress,
+    place: AppLocation,
+) -> (String, watch::Sender<AppLocation>) {
+    let place = watch::Sender::new(place);
+    let summary = NodeSummary { forwarding_keys: vec!["secret".into()], ..NodeSummary::default() };
+    let (listen, summaries) = ("127.0.0.1:0".parse().unwrap(), watch::channel(Some(summary)).1);
+    let forwarder = Forwarder::bind(listen, (app, mode), place.subscribe(), summaries).await.unwrap();
+    let address = forwarder.address().unwrap().to_string();
+    tokio::spawn(forwarder.serve());
+    (address, place)
+}
+
+/// The addresses of the command that runs an app, and of a standby.
+async fn pair(app: String, mode: ClientAddress) -> [String; 2] {
+    let (active, _) = forwarder(app.clone(), mode, AppLocation::Here).await;
+    let (standby, _) = forwarder(app, mode, AppLocation::There(active.clone())).await;
+    [active, standby]
+}
+
+async fn connect(address: &str) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(format!("{CLIENT}:0").parse().unwrap()).unwrap();
+    socket.connect(address.parse().unwrap()).await.unwrap()
+}
+
+async fn finish(mut stream: TcpStream, request: &str) -> String {
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.shutdown().await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
+async fn ask(address: &str, request: &str) -> String {
+    finish(connect(address).await, request).await
+}
+
+fn forwarded_for(answer: &str) -> Vec<&str> {
+    answer.lines().filter_map(|line| line.strip_prefix("X-Forwarded-For: ")).collect()
+}
+
+#[tokio::test]
+async fn every_address_leads_to_the_app_while_it_moves() {
+    let (first, first_place) = forwarder(echo("first ").await, ClientAddress::None, AppLocation::Here).await;
+    let there = AppLocation::There(first.clone());
+    let (second, second_place) = forwarder(echo("second ").await, ClientAddress::None, there).await;
+    assert_eq!([ask(&first, "GET ").await, ask(&second, "GET ").await], ["first GET "; 2]);
+
+    // Each takes the other for the one that runs it: a connection waits there until one does.
+    first_place.send_replace(AppLocation::There(second.clone()));
+    let asked = tokio::spawn(async move { ask(&first, "GET ").await });
+    tokio::task::yield_now().await;
+    second_place.send_replace(AppLocation::Here);
+    assert_eq!(asked.await.unwrap(), "second GET ");
+}
+
+/// It was closed when the app moved away from the command where it waited.
+#[tokio::test]
+async fn a_waiting_connection_follows_the_app() {
+    let failing = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let there = AppLocation::There(failing.local_addr().unwrap().to_string());
+    let (standby, place) = forwarder(echo("here ").await, ClientAddress::None, there).await;
+    let asked = tokio::spawn(async move { ask(&standby, "GET ").await });
+    let _waiting = failing.accept().await.unwrap();
+    place.send_replace(AppLocation::Here);
+    assert_eq!(asked.await.unwrap(), "here GET ");
+}
+
+#[tokio::test]
+async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
+    let app = echo("").await;
+    let (active, _) = forwarder(app.clone(), ClientAddress::Auto, AppLocation::Nowhere).await;
+    let (standby, _) = forwarder(app, ClientAddress::Auto, AppLocation::There(active.clone())).await;
+    let old_standby = "\0quire run 1\nGET ";
+    let answers = tokio::join!(ask(&active, "GET "), ask(&standby, "GET "), ask(&active, old_standby));
+    for answer in <[String; 3]>::from(answers) {
+        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.ends_with("no node at present"), "{answer}");
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        assert!(head.ends_with(&format!("Content-Length: {}", body.len())));
+    }
+}
+
+#[tokio::test]
+async fn every_request_names_its_client() {
+    for mode in [ClientAddress::Auto, ClientAddress::Headers] {
+        for address in pair(web().await, mode).await {
+            let answer = ask(&address, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
+            assert_eq!(forwarded_for(&answer), [CLIENT; 2], "{answer}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_is_disconnected_when_the_app_closes_its_connection() {
+    let app = serve(|mut stream| async move {
+        read_head(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
+    });
+    let [active, _] = pair(app.await, ClientAddress::Auto).await;
+    let mut stream = connect(&active).await;
+    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let mut answer = String::new();
+    timeout(Duration::from_secs(120), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    assert!(answer.ends_with("\r\n\r\nok"), "{answer}");
+}
+
+#[tokio::test]
+async fn a_client_can_not_pose_as_a_standby() {
+    let [active, _] = pair(web().await, ClientAddress::Auto).await;
+    assert_eq!(forwarded_for(&ask(&active, &format!("\0quire run 1\n{REQUEST}")).await), [CLIENT]);
+    let forged =
+        Endpoints { source: "127.0.0.1:1".parse().unwrap(), destination: "127.0.0.1:2".parse().unwrap() };
+    // Without the key, and with a signature of another connection.
+    for (keys, is_replay) in [(vec![], false), (vec!["guess".into()], false), (vec!["secret".into()], true)] {
+        let mut stream = connect(&active).await;
+        stream.write_all(PREAMBLE_2).await.unwrap();
+        let mut nonce = Nonce::default();
+        stream.read_exact(&mut nonce).await.unwrap();
+        nonce[0] ^= u8::from(is_replay);
+        stream.write_all(&forged.sign(&nonce, &keys)).await.unwrap();
+        assert_eq!(forwarded_for(&finish(stream, REQUEST).await), [CLIENT]);
+    }
+}
+
+#[tokio::test]
+async fn websockets_and_other_protocols_pass() {
+    for address in pair(web().await, ClientAddress::Auto).await {
+        let mut stream = connect(&address).await;
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+            .await
+            .unwrap();
+        assert!(read_head(&mut stream).await.unwrap().starts_with("HTTP/1.1 101 "));
+        assert_eq!(finish(stream, "frames").await, "hi frames");
+    }
+    for address in pair(echo("").await, ClientAddress::Auto).await {
+        for request in ["\x16\x03\x01hello", "PING\r\n"] {
+            assert_eq!(ask(&address, request).await, request);
+        }
+    }
+    let [strict, _] = pair(echo("").await, ClientAddress::Headers).await;
+    assert!(ask(&strict, "\x16\x03\x01hello").await.starts_with("HTTP/1.1 400 "));
+}
+
+#[tokio::test]
+async fn the_proxy_protocol_names_both_ends() {
+    for address in pair(echo("").await, ClientAddress::ProxyProtocol).await {
+        let stream = connect(&address).await;
+        let (from, to) = (stream.local_addr().unwrap().port(), stream.peer_addr().unwrap().port());
+        assert_eq!(
+            finish(stream, "\x16").await,
+            format!("PROXY TCP4 {CLIENT} 127.0.0.1 {from} {to}\r\n\x16")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_standby_reaches_a_command_of_an_earlier_version() {
+    let old = serve(|mut stream| async move {
+        let mut preamble = [0; 13];
+        stream.read_exact(&mut preamble).await.unwrap();
+        if preamble == *b"\0quire run 1\n" {
+            let (mut read, mut write) = stream.split();
+            tokio::io::copy(&mut read, &mut write).await.unwrap();
+        }
+    });
+    let (standby, _) = forwarder(echo("").await, ClientAddress::Auto, AppLocation::There(old.await)).await;
+    assert_eq!(ask(&standby, REQUEST).await, REQUEST);
+}
