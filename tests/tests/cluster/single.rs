@@ -171,6 +171,7 @@ fn an_app_that_keeps_failing_moves_and_every_node_shows_it() {
         let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);
         test.wait("a failure", || broken.said().contains("exit status: 3"));
         let _sound = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
+        test.wait("the move", || healthy_app(test.node(3), 2)["exits"][0].is_object());
         let app = healthy_app(test.node(3), 2);
         assert_eq!((&app["name"], &app["standby"]), (&json!("counter"), &json!(["1"])), "{app}");
         assert_eq!(

@@ -251,8 +251,10 @@ impl Scanner {
         let owner = owner.map(|owner| Path::new(std::ffi::OsStr::from_bytes(owner)));
         let file = owner.filter(|owner| owner.symlink_metadata().is_ok()).unwrap_or(path);
         let own_root = self.roots.iter().rfind(|root| file.starts_with(root)).unwrap_or(&self.cwd);
+        // A link leads to a replicated database, and a new database is empty until its first commit.
+        let has_content = file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
         // Readers change the wal-index, too.
-        if file != path && bytes.ends_with(b"-shm") || file.is_symlink() || self.is_skipped(own_root, file) {
+        if file != path && bytes.ends_with(b"-shm") || !has_content || self.is_skipped(own_root, file) {
             return;
         }
         let (list, shown) = match root {
@@ -344,6 +346,7 @@ mod tests {
             "other.db",
             "other.db-wal",
             "app.db-shm",
+            "new.db-journal",
             "app.db.before-quire",
             "app.db.quire-undo",
             "data/db/.quire",
@@ -354,6 +357,7 @@ mod tests {
             "app.log",
         ]);
         std::os::unix::fs::symlink("other.db", scanner.cwd.join("app.db")).unwrap();
+        std::fs::write(scanner.cwd.join("new.db"), "").unwrap();
         scanner.ignored = Ignored::new(&["cache".into(), "*.log".into()]).unwrap();
         assert!(scanner.step((i64::MAX, 0), STEP_ENTRIES));
         assert_eq!(scanner.found, Unreplicated::default());
