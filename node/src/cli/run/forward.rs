@@ -94,7 +94,8 @@ impl Forwarder {
         let remedy = match self.target.mode {
             ClientAddress::ProxyProtocol => return None,
             ClientAddress::None => "see --client-address",
-            ClientAddress::Auto | ClientAddress::Headers => "have it read X-Forwarded-For",
+            ClientAddress::Auto => "add --client-address headers, and have it read X-Forwarded-For",
+            ClientAddress::Headers => "have it read X-Forwarded-For",
         };
         let seen_as = self.target.seen_as;
         Some(format!(
@@ -165,7 +166,8 @@ impl Target {
         if is_http {
             let (read, write) = client.into_split();
             let client = tokio::io::join(Cursor::new(first).chain(read), write);
-            return Box::pin(http::proxy(client, endpoints.source.ip(), app)).await;
+            let source = (endpoints.source.ip(), self.mode == ClientAddress::Auto);
+            return Box::pin(http::proxy(client, source, app)).await;
         }
         if self.mode == ClientAddress::Auto {
             self.passthrough_warning.call_once(|| {

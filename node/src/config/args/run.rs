@@ -82,7 +82,7 @@ pub struct RunArgs {
 /// How `--listen` passes a client's address to the app.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ClientAddress {
-    /// Headers for HTTP/1; TLS and other protocols pass through unchanged.
+    /// Append it to X-Forwarded-For and Forwarded for HTTP/1; TLS and other protocols pass through unchanged.
     #[default]
     Auto,
     /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.

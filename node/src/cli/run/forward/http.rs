@@ -44,7 +44,7 @@ fn is_http(bytes: &[u8]) -> Option<bool> {
     let is_space = |byte: &u8| matches!(byte, 9..=13 | 0x1c..=0x20 | 0x85 | 0xa0);
     let bytes = &bytes[bytes.iter().position(|byte| !is_space(byte))?..];
     let method = bytes.split(is_space).next()?;
-    if !method.iter().all(u8::is_ascii_graphic) {
+    if !method.iter().all(u8::is_ascii_graphic) || method == b"CONNECT" {
         return Some(false);
     }
     let line = bytes[..bytes.iter().position(|byte| *byte == b'\n')?].to_ascii_uppercase();
@@ -59,10 +59,10 @@ struct Upstream {
     upgrade: Option<(OnUpgrade, OnUpgrade)>,
 }
 
-/// Serves a client until it or the app closes its connection.
+/// Serves a client until it or the app closes its connection. `trusts_client`: it may be a proxy, whose headers stay.
 pub(super) async fn proxy(
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    source: IpAddr,
+    (source, trusts_client): (IpAddr, bool),
     app: TcpStream,
 ) -> io::Result<()> {
     let mut builder = client::Builder::new();
@@ -75,7 +75,7 @@ pub(super) async fn proxy(
     // An error closes the client's connection, as the app has closed its own.
     let service = service_fn(move |request| {
         let upstream = shared.clone();
-        async move { upstream.lock().await.send(request, source).await }
+        async move { upstream.lock().await.send(request, source, trusts_client).await }
     });
     let mut builder = server::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).half_close(true);
@@ -103,12 +103,17 @@ impl Upstream {
         &mut self,
         mut request: Request<Incoming>,
         source: IpAddr,
+        trusts_client: bool,
     ) -> io::Result<Response<Incoming>> {
         // An app that answers 200 to every method would turn it into a tunnel for unchecked requests.
         if request.method() == Method::CONNECT {
             return Err(io::Error::other("CONNECT is not forwarded"));
         }
-        set_client(request.headers_mut(), source)?;
+        if !trusts_client {
+            remove_addresses(request.headers_mut());
+            request.headers_mut().insert(X_REAL_IP, header_value(source.to_string().into_bytes())?);
+        }
+        append_client(request.headers_mut(), source)?;
         let client = hyper::upgrade::on(&mut request);
         self.sender.ready().await.map_err(io::Error::other)?;
         let mut response = self.sender.send_request(request).await.map_err(io::Error::other)?;
@@ -119,8 +124,8 @@ impl Upstream {
     }
 }
 
-/// Replaces whatever the client claims about its address.
-fn set_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
+/// Removes whatever the client claims about its address.
+fn remove_addresses(headers: &mut HeaderMap) {
     // CGI and WSGI give `_` and `-` the same name.
     let is_address = |name: &str| {
         let name = name.trim().replace('_', "-");
@@ -140,11 +145,20 @@ fn set_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
             headers.remove(name);
         }
     }
-    let value = |text: String| HeaderValue::try_from(text).map_err(io::Error::other);
+}
+
+fn header_value(bytes: Vec<u8>) -> io::Result<HeaderValue> {
+    HeaderValue::try_from(bytes).map_err(io::Error::other)
+}
+
+/// Adds the client to the end of the lists of addresses.
+fn append_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
     let node = if source.is_ipv4() { source.to_string() } else { format!("\"[{source}]\"") };
-    headers.insert(FORWARDED, value(format!("for={node}"))?);
-    headers.insert(X_FORWARDED_FOR, value(source.to_string())?);
-    headers.insert(X_REAL_IP, value(source.to_string())?);
+    for (name, client) in [(FORWARDED, format!("for={node}")), (X_FORWARDED_FOR, source.to_string())] {
+        let list: Vec<_> =
+            headers.get_all(&name).iter().map(HeaderValue::as_bytes).chain([client.as_bytes()]).collect();
+        headers.insert(name, header_value(list.join(&b", "[..]))?);
+    }
     Ok(())
 }
 

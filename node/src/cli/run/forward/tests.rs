@@ -142,10 +142,12 @@ async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
 
 #[tokio::test]
 async fn every_request_names_its_client() {
-    for mode in [ClientAddress::Auto, ClientAddress::Headers] {
+    // By default, an app behind a proxy still gets what that proxy has sent.
+    let appended = format!("127.0.0.1, {CLIENT}");
+    for (mode, expected) in [(ClientAddress::Auto, appended.as_str()), (ClientAddress::Headers, CLIENT)] {
         for address in pair(web().await, mode).await {
             let answer = ask(&address, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
-            assert_eq!(forwarded_for(&answer), [CLIENT; 2], "{answer}");
+            assert_eq!(forwarded_for(&answer), [CLIENT, expected], "{answer}");
         }
     }
 }
@@ -166,7 +168,7 @@ async fn a_client_is_disconnected_when_the_app_closes_its_connection() {
 
 #[tokio::test]
 async fn a_client_can_not_pose_as_a_standby() {
-    let [active, _] = pair(web().await, ClientAddress::Auto).await;
+    let [active, _] = pair(web().await, ClientAddress::Headers).await;
     assert_eq!(forwarded_for(&ask(&active, &format!("\0quire run 1\n{REQUEST}")).await), [CLIENT]);
     let forged =
         Endpoints { source: "127.0.0.1:1".parse().unwrap(), destination: "127.0.0.1:2".parse().unwrap() };
