@@ -1,5 +1,6 @@
 //! Replaces, removes and names files.
 
+use nix::libc;
 use quire_vfs::format::database::MAGIC;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -30,11 +31,14 @@ pub fn remove_if_there(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether a path leads to a file that begins as a SQLite database does. This drops the process's locks on it.
+/// Whether a file, and not a link, begins as a SQLite database does. This drops the process's locks on it.
 pub fn has_sqlite_header(path: &Path) -> bool {
+    const SMALLEST_PAGE: u64 = 512;
+    let open = || File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
     let mut head = [0; MAGIC.len()];
-    path.is_file()
-        && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok()
+    // Devices, pipes and files in /proc aren't even opened.
+    path.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() >= SMALLEST_PAGE)
+        && open().and_then(|mut file| file.read_exact(&mut head)).is_ok()
         && head == *MAGIC
 }
 

@@ -24,7 +24,9 @@
 use super::super::invite::quoted;
 use super::look;
 use super::paths::{AppPath, IMPORTING, LinkTarget, follow, name_of};
-use super::source::{KEPT, Source, are_same, check_unused, has_content, journal, page_size, set_journal};
+use super::source::{
+    ImportSource, KEPT, are_same, check_unused, has_content, journal, page_size, set_journal,
+};
 use crate::backup::load::{self, LoadError};
 use crate::backup::stop::Stop;
 use crate::core::files::{beside, remove_if_there, sync_dir};
@@ -247,7 +249,7 @@ impl Databases {
             Ok(found) if found.is_dir() => bail!("this is a directory"),
             // A missing file counts as an empty database.
             Ok(found) if found.len() > 0 => {
-                Source::with(&file, |source| self.import(source, place, may_share, stop))?;
+                ImportSource::with(&file, |source| self.import(source, place, may_share, stop))?;
                 let kept = beside(&file, KEPT);
                 let kept = kept.display();
                 note!("{shown} leads to the database {name}, which has its content; the file is {kept} now");
@@ -308,7 +310,7 @@ impl Databases {
     /// Gives a database the content of a file, unless it has the same already. The file stays in its place.
     pub(super) fn fill(
         &self,
-        source: &mut Source,
+        source: &mut ImportSource,
         file: &Path,
         name: &str,
         stop: &Stop,
@@ -320,7 +322,7 @@ impl Databases {
     /// Puts a link in the place of a file whose content a database has.
     pub(super) fn replace(
         &self,
-        source: &Source,
+        source: &ImportSource,
         file: &Path,
         name: &str,
         keeps_original: bool,
@@ -337,7 +339,7 @@ impl Databases {
     /// Opens the database that a file is to be imported into. `None` if it has the file's content already.
     fn open_for(
         &self,
-        source: &mut Source,
+        source: &mut ImportSource,
         file: &Path,
         name: &str,
         stop: &Stop,
@@ -362,7 +364,7 @@ impl Databases {
     /// Makes the steps 1 to 5. If one before the fourth fails, all is as it was.
     fn import(
         &self,
-        source: &mut Source,
+        source: &mut ImportSource,
         place: LinkTarget<'_>,
         may_share: bool,
         stop: &Stop,
@@ -390,7 +392,13 @@ impl Databases {
         keep(file)
     }
 
-    fn copy(&self, source: &Source, found: &Connection, database: &Path, stop: &Stop) -> anyhow::Result<()> {
+    fn copy(
+        &self,
+        source: &ImportSource,
+        found: &Connection,
+        database: &Path,
+        stop: &Stop,
+    ) -> anyhow::Result<()> {
         let writer = || anyhow::Ok(sql::writer(database, Box::new(self.gate(database, false)?))?);
         let size = page_size(found)?;
         // An app on another machine may be writing to it.
@@ -541,7 +549,7 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
 
 /// An ordinary file that was created in a node's directory takes the place of the link that leads there.
 fn take_out(created: &Path, link: &Path) -> anyhow::Result<()> {
-    let journal = Source::hold(created)?.journal;
+    let journal = ImportSource::hold(created)?.journal;
     let new = beside(link, ".quire-link");
     let taken = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
     let taken = taken.and_then(|_| File::open(&new)?.sync_all()).and_then(|()| std::fs::rename(&new, link));

@@ -15,8 +15,8 @@
 use super::adopt::{self, Databases};
 use super::catalog::{self, Catalog, Layout};
 use super::ignore::Ignored;
-use super::paths::{AppPath, follow, plain};
-use super::source::{KEPT, NO_DATABASE, Source};
+use super::paths::{AppPath, follow, locate, plain};
+use super::source::{ImportSource, KEPT, NO_DATABASE};
 use crate::backup::stop::Stop;
 use crate::config::args::RunArgs;
 use crate::core::files::{beside, has_sqlite_header, remove_if_there};
@@ -74,11 +74,7 @@ impl AppDirectory {
             name.len() <= MAX_NAME_LEN,
             "give the directory a --name of at most {MAX_NAME_LEN} characters"
         );
-        let located = |file: &PathBuf| {
-            let file = std::path::absolute(file).ok()?;
-            Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
-        };
-        let excluded = args.db.iter().filter_map(located).chain([data_dir.clone()]).collect();
+        let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let directory = AppDirectory { root, name, ignored, excluded, databases, links: Mutex::default() };
         directory.record_use(args.name.is_some() || args.undo)?;
@@ -326,7 +322,7 @@ impl AppDirectory {
         keeps_original: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
-        Source::with(file, |source| {
+        ImportSource::with(file, |source| {
             let known = catalog.layout()?.remove(self.relative(file));
             let own = known.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
             databases.fill(source, file, &own, stop)?;
@@ -403,10 +399,10 @@ impl AppDirectory {
     ) -> anyhow::Result<io::Result<()>> {
         let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
         let (from, to) = match paths {
-            [from, to] if !from.is_symlink() && has_sqlite_header(from) && self.covers(to) => (from, to),
+            [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
             _ => return self.record(&catalog, layout, paths, operation),
         };
-        Source::with(from, |source| {
+        ImportSource::with(from, |source| {
             let (databases, name) = (self.databases.under(claim), catalog.write(|| self.add(&catalog, to))?);
             databases.fill(source, from, &name, &Stop::after(super::IMPORT))?;
             let mut replace = || {

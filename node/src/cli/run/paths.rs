@@ -63,6 +63,12 @@ pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
     bail!("too many links lead to each other")
 }
 
+/// A file's absolute path, without links but for the file itself.
+pub(super) fn locate(file: &Path) -> Option<PathBuf> {
+    let file = std::path::absolute(file).ok()?;
+    Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
+}
+
 /// The replicated database that a path leads to. To put another file there would cut its app off from the
 /// cluster.
 pub(in crate::cli) fn replicated(file: &Path) -> Option<String> {

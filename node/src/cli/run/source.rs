@@ -76,7 +76,7 @@ pub(super) fn check_unused(file: &Metadata, except: Option<&Metadata>) -> anyhow
 }
 
 /// An app's file, locked against other writers.
-pub(super) struct Source {
+pub(super) struct ImportSource {
     pub reader: Connection,
     pub page_size: PageSize,
     pub file: Metadata,
@@ -86,14 +86,14 @@ pub(super) struct Source {
     _lock: Connection,
 }
 
-impl Source {
+impl ImportSource {
     /// Runs a function while a file is locked and has no WAL. If the file is then at its path, or kept beside it,
     /// it gets its journal mode back.
     pub(super) fn with<T>(
         path: &Path,
-        run: impl FnOnce(&mut Source) -> anyhow::Result<T>,
+        run: impl FnOnce(&mut ImportSource) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let mut source = Source::hold(path)?;
+        let mut source = ImportSource::hold(path)?;
         let result = run(&mut source);
         let (file, journal) = (source.file.clone(), source.journal.clone());
         drop(source);
@@ -105,7 +105,7 @@ impl Source {
         result.and_then(|value| restored.map(|()| value))
     }
 
-    pub(super) fn hold(path: &Path) -> anyhow::Result<Source> {
+    pub(super) fn hold(path: &Path) -> anyhow::Result<ImportSource> {
         // SQLite has to be the only one in this process that opens the file: closing it would end all locks.
         let file = path.metadata()?;
         check_unused(&file, None)?;
@@ -128,6 +128,6 @@ impl Source {
         })?;
         // Its WAL is in it by now.
         let file = path.metadata()?;
-        Ok(Source { page_size: page_size(&reader)?, reader, file, journal, _lock: lock })
+        Ok(ImportSource { page_size: page_size(&reader)?, reader, file, journal, _lock: lock })
     }
 }

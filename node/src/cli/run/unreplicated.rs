@@ -4,19 +4,20 @@
 //! and the databases that the app's processes have open for writing. One counts if its inode has changed since the app's
 //! start; which process changed it is unknown. A scan of a large tree is spread over many steps.
 
+use super::adopt::is_own_file;
 use super::ignore::Ignored;
 use super::look::{children, family};
+use super::paths::locate;
 use crate::config::args::RunArgs;
 use crate::core::apps::{RunReport, Unreplicated, printable};
-use crate::core::files::beside;
+use crate::core::files::{beside, has_sqlite_header};
 use crate::core::lock::lock;
 use nix::libc;
 use quire_vfs::gate::MARKER;
 use std::collections::BTreeSet;
-use std::fs::{File, Metadata};
-use std::io::Read as _;
+use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -58,11 +59,7 @@ pub(super) struct FileMonitor {
 
 impl FileMonitor {
     pub(super) fn new(args: &RunArgs, data_dir: &Path) -> anyhow::Result<FileMonitor> {
-        let resolve = |file: &PathBuf| {
-            let file = std::path::absolute(file).ok()?;
-            Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
-        };
-        let replicated: Vec<PathBuf> = args.db.iter().filter_map(resolve).collect();
+        let replicated: Vec<PathBuf> = args.db.iter().filter_map(|file| locate(file)).collect();
         let parents = replicated.iter().filter_map(|file| Some(file.parent()?.to_owned()));
         let outputs = [1, 2].iter().filter_map(|fd| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok());
         let scanner = Scanner {
@@ -225,7 +222,7 @@ impl Scanner {
                 && !files.contains(&path)
                 && !self.is_skipped(&self.cwd, &path)
                 && !path.parent().is_some_and(is_quires)
-                && is_database(&path)
+                && has_sqlite_header(&path)
             {
                 files.insert(path);
             }
@@ -258,7 +255,7 @@ impl Scanner {
             return;
         }
         let (list, shown) = match root {
-            _ if is_database(file) => (&mut self.found.databases, shorten(file)),
+            _ if has_sqlite_header(file) => (&mut self.found.databases, shorten(file)),
             Some(root) => (&mut self.found.files, shorten(&collapse(root, file))),
             None => return,
         };
@@ -270,9 +267,7 @@ impl Scanner {
 
     /// Patterns apply below the root, and below the working directory, relative to which paths are printed.
     fn is_skipped(&self, root: &Path, path: &Path) -> bool {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.contains(".before-quire")
-            || name.contains(".quire-")
+        is_own_file(path)
             || self.skipped.iter().any(|skipped| path.starts_with(skipped))
             || self.ignored.matches(root, path)
             || path.starts_with(&self.cwd) && self.ignored.matches(&self.cwd, path)
@@ -284,16 +279,6 @@ fn is_quires(directory: &Path) -> bool {
     [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
         .iter()
         .any(|marker| marker.exists())
-}
-
-fn is_database(path: &Path) -> bool {
-    // Closing a file drops this process's locks on it, so a link to a replicated database must not be followed.
-    let open = || File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
-    let mut header = [0; 16];
-    // Devices, pipes and files in /proc are not even opened.
-    path.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() >= 512)
-        && open().and_then(|mut file| file.read_exact(&mut header)).is_ok()
-        && header == *b"SQLite format 3\0"
 }
 
 /// The entry of the root that a file is, or is below; the latter ends in `/`.
