@@ -1,9 +1,7 @@
 //! Replaces, removes and names files.
 
-use nix::libc;
-use quire_vfs::format::database::MAGIC;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -29,17 +27,6 @@ pub fn remove_if_there(path: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
-}
-
-/// Whether a file, and not a link, begins as a SQLite database does. This drops the process's locks on it.
-pub fn has_sqlite_header(path: &Path) -> bool {
-    const SMALLEST_PAGE: u64 = 512;
-    let open = || File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
-    let mut head = [0; MAGIC.len()];
-    // Devices, pipes and files in /proc aren't even opened.
-    path.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() >= SMALLEST_PAGE)
-        && open().and_then(|mut file| file.read_exact(&mut head)).is_ok()
-        && head == *MAGIC
 }
 
 /// A file's path with this suffix.

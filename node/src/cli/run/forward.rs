@@ -9,9 +9,9 @@ use super::report::Summaries;
 use crate::config::args::ClientAddress;
 use anyhow::{Context as _, bail};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
-use std::io::{self, Cursor};
+use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -51,7 +51,6 @@ struct Target {
     summaries: Summaries,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
-    passthrough_warning: Once,
 }
 
 /// Who has connected.
@@ -81,7 +80,7 @@ impl Forwarder {
         }
         let is_loopback = found.iter().any(|found| found.ip().is_loopback() || found.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let target = Target { app, mode, place, summaries, seen_as, passthrough_warning: Once::new() };
+        let target = Target { app, mode, place, summaries, seen_as };
         Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
@@ -93,8 +92,7 @@ impl Forwarder {
     pub(super) fn warning(&self) -> Option<String> {
         let remedy = match self.target.mode {
             ClientAddress::ProxyProtocol => return None,
-            ClientAddress::None => "see --client-address",
-            ClientAddress::Auto => "add --client-address headers, and have it read X-Forwarded-For",
+            ClientAddress::None => "add --client-address headers or proxy-protocol",
             ClientAddress::Headers => "have it read X-Forwarded-For",
         };
         let seen_as = self.target.seen_as;
@@ -157,28 +155,11 @@ impl Target {
         endpoints: Endpoints,
         mut app: TcpStream,
     ) -> io::Result<()> {
-        let (is_http, first) = match self.mode {
-            ClientAddress::None => (false, Vec::new()),
-            ClientAddress::ProxyProtocol => (false, endpoints.proxy_header().into_bytes()),
-            ClientAddress::Headers => (true, Vec::new()),
-            ClientAddress::Auto => timeout(FIRST_BYTES_TIMEOUT, http::sniff(&mut client)).await??,
-        };
-        if is_http {
-            let (read, write) = client.into_split();
-            let client = tokio::io::join(Cursor::new(first).chain(read), write);
-            let source = (endpoints.source.ip(), self.mode == ClientAddress::Auto);
-            return Box::pin(http::proxy(client, source, app)).await;
+        match self.mode {
+            ClientAddress::None => {}
+            ClientAddress::ProxyProtocol => app.write_all(endpoints.proxy_header().as_bytes()).await?,
+            ClientAddress::Headers => return Box::pin(http::proxy(client, endpoints.source.ip(), app)).await,
         }
-        if self.mode == ClientAddress::Auto {
-            self.passthrough_warning.call_once(|| {
-                note!(
-                    "warning: connections that aren't HTTP/1, such as TLS, pass through unchanged: the app sees their \
-                     clients as {}, and must not trust their headers. See --client-address",
-                    self.seen_as
-                );
-            });
-        }
-        app.write_all(&first).await?;
         copy_bidirectional(&mut client, &mut app).await.map(drop)
     }
 

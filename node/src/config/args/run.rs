@@ -82,15 +82,13 @@ pub struct RunArgs {
 /// How `--listen` passes a client's address to the app.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ClientAddress {
-    /// Append it to X-Forwarded-For and Forwarded for HTTP/1; TLS and other protocols pass through unchanged.
+    /// Pass the client's bytes on unchanged, as from a proxy that sets the headers.
     #[default]
-    Auto,
+    None,
     /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.
     Headers,
     /// Begin each connection with a header of the PROXY protocol, version 1.
     ProxyProtocol,
-    /// Change nothing, as behind a proxy that sets the headers.
-    None,
 }
 
 /// Flags of `quire invite`.

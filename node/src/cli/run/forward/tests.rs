@@ -91,6 +91,14 @@ async fn finish(mut stream: TcpStream, request: &str) -> String {
     answer
 }
 
+/// The same for HTTP, whose client keeps its side open until it has the answer.
+async fn request(mut stream: TcpStream, request: &str) -> String {
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
 async fn ask(address: &str, request: &str) -> String {
     finish(connect(address).await, request).await
 }
@@ -129,8 +137,8 @@ async fn a_waiting_connection_follows_the_app() {
 #[tokio::test]
 async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
     let app = echo("").await;
-    let (active, _) = forwarder(app.clone(), ClientAddress::Auto, AppLocation::Nowhere).await;
-    let (standby, _) = forwarder(app, ClientAddress::Auto, AppLocation::There(active.clone())).await;
+    let (active, _) = forwarder(app.clone(), ClientAddress::None, AppLocation::Nowhere).await;
+    let (standby, _) = forwarder(app, ClientAddress::None, AppLocation::There(active.clone())).await;
     let old_standby = "\0quire run 1\nGET ";
     let answers = tokio::join!(ask(&active, "GET "), ask(&standby, "GET "), ask(&active, old_standby));
     for answer in <[String; 3]>::from(answers) {
@@ -142,13 +150,23 @@ async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
 
 #[tokio::test]
 async fn every_request_names_its_client() {
-    // By default, an app behind a proxy still gets what that proxy has sent.
-    let appended = format!("127.0.0.1, {CLIENT}");
-    for (mode, expected) in [(ClientAddress::Auto, appended.as_str()), (ClientAddress::Headers, CLIENT)] {
-        for address in pair(web().await, mode).await {
-            let answer = ask(&address, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
-            assert_eq!(forwarded_for(&answer), [CLIENT, expected], "{answer}");
-        }
+    for address in pair(web().await, ClientAddress::Headers).await {
+        let answer = request(connect(&address).await, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
+        assert_eq!(forwarded_for(&answer), [CLIENT; 2], "{answer}");
+    }
+}
+
+/// Each abandoned long poll kept two descriptors, until no client could connect.
+#[tokio::test]
+async fn the_app_is_disconnected_when_a_waiting_client_leaves() {
+    let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for address in pair(app.local_addr().unwrap().to_string(), ClientAddress::Headers).await {
+        let mut client = connect(&address).await;
+        client.write_all(b"GET /poll HTTP/1.1\r\n\r\n").await.unwrap();
+        let (mut served, _) = app.accept().await.unwrap();
+        read_head(&mut served).await.unwrap();
+        drop(client);
+        timeout(Duration::from_secs(120), served.read_u8()).await.unwrap().unwrap_err();
     }
 }
 
@@ -158,7 +176,7 @@ async fn a_client_is_disconnected_when_the_app_closes_its_connection() {
         read_head(&mut stream).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
     });
-    let [active, _] = pair(app.await, ClientAddress::Auto).await;
+    let [active, _] = pair(app.await, ClientAddress::Headers).await;
     let mut stream = connect(&active).await;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let mut answer = String::new();
@@ -169,7 +187,10 @@ async fn a_client_is_disconnected_when_the_app_closes_its_connection() {
 #[tokio::test]
 async fn a_client_can_not_pose_as_a_standby() {
     let [active, _] = pair(web().await, ClientAddress::Headers).await;
-    assert_eq!(forwarded_for(&ask(&active, &format!("\0quire run 1\n{REQUEST}")).await), [CLIENT]);
+    assert_eq!(
+        forwarded_for(&request(connect(&active).await, &format!("\0quire run 1\n{REQUEST}")).await),
+        [CLIENT]
+    );
     let forged =
         Endpoints { source: "127.0.0.1:1".parse().unwrap(), destination: "127.0.0.1:2".parse().unwrap() };
     // Without the key, and with a signature of another connection.
@@ -180,13 +201,13 @@ async fn a_client_can_not_pose_as_a_standby() {
         stream.read_exact(&mut nonce).await.unwrap();
         nonce[0] ^= u8::from(is_replay);
         stream.write_all(&forged.sign(&nonce, &keys)).await.unwrap();
-        assert_eq!(forwarded_for(&finish(stream, REQUEST).await), [CLIENT]);
+        assert_eq!(forwarded_for(&request(stream, REQUEST).await), [CLIENT]);
     }
 }
 
 #[tokio::test]
 async fn websockets_and_other_protocols_pass() {
-    for address in pair(web().await, ClientAddress::Auto).await {
+    for address in pair(web().await, ClientAddress::Headers).await {
         let mut stream = connect(&address).await;
         stream
             .write_all(b"GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -195,13 +216,13 @@ async fn websockets_and_other_protocols_pass() {
         assert!(read_head(&mut stream).await.unwrap().starts_with("HTTP/1.1 101 "));
         assert_eq!(finish(stream, "frames").await, "hi frames");
     }
-    for address in pair(echo("").await, ClientAddress::Auto).await {
-        for request in ["\x16\x03\x01hello", "PING\r\n"] {
+    for address in pair(echo("").await, ClientAddress::None).await {
+        for request in ["\x16\x03\x01hello", "PING\r\n", REQUEST] {
             assert_eq!(ask(&address, request).await, request);
         }
     }
     let [strict, _] = pair(echo("").await, ClientAddress::Headers).await;
-    assert!(ask(&strict, "\x16\x03\x01hello").await.starts_with("HTTP/1.1 400 "));
+    assert!(request(connect(&strict).await, "\x16\x03\x01hello").await.starts_with("HTTP/1.1 400 "));
 }
 
 #[tokio::test]
@@ -226,6 +247,6 @@ async fn a_standby_reaches_a_command_of_an_earlier_version() {
             tokio::io::copy(&mut read, &mut write).await.unwrap();
         }
     });
-    let (standby, _) = forwarder(echo("").await, ClientAddress::Auto, AppLocation::There(old.await)).await;
+    let (standby, _) = forwarder(echo("").await, ClientAddress::None, AppLocation::There(old.await)).await;
     assert_eq!(ask(&standby, REQUEST).await, REQUEST);
 }
