@@ -211,8 +211,10 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
 /// Escapes control characters, so that a name can't add lines or send commands to a terminal.
 pub(crate) fn printable(text: &str) -> String {
     let escape = |c: char| match c {
-        '\\' | '\'' | '"' => c.to_string(),
-        _ => c.escape_debug().to_string(),
+        // The ranges change the direction of text, or break lines.
+        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => c.escape_unicode().to_string(),
+        _ if c.is_control() => c.escape_debug().to_string(),
+        _ => c.to_string(),
     };
     text.chars().map(escape).collect()
 }

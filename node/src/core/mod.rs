@@ -24,6 +24,7 @@ pub mod consensus;
 pub mod files;
 pub mod head;
 pub mod head_table;
+pub(crate) mod header;
 pub mod heads;
 pub mod leadership;
 pub mod lease;

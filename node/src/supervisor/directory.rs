@@ -17,7 +17,7 @@ use super::kernel::SyscallReply;
 use super::paths::{self, DirEntry, FileKind};
 use super::process::{self, read_mapped};
 use super::question::Question;
-use crate::core::files::has_sqlite_header;
+use crate::core::header::has_sqlite_header;
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::{AccessFlags, UnlinkatFlags, access, unlinkat};

@@ -42,10 +42,11 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
  */
 export function appElement(app, statement) {
   const { text, details } = describeApp(app);
+  const isSafe = app.state === 'running' && app.unreplicated.every(({ databases }) => databases.length === 0);
   return h(
     'div',
     {},
-    statement({ mood: app.state === 'running' ? 'good' : 'bad', text }),
-    details.length > 0 && h('ul', { class: 'faint' }, ...details.map((line) => h('li', {}, line))),
+    statement({ mood: isSafe ? 'good' : 'bad', text }),
+    details.length > 0 && h('ul', { class: 'faint details' }, ...details.map((line) => h('li', {}, line))),
   );
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// After so long a run, the app is restarted without a pause.
 const STEADY: Duration = Duration::from_secs(10);
 /// A command that hands its app over asks for it again after this long at the earliest: standbys ask twice a second.
-const MIN_HANDOVER_BACKOFF: Duration = Duration::from_secs(2);
+pub(super) const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct App<'a> {
     /// Its name in the cluster.
@@ -142,7 +142,7 @@ impl<'a> App<'a> {
             *backoff = (2 * last).clamp(FIRST_PAUSE, MAX_PAUSE);
             let is_looping = self.report.borrow().recent_failures(unix_millis()) >= CRASH_LOOP_FAILURES;
             if claim.is_some() && (is_looping || !self.restarts) {
-                *backoff = MIN_HANDOVER_BACKOFF.max(*backoff);
+                *backoff = HANDOVER_DELAY.max(*backoff);
                 note!(
                     "the app has failed ({status}); unless another node takes it over, it restarts in {backoff:?}"
                 );

@@ -65,7 +65,7 @@ fn durability(summary: &NodeSummary) -> String {
         0 => "no cluster yet".into(),
         1 => "1 node".into(),
         2 => "2 nodes (both needed)".into(),
-        voters => format!("{voters} nodes ({} may fail)", (voters - 1) / 2),
+        voters => format!("{voters} nodes ({} needed)", voters / 2 + 1),
     };
     let replicas = match summary.replicas {
         0 => String::new(),
@@ -99,7 +99,7 @@ mod tests {
         let expected = [
             "databases: app (app.db)",
             "console: https://a:4001/console/ (login required)",
-            "data: 3 nodes (1 may fail), 1 read replica, with an archive",
+            "data: 3 nodes (2 needed), 1 read replica, with an archive",
         ];
         assert_eq!(banner.update(Some(&summary)), expected);
         let warnings = [3, 2, 2, 3, 2].map(|count| banner.update(Some(&voters(count))).len());

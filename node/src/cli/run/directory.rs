@@ -19,7 +19,8 @@ use super::paths::{AppPath, follow, locate, plain};
 use super::source::{ImportSource, KEPT, NO_DATABASE};
 use crate::backup::stop::Stop;
 use crate::config::args::RunArgs;
-use crate::core::files::{beside, has_sqlite_header, remove_if_there};
+use crate::core::files::{beside, remove_if_there};
+use crate::core::header::has_sqlite_header;
 use crate::core::lock::lock;
 use crate::core::name;
 use crate::db::side_file::side_path;
@@ -128,6 +129,15 @@ impl AppDirectory {
                     let name = name.with_context(|| path.display().to_string())?;
                     links.layout.extend(name.map(|name| (self.relative(&path).to_owned(), name)));
                 }
+                // The node's directory has moved, or was lost.
+                Some(Err(_)) => {
+                    let target = std::fs::read_link(&path)?;
+                    let name = target.file_stem().unwrap_or_default().to_string_lossy();
+                    let is_database = target.ends_with(format!("db/{name}.db"));
+                    if is_database && !catalog.has(&name)? {
+                        self.check_foreign(&name).with_context(|| path.display().to_string())?;
+                    }
+                }
                 _ => {}
             }
         }
@@ -183,12 +193,17 @@ impl AppDirectory {
             let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
             return added.map(|()| Some(name)).context("the cluster has another database at this path");
         }
+        self.check_foreign(&name).map(|()| None)
+    }
+
+    /// Refuses a link to a database that the cluster doesn't have, if its name is one of this directory's.
+    fn check_foreign(&self, name: &str) -> anyhow::Result<()> {
         ensure!(
             !name.starts_with(&format!("{}.", self.name)),
             "the cluster has no database {name}: its data directory may have been lost. Restore it from the archive, or \
              join this node to its cluster. To begin with an empty database, remove this link"
         );
-        Ok(None)
+        Ok(())
     }
 
     /// Makes ordinary files of all databases.

@@ -5,7 +5,7 @@
 //! app, which can't write any more by then, and stands by again. So does one whose app fails: at once, or with
 //! `--restart` when the app is crash-looping. It asks again after a backoff, in which another node can take over.
 
-use super::app::{App, AppExit, Restarts};
+use super::app::{App, AppExit, HANDOVER_DELAY, Restarts};
 use super::claim::ClaimRequest;
 use super::forward::{AppLocation, Forwarder};
 use super::keeper::Keeper;
@@ -22,10 +22,12 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Pause between two attempts to reach a node.
 const PAUSE: Duration = Duration::from_millis(200);
+/// After so many of those have failed, the user is told.
+const QUIET_FAILURES: u64 = 25;
 
 /// This command's role in running the app.
 struct Single<'a> {
@@ -79,12 +81,12 @@ pub(super) async fn run(
 impl Single<'_> {
     async fn run(&self, app: &App<'_>, keeper: &mut Keeper, signals: &mut Signals) -> anyhow::Result<u8> {
         let mut restarts = Restarts::default();
-        let mut delay = Duration::ZERO;
+        let mut backoff = Duration::ZERO;
         loop {
             let mut claim = tokio::select! {
                 signal = signals.end() => return Ok(128 + signal as u8),
                 why = keeper.keep() => return Err(why),
-                claim = self.stand_by(std::mem::take(&mut delay)) => claim?,
+                claim = self.stand_by_after(std::mem::take(&mut backoff)) => claim?,
             };
             note!("{} runs here now", self.name);
             self.tell(self.args.on_active.as_deref()).await;
@@ -96,22 +98,39 @@ impl Single<'_> {
             drop(claim);
             match outcome? {
                 AppExit::Ended(code) => return Ok(code),
-                AppExit::Failed { backoff } => delay = backoff,
+                AppExit::Failed { backoff: next } => backoff = next,
                 AppExit::Moved(why) => note!("{} has ended here: {why}", self.name),
             }
         }
     }
 
-    /// Waits until the app may run here, which it asks for after a delay.
-    async fn stand_by(&self, delay: Duration) -> anyhow::Result<ClaimRequest> {
-        sleep(delay).await;
-        let mut said = None;
+    /// Waits until the app may run here, and a backoff has passed. It leaves the claim to others only for the
+    /// beginning of that: until it asks, it doesn't know where to forward connections.
+    async fn stand_by_after(&self, backoff: Duration) -> anyhow::Result<ClaimRequest> {
+        let restart = Instant::now() + backoff;
+        sleep(backoff.min(HANDOVER_DELAY)).await;
+        let claim = self.stand_by().await?;
+        sleep_until(restart).await;
+        Ok(claim)
+    }
+
+    /// Waits until the app may run here.
+    async fn stand_by(&self) -> anyhow::Result<ClaimRequest> {
+        let (mut said, mut failures) = (None, 0);
         loop {
             // The node may be restarting.
             let Ok(mut claim) = ClaimRequest::ask(&self.socket, &self.name, &self.address).await else {
+                failures += 1;
+                if failures == QUIET_FAILURES {
+                    note!(
+                        "this machine's node doesn't answer: {} can't move here until it is back",
+                        self.name
+                    );
+                }
                 sleep(PAUSE).await;
                 continue;
             };
+            failures = 0;
             loop {
                 match claim.next().await {
                     Ok(ClaimState::Holds(_)) => return Ok(claim),

@@ -2,6 +2,7 @@
 
 use super::look;
 use crate::core::files::beside;
+use crate::core::header::Locked;
 use anyhow::{Context as _, anyhow, bail};
 use quire_vfs::format::PageSize;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -84,6 +85,7 @@ pub(super) struct ImportSource {
     pub journal: String,
     /// After `reader`.
     _lock: Connection,
+    _registered: Locked,
 }
 
 impl ImportSource {
@@ -108,6 +110,7 @@ impl ImportSource {
     pub(super) fn hold(path: &Path) -> anyhow::Result<ImportSource> {
         // SQLite has to be the only one in this process that opens the file: closing it would end all locks.
         let file = path.metadata()?;
+        let registered = Locked::new(&file);
         check_unused(&file, None)?;
         let held = || -> rusqlite::Result<(Connection, Connection, String)> {
             let lock = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
@@ -128,6 +131,13 @@ impl ImportSource {
         })?;
         // Its WAL is in it by now.
         let file = path.metadata()?;
-        Ok(ImportSource { page_size: page_size(&reader)?, reader, file, journal, _lock: lock })
+        Ok(ImportSource {
+            page_size: page_size(&reader)?,
+            reader,
+            file,
+            journal,
+            _lock: lock,
+            _registered: registered,
+        })
     }
 }

@@ -10,7 +10,8 @@ use super::look::{children, family};
 use super::paths::locate;
 use crate::config::args::RunArgs;
 use crate::core::apps::{RunReport, Unreplicated, printable};
-use crate::core::files::{beside, has_sqlite_header};
+use crate::core::files::beside;
+use crate::core::header::has_sqlite_header;
 use crate::core::lock::lock;
 use nix::libc;
 use quire_vfs::gate::MARKER;
@@ -128,17 +129,18 @@ impl FileMonitor {
 /// The lines for what was found since `before`.
 fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: bool) -> Vec<String> {
     let prefix = printable(&cwd.join("").to_string_lossy());
-    let new = |all: &[String], known: usize| {
-        let relative = all.iter().skip(known).map(|path| path.strip_prefix(&prefix).unwrap_or(path));
+    let new = |all: &[String], known: &[String]| {
+        let new = all.iter().filter(|path| !known.contains(path));
+        let relative = new.map(|path| path.strip_prefix(&prefix).unwrap_or(path));
         Some(relative.collect::<Vec<_>>().join(", ")).filter(|list| !list.is_empty())
     };
-    let databases = new(&now.databases, before.databases.len()).map(|list| {
+    let databases = new(&now.databases, &before.databases).map(|list| {
         format!(
             "ATTENTION: unreplicated SQLite database: {list}. Its commits stay on this machine, and a failover loses \
              them. Replicate it with --db FILE or --dir DIR, or silence this with --ignore PATTERN"
         )
     });
-    let files = new(&now.files, before.files.len())
+    let files = new(&now.files, &before.files)
         .map(|list| format!("changed on this machine only: {list} (--ignore PATTERN silences this)"));
     let more =
         (now.truncated && !before.truncated).then(|| "more unreplicated paths are not listed".to_owned());
@@ -163,13 +165,14 @@ struct Scanner {
     /// The walks that remain of the current scan, the next one last.
     pending: Option<Vec<(PathBuf, walkdir::IntoIter)>>,
     open_files: BTreeSet<PathBuf>,
-    /// Only ever appended to.
     found: Unreplicated,
 }
 
 impl Scanner {
     /// Continues the scan, or begins one. Returns whether it is complete.
     fn step(&mut self, since: FileTime, entries: usize) -> bool {
+        // `--dir` imports a database when the app opens it.
+        self.found.databases.retain(|path| !Path::new(path).is_symlink());
         self.check_open_files(since);
         let mut pending = self.pending.take().unwrap_or_else(|| {
             let walk = |root: &PathBuf, depth| {
@@ -349,6 +352,15 @@ mod tests {
         assert!(scanner.step((0, 0), STEP_ENTRIES));
         assert_eq!(relative(&scanner, &scanner.found.databases), ["other.db", "uploads/a/b/index.db"]);
         assert_eq!(relative(&scanner, &scanner.found.files), ["two\\nlines", "uploads/"]);
+
+        std::fs::remove_file(scanner.cwd.join("other.db")).unwrap();
+        std::os::unix::fs::symlink("data/db/other.db", scanner.cwd.join("other.db")).unwrap();
+        assert!(scanner.step((0, 0), STEP_ENTRIES));
+        assert_eq!(
+            relative(&scanner, &scanner.found.databases),
+            ["uploads/a/b/index.db"],
+            "it is a link now"
+        );
     }
 
     #[test]
