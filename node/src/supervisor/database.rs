@@ -53,7 +53,7 @@ const MAPPED: i64 = 8;
 /// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
 const TURN_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// After a writer has waited for the node in vain, those of its process are refused at once for this long, or until
+/// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
 /// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to become shorter. SQLite gives up looking for a place to begin after 9 s.
