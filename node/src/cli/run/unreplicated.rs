@@ -69,6 +69,7 @@ impl FileMonitor {
             skipped: replicated.into_iter().chain(outputs).chain(data_dir.canonicalize()).collect(),
             ignored: Ignored::new(&args.ignore)?,
             cwd: std::env::current_dir().unwrap_or_else(|_| "/".into()),
+            parent: Some(std::process::id()),
             ..Scanner::default()
         };
         Ok(FileMonitor { scanner: Arc::new(Mutex::new(scanner)), is_quiet: args.quiet })
@@ -162,6 +163,8 @@ struct Scanner {
     skipped: Vec<PathBuf>,
     ignored: Ignored,
     cwd: PathBuf,
+    /// The process whose descendants are the app.
+    parent: Option<u32>,
     /// The walks that remain of the current scan, the next one last.
     pending: Option<Vec<(PathBuf, walkdir::IntoIter)>>,
     open_files: BTreeSet<PathBuf>,
@@ -213,7 +216,7 @@ impl Scanner {
     }
 
     fn check_open_files(&mut self, since: FileTime) {
-        let processes = family(&children(std::process::id()));
+        let processes = family(&self.parent.map(children).unwrap_or_default());
         let tables = processes.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok());
         let mut files = std::mem::take(&mut self.open_files);
         for descriptor in tables.flat_map(|table| table.flatten().take(MAX_DESCRIPTORS)).take(STEP_ENTRIES) {
@@ -315,7 +318,7 @@ mod tests {
         (dir, Scanner { roots: [root.clone()].into(), cwd: root, ..Scanner::default() })
     }
 
-    /// Paths below the root; other tests' processes may have databases open elsewhere.
+    /// Paths relative to the root.
     fn relative(scanner: &Scanner, list: &[String]) -> Vec<String> {
         let root = scanner.cwd.join("").display().to_string();
         let mut list: Vec<_> =
