@@ -43,11 +43,8 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     let found: Vec<&Object> = objects.iter().filter(is_table).collect();
     let sql = |object: &Object| object.sql.clone().unwrap_or_default();
     let parsed = load(found.iter().map(|object| (object.name.as_str(), sql(object), object.is_index)))?;
-    // Rows of a table without rowids can only be read with all collations of its key.
-    let plain = found.iter().map(|object| (object.name.as_str(), with_rowid(&sql(object)), false));
-    let plain = load(plain)?;
     let understand = |object: &&Object| {
-        let table = table(&parsed, &plain, object);
+        let table = table(&parsed, object);
         table.map(Arc::new).map_err(|why| RowsError::Schema(format!("table {}: {why}", object.name)))
     };
     found.iter().map(understand).collect()
@@ -70,21 +67,20 @@ fn load<'a>(tables: impl Iterator<Item = (&'a str, String, bool)> + Clone) -> Re
     Ok(db)
 }
 
-/// A table's SQL without `WITHOUT ROWID`, which comes after its columns, before or after `STRICT`.
-fn with_rowid(sql: &str) -> String {
-    let (mut rest, mut strict) = (sql, "");
-    loop {
-        let end = rest.trim_end_matches(|c: char| c.is_ascii_alphabetic()).len();
-        match rest[end..].to_ascii_uppercase().as_str() {
-            "STRICT" => strict = " STRICT",
-            "WITHOUT" | "ROWID" => {}
-            _ => return format!("{rest}{strict}"),
-        }
-        rest = rest[..end].trim_end_matches(|c: char| c.is_ascii_whitespace() || c == ',');
-    }
+/// The value that a column has in rows that are older than it. The column gets a table of its own, as the rows of
+/// its real one may be readable only with the app's collations.
+fn default_value(declared: &str, default: &str) -> Result<Value> {
+    let declared = if declared.is_empty() { String::new() } else { quoted(declared) };
+    let read = |default: String| {
+        let db =
+            load([("t", format!("CREATE TABLE t(x, c {declared} DEFAULT {default})"), false)].into_iter())?;
+        db.query_row("SELECT c FROM t", [], |row| Ok(value(row.get_ref(0)?)))
+    };
+    // SQLite reports an expression without its parentheses. Inside them, a bare word would be a column.
+    read(format!("({default}\n)")).or_else(|_| read(default.to_owned()))
 }
 
-fn table(db: &Connection, plain: &Connection, object: &Object) -> Result<Table> {
+fn table(db: &Connection, object: &Object) -> Result<Table> {
     let name = object.name.as_str();
     // A named rowid needs no index.
     let index = "SELECT name FROM pragma_index_list(?) WHERE origin = 'pk'";
@@ -101,7 +97,7 @@ fn table(db: &Connection, plain: &Connection, object: &Object) -> Result<Table> 
         _ => None,
     };
     // Generated columns that aren't stored are hidden = 2.
-    let sql = "SELECT name, type, hidden, cid, pk, dflt_value IS NOT NULL FROM pragma_table_xinfo(?) WHERE hidden <> 2 ORDER BY cid";
+    let sql = "SELECT name, type, hidden, cid, pk, dflt_value FROM pragma_table_xinfo(?) WHERE hidden <> 2 ORDER BY cid";
     let column = |row: &rusqlite::Row<'_>| {
         let column = Column {
             name: row.get(0)?,
@@ -110,16 +106,23 @@ fn table(db: &Connection, plain: &Connection, object: &Object) -> Result<Table> 
             place: row.get(3)?,
             default: Value::Null,
         };
-        Ok((column, row.get(4)?, row.get(5)?))
+        let default: Option<String> = row.get(5)?;
+        Ok((column, row.get(4)?, default.zip(Some(row.get(1)?))))
     };
-    let found = db.prepare(sql)?.query_map([name], column)?.collect::<Result<Vec<(Column, u32, bool)>>>();
+    let found = db
+        .prepare(sql)?
+        .query_map([name], column)?
+        .collect::<Result<Vec<(Column, u32, Option<(String, String)>)>>>();
     let mut found = found?;
-    for (column, key, has_default) in &mut found {
+    let strict = "SELECT strict FROM pragma_table_list(?) WHERE schema = 'main'";
+    for (column, key, default) in &mut found {
         // No row is older than the first column, or the key.
-        if *has_default && *key == 0 && column.place > 0 && !column.is_generated {
-            // Indexes have no rows of their own here.
-            let sql = format!("SELECT {} FROM {} NOT INDEXED", quoted(&column.name), quoted(name));
-            column.default = plain.query_row(&sql, [], |row| Ok(value(row.get_ref(0)?)))?;
+        if let Some((default, declared)) =
+            default.as_ref().filter(|_| *key == 0 && column.place > 0 && !column.is_generated)
+        {
+            let has_no_affinity =
+                declared.eq_ignore_ascii_case("ANY") && db.query_row(strict, [name], |row| row.get(0))?;
+            column.default = default_value(if has_no_affinity { "" } else { declared }, default)?;
         }
     }
     if let Some(order) = &order {
@@ -192,6 +195,22 @@ mod tests {
         let order = table.order.unwrap();
         assert_eq!((order[0].is_descending, order[1].collation.as_str()), (true, "own"));
         assert_eq!((table.key, table.alias), (vec![0, 1], None));
+    }
+
+    /// A space after `WITHOUT ROWID` stopped the database's feed, history and undo.
+    #[test]
+    fn what_follows_the_columns_does_not_matter() {
+        for end in ["WITHOUT ROWID ", "WITHOUT/* ) */ROWID -- (", "WITHOUT ROWID\n,\tSTRICT /**/"] {
+            let sql = format!(
+                "CREATE TABLE \"a \"\"b\"(k TEXT PRIMARY KEY, v INT DEFAULT ('7' -- )\n), w TEXT DEFAULT \"x\") {end}"
+            );
+            let expected = [("k", Value::Null), ("v", Value::Integer(7)), ("w", Value::Text(b"x".into()))];
+            assert_eq!(
+                columns(&sql, true).1,
+                expected.map(|(name, value)| (name.to_owned(), value)),
+                "{end}"
+            );
+        }
     }
 
     #[test]
