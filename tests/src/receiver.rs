@@ -57,7 +57,7 @@ impl Receiver {
     /// The transactions that were received, in order.
     pub fn transactions(&self) -> Vec<Value> {
         let requests = self.requests();
-        let received = requests.iter().filter(|request| matches!(request.status, Some(200 | 202)));
+        let received = requests.iter().filter(|request| matches!(request.status, Some(200..300)));
         received.flat_map(|request| request.body["payload"].as_array().unwrap().clone()).collect()
     }
 }

@@ -244,7 +244,7 @@ fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
         0 => Some(302),
         1 => None,
         2 => Some(202),
-        _ => Some(200),
+        _ => Some(201),
     });
     let secret = shop.test.dir.path().join("secret");
     std::fs::write(&secret, "a secret\n").unwrap();

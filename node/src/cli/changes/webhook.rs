@@ -4,7 +4,7 @@
 //! {"service_id":"app","node_id":"1","payload":[{"index":1207,"commit_timestamp":1777630830123,"events":[…]}]}
 //! ```
 //!
-//! The receiver acknowledges a request by status 200 or 202; after any other answer, the command sends it
+//! The receiver acknowledges a request by any status 2xx; after any other answer, the command sends it
 //! again. It stores each acknowledged position in the cluster ([`super::position`]) before it sends the next
 //! request. So a restarted command repeats at most the last request.
 
@@ -134,7 +134,7 @@ impl Webhook {
         }
         let mut answer = request.send(body).map_err(|why| format!("does not answer ({})", told(&why)))?;
         match answer.status().as_u16() {
-            200 | 202 => {
+            200..300 => {
                 let _ = answer.body_mut().with_config().limit(ANSWER).read_to_vec();
                 Ok(())
             }
