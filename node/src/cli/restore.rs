@@ -4,8 +4,10 @@
 use super::client::{Client, LOAD_TIMEOUT, text};
 use super::progress;
 use crate::backup::input::Input;
-use crate::config::args::RestoreArgs;
+use crate::config::args::{Cli, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
+use clap::CommandFactory as _;
+use clap::parser::ValueSource;
 use quire_vfs::format::database::MAGIC;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
@@ -22,7 +24,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
-    if let Some(url) = &args.from {
+    if let Some(url) = &args.from
+        && reads_archive(args)?
+    {
         return super::archive::restore(args, url);
     }
     let client = Client::with(&args.client)?;
@@ -38,6 +42,32 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     }
     report(&done, args.client.json);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a command that has an archive's URL is to read it. `QUIRE_ARCHIVE` alone must not turn the backup that is
+/// to be loaded into the file that is overwritten.
+fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
+    let matches = Cli::command().get_matches();
+    let is_given = matches
+        .subcommand()
+        .is_some_and(|(_, given)| given.value_source("from") == Some(ValueSource::CommandLine));
+    let has_backups = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let input = args
+        .file
+        .as_ref()
+        .filter(|file| file.exists() || *file == Path::new("-"))
+        .or(args.all.as_ref().filter(has_backups));
+    let Some(input) = input.filter(|_| !is_given && args.at.is_none() && !args.into && !args.list) else {
+        return Ok(true);
+    };
+    // Either direction would overwrite something, and earlier versions took this for the other one.
+    ensure!(
+        !args.force && input != Path::new("-"),
+        "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \
+         add --from \"$QUIRE_ARCHIVE\". To load it into the cluster, begin the command with: env -u QUIRE_ARCHIVE",
+        input.display()
+    );
+    Ok(false)
 }
 
 pub(super) fn report(done: &[Value], as_json: bool) {
