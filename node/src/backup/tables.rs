@@ -14,7 +14,7 @@ use crate::sql::ffi::execute;
 use crate::sql::keywords::identifier;
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::{Connection, OptionalExtension as _};
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::CString;
 
 /// Most broken references that are compared one by one.
@@ -93,7 +93,55 @@ fn told(failure: TableError, gate_log: &GateLog, stop: &Stop) -> LoadError {
 fn all(to: &Connection, tables: &[String], force: bool) -> Result<Vec<Reverted>, TableError> {
     let tables = tables.iter().map(|name| PastTable::find(to, name)).collect::<Result<Vec<_>, _>>()?;
     let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
-    checked(to, &names, force, || tables.iter().map(|table| table.revert(to)).collect())
+    let mut indexes = BTreeSet::new();
+    for name in &names {
+        indexes.extend(stale_indexes(to, name, force)?);
+    }
+    let reverted = checked(to, &names, force, || tables.iter().map(|table| table.revert(to)).collect())?;
+    for index in indexes.iter().map(|index| identifier(index)) {
+        to.execute_batch(&format!("INSERT INTO main.{index}({index}) VALUES ('rebuild')"))?;
+    }
+    Ok(reverted)
+}
+
+/// The names in a statement, in lower case. Those with other characters than these fall into parts.
+fn words(sql: &str) -> Vec<String> {
+    let words = sql.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
+    words.map(str::to_lowercase).collect()
+}
+
+fn mentions(sql: &str, name: &str) -> bool {
+    let name = words(name);
+    name.is_empty() || words(sql).windows(name.len()).any(|found| found == name)
+}
+
+/// The full-text indexes that have to be rebuilt once a table is reverted, as no trigger fires for that. Fails if
+/// its triggers maintain a virtual table that can't be rebuilt.
+fn stale_indexes(to: &Connection, table: &str, force: bool) -> Result<Vec<String>, TableError> {
+    let triggers = "SELECT coalesce(group_concat(sql), '') FROM (SELECT * FROM main.sqlite_schema UNION ALL \
+                    SELECT * FROM was.sqlite_schema) WHERE type = 'trigger' AND lower(tbl_name) = lower(?1)";
+    let triggers: String = to.query_row(triggers, [table], |row| row.get(0))?;
+    let mut all = to.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'CREATE VIRTUAL%'")?;
+    let mut stale = Vec::new();
+    for found in all.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))? {
+        let (name, sql) = found?;
+        // The option of FTS4 and FTS5 that names the table or view with the text. Empty, it means none.
+        let option = |part: &str| {
+            let (key, value) = part.split_once('=')?;
+            (key.trim().eq_ignore_ascii_case("content") && !words(value).is_empty()).then(|| value.to_owned())
+        };
+        match (sql.split([',', '(']).find_map(option), mentions(&triggers, &name)) {
+            (Some(content), is_maintained) if is_maintained || mentions(&content, table) => stale.push(name),
+            (None, true) if !force => {
+                return Err(TableError::Refused(format!(
+                    "triggers of {table} maintain the virtual table {name}, which wouldn't match it any more: revert the whole \
+                     database, or accept that with --force"
+                )));
+            }
+            _ => {}
+        }
+    }
+    Ok(stale)
 }
 
 /// Runs a change of some tables, and refuses it if it breaks references that weren't broken before or in the
@@ -138,11 +186,18 @@ fn referrers(to: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     to.prepare(find)?.query_map([table], |row| row.get(0))?.collect()
 }
 
-/// A table's broken references, by rowid and foreign key. Those that SQLite can't check are ignored.
-fn strays(to: &Connection, schema: &str, table: &str) -> HashSet<(Option<i64>, i64)> {
+/// A table's broken references, by rowid and foreign key. Without rowids, those of each foreign key are numbered
+/// instead, so that only their counts are compared. Those that SQLite can't check are ignored.
+fn strays(to: &Connection, schema: &str, table: &str) -> HashSet<(i64, i64)> {
     let find = format!("SELECT rowid, fkid FROM pragma_foreign_key_check(?1, ?2) LIMIT {MOST_STRAYS}");
     let found = || -> rusqlite::Result<HashSet<_>> {
-        to.prepare(&find)?.query_map([table, schema], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+        let mut counts = HashMap::new();
+        let stray = |row: &rusqlite::Row<'_>| {
+            let key: i64 = row.get(1)?;
+            let count = counts.entry(key).and_modify(|count| *count += 1).or_insert(0);
+            Ok((row.get::<_, Option<i64>>(0)?.unwrap_or(*count), key))
+        };
+        to.prepare(&find)?.query_map([table, schema], stray)?.collect()
     };
     found().unwrap_or_default()
 }

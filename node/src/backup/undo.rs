@@ -19,8 +19,8 @@ use super::tables::{self, TableError, checked};
 use crate::archive::changes::Wanted;
 use crate::archive::diff::{Diff, MayGoOn};
 use crate::archive::paired::{key_of, name};
-use crate::core::rows::{self, Change, Go, Pair, Row, Table};
-use crate::db::schema::value_ref;
+use crate::core::rows::{self, Change, Go, Pair, Row, Table, Value};
+use crate::db::schema::{value, value_ref};
 use crate::gate::own::WriteTarget;
 use crate::sql::keywords::identifier;
 use rusqlite::config::DbConfig;
@@ -76,7 +76,7 @@ pub fn undo(
     if found.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let work = Work { diff, wanted, found: &found, may_go_on: &may_go_on };
+    let work = Work { diff, wanted, found: &found, force: how.force, may_go_on: &may_go_on };
     tables::write(diff.from(), at, stop, !how.is_preview, |to| {
         to.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, work.is_part())?;
         let names: Vec<String> = found.iter().map(|pair| name(pair).to_owned()).collect();
@@ -111,6 +111,7 @@ struct Work<'w> {
     diff: &'w Diff,
     wanted: &'w Wanted,
     found: &'w [Pair],
+    force: bool,
     may_go_on: MayGoOn<'w>,
 }
 
@@ -159,6 +160,17 @@ impl Work<'_> {
         }
         for pass in [Pass::Out, Pass::In] {
             self.pass(to, pass, &mut targets)?;
+        }
+        for (parent, target) in targets.iter().filter(|(_, target)| !self.force && !target.reused.is_empty())
+        {
+            for (child, _) in targets.iter().filter(|(_, child)| child.undone.rows > 0) {
+                if referred_to(to, child, parent, &target.reused)? {
+                    return Err(TableError::Refused(format!(
+                        "a later row of {parent} has the key of a deleted one, and would get that one's rows of {child}: give the \
+                         later row another key first, or undo other tables"
+                    )));
+                }
+            }
         }
         let mut undone = BTreeMap::new();
         for (name, target) in targets {
@@ -229,6 +241,45 @@ fn current(to: &Connection, name: &str) -> rusqlite::Result<Option<String>> {
     to.query_row(find, [name], |row| row.get(0)).optional()
 }
 
+/// Whether rows of a table referred, in the past state, to rows of another one with these primary keys.
+fn referred_to(
+    to: &Connection,
+    child: &str,
+    parent: &str,
+    keys: &HashSet<Vec<Value>>,
+) -> rusqlite::Result<bool> {
+    let mut key = to.prepare("SELECT name FROM pragma_table_info(?1, 'was') WHERE pk > 0 ORDER BY pk")?;
+    let key = key.query_map([parent], |row| row.get(0))?.collect::<rusqlite::Result<Vec<String>>>()?;
+    let references = "SELECT id, seq, \"from\", \"to\" FROM pragma_foreign_key_list(?1, 'was') WHERE lower(\"table\") = lower(?2)";
+    let mut references = to.prepare(references)?;
+    let mut rows = references.query([child, parent])?;
+    let mut conditions: BTreeMap<i64, Vec<String>> = BTreeMap::new();
+    while let Some(row) = rows.next()? {
+        // Without a column, a foreign key refers to the primary key.
+        let implied = key.get(row.get::<_, u16>(1).map(usize::from)?).cloned();
+        let (from, referred) = (row.get::<_, String>(2)?, row.get::<_, Option<String>>(3)?.or(implied));
+        let condition =
+            referred.map(|referred| format!("p.{} = c.{}", identifier(&referred), identifier(&from)));
+        conditions.entry(row.get(0)?).or_default().push(condition.unwrap_or_else(|| "false".into()));
+    }
+    let columns = key.iter().map(|name| format!("p.{}", identifier(name))).collect::<Vec<_>>().join(", ");
+    let (parent, child) = (identifier(parent), identifier(child));
+    for condition in conditions.values().map(|all| all.join(" AND ")) {
+        let mut joined = to.prepare(&format!(
+            "SELECT {columns} FROM was.{child} AS c JOIN was.{parent} AS p ON {condition}"
+        ))?;
+        let mut rows = joined.query([])?;
+        while let Some(row) = rows.next()? {
+            let found =
+                (0..key.len()).map(|at| row.get_ref(at).map(value)).collect::<rusqlite::Result<Vec<_>>>()?;
+            if keys.contains(&found) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// A virtual table that keeps its data in others.
 struct Owner {
     name: String,
@@ -273,6 +324,8 @@ struct Target {
     number: u64,
     /// Numbers of changes whose rows were changed since. Both passes have the same changes in the same order.
     kept: HashSet<u64>,
+    /// The keys of deleted rows that stay deleted, as later rows have them.
+    reused: HashSet<Vec<Value>>,
     undone: Undone,
 }
 
@@ -296,12 +349,15 @@ impl Target {
             })?),
         };
         let into = format!("main.{}", identifier(&table.name));
+        // The table's own clauses would replace a later row, or skip the old one. Not for other tables: this also
+        // overrides the clauses of statements in triggers.
+        let abort = if table.sql.to_ascii_lowercase().contains("conflict") { " OR ABORT" } else { "" };
         let marks = |count: usize| vec!["?"; count].join(", ");
         let binary = names.iter().map(|name| format!("{name} COLLATE BINARY")).collect::<Vec<_>>().join(", ");
         let is_row = rowid.map_or_else(String::new, |rowid| format!("{rowid} = ? AND "));
         let own = rowid.filter(|_| table.alias.is_none());
         let insert = |names: &[String]| {
-            format!("INSERT INTO {into}({}) VALUES ({})", names.join(", "), marks(names.len()))
+            format!("INSERT{abort} INTO {into}({}) VALUES ({})", names.join(", "), marks(names.len()))
         };
         let with_own: Vec<String> = own.into_iter().map(str::to_owned).chain(names.clone()).collect();
         let key: Vec<String> =
@@ -313,7 +369,7 @@ impl Target {
         Ok(Target {
             has_own_rowid: own.is_some(),
             has_rowid: rowid.is_some(),
-            update: in_place.then(|| format!("UPDATE {into} SET {set} {is_it}")),
+            update: in_place.then(|| format!("UPDATE{abort} {into} SET {set} {is_it}")),
             delete: format!("DELETE FROM {into} {is_it}"),
             insert: insert(&with_own),
             insert_anew: own.map(|_| insert(&names)),
@@ -323,6 +379,7 @@ impl Target {
             columns,
             number: 0,
             kept: HashSet::new(),
+            reused: HashSet::new(),
             undone: Undone::default(),
         })
     }
@@ -338,7 +395,12 @@ impl Target {
         }
         match !self.kept.contains(&self.number) && self.put_in(to, change)? {
             true => self.undone.rows += 1,
-            false => self.undone.keep(pair, change),
+            false => {
+                if let (Some(deleted), None) = (&change.before, &change.after) {
+                    self.reused.insert(self.key.iter().map(|at| deleted.values[*at].clone()).collect());
+                }
+                self.undone.keep(pair, change);
+            }
         }
         Ok(())
     }

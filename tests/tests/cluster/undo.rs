@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 /// A node with an archive.
 struct Undoing {
     test: TestCluster,
-    _archive: tempfile::TempDir,
+    archive: tempfile::TempDir,
 }
 
 impl Undoing {
     fn start() -> Undoing {
         let archive = tempfile::tempdir().unwrap();
         let test = TestCluster::start(1, &[&format!("--archive file://{}", archive.path().display())]);
-        Undoing { test, _archive: archive }
+        Undoing { test, archive }
     }
 
     fn address(&self) -> &str {
@@ -230,4 +230,100 @@ fn whatever_was_changed_since_a_moment_can_be_undone() {
             "INSERT INTO b VALUES (1, 2)",
         ]);
     }
+}
+
+/// The later row was overwritten, and the answer said that none was kept.
+#[test]
+fn undo_does_not_obey_a_tables_conflict_clauses() {
+    let undoing = Undoing::start();
+    for (table, clause) in [("a", "REPLACE"), ("b", "IGNORE")] {
+        let create = format!(
+            "CREATE TABLE {table}(id INTEGER PRIMARY KEY ON CONFLICT {clause}, key UNIQUE ON CONFLICT {clause})"
+        );
+        undoing.write(&[&create, &format!("INSERT INTO {table} VALUES (1, 'x'), (2, 'y')")]);
+        let [first, second] =
+            [1, 2].map(|id| undoing.write(&[&format!("DELETE FROM {table} WHERE id = {id}")]));
+        undoing.write(&[&format!("INSERT INTO {table} VALUES (3, 'x'), (2, 'later')")]);
+        let refused = undoing.undo(&format!("from={}&to={first}", first - 1)).unwrap_err();
+        assert!(refused.contains("a later row has"), "{refused}");
+        assert_eq!(
+            undoing.undo(&format!("from={}&to={second}", second - 1)),
+            Ok(vec![format!("{table}: 0 1")])
+        );
+        assert_eq!(
+            undoing.read(&format!("SELECT * FROM {table} ORDER BY id")),
+            json!([[2, "later"], [3, "x"]])
+        );
+    }
+}
+
+/// A new user with the id of a deleted one got that one's notes.
+#[test]
+fn undo_gives_no_rows_to_another_parent() {
+    let undoing = Undoing::start();
+    undoing.write(&[
+        "CREATE TABLE users(id INTEGER PRIMARY KEY, name)",
+        "CREATE TABLE notes(user REFERENCES users, text)",
+        "INSERT INTO users VALUES (1, 'ann'), (2, 'bob')",
+        "INSERT INTO notes VALUES (1, 'private')",
+    ]);
+    let deleted = undoing.write(&["DELETE FROM notes", "DELETE FROM users"]);
+    let undo = || undoing.undo(&format!("from={}&to={deleted}", deleted - 1));
+    undoing.write(&["INSERT INTO users(name) VALUES ('eve')"]);
+    assert!(undo().unwrap_err().contains("would get that one's rows of notes"));
+    // Nothing referred to the other one.
+    undoing.write(&["UPDATE users SET id = 2"]);
+    assert_eq!(undo(), Ok(vec!["notes: 1 0".into(), "users: 1 1".into()]));
+}
+
+/// Searches found nothing afterwards, and a deletion said "malformed".
+#[test]
+fn a_reverted_table_keeps_its_indexes_and_references_intact() {
+    let undoing = Undoing::start();
+    let before = undoing.write(&[
+        "CREATE TABLE posts(id INTEGER PRIMARY KEY, body)",
+        "CREATE VIRTUAL TABLE search USING fts5(body, content = 'posts', content_rowid = 'id')",
+        "CREATE TRIGGER added AFTER INSERT ON posts BEGIN INSERT INTO search(rowid, body) VALUES (NEW.id, NEW.body); END",
+        "CREATE TRIGGER removed AFTER DELETE ON posts BEGIN \
+         INSERT INTO search(search, rowid, body) VALUES ('delete', OLD.id, OLD.body); END",
+        "CREATE TABLE mail(body)",
+        "CREATE VIRTUAL TABLE copies USING fts5(body)",
+        "CREATE TRIGGER copied AFTER INSERT ON mail BEGIN INSERT INTO copies VALUES (NEW.body); END",
+        "CREATE TABLE tags(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE tagged(tag PRIMARY KEY REFERENCES tags) WITHOUT ROWID",
+        "INSERT INTO posts VALUES (1, 'green tea')",
+        "INSERT INTO tagged VALUES (77)",
+    ]);
+    undoing.write(&["DELETE FROM posts", "INSERT INTO tags VALUES (1)", "INSERT INTO tagged VALUES (1)"]);
+    let revert =
+        |table: &str| post(undoing.address(), &format!("/db/revert/tables?at={before}&tables={table}"), "");
+    assert_eq!(revert("posts").status, 200);
+    assert_eq!(undoing.read("SELECT rowid FROM search('tea')"), json!([[1]]));
+    undoing.write(&["INSERT INTO search(search, rank) VALUES ('integrity-check', 1)", "DELETE FROM posts"]);
+    assert!(revert("mail").body.contains("maintain the virtual table copies"));
+    // The old orphan hid the new one.
+    assert!(revert("tags").body.contains("rows of tagged would refer to rows that aren't there (1)"));
+}
+
+/// The variable made the backup the output, and the command overwrote it.
+#[test]
+fn the_environment_does_not_turn_a_backup_into_the_output() {
+    let undoing = Undoing::start();
+    undoing.write(&["CREATE TABLE t(a)"]);
+    let backup = undoing.test.dir.path().join("night.db");
+    rusqlite::Connection::open(&backup).unwrap().execute_batch("CREATE TABLE saved(a)").unwrap();
+    let saved = std::fs::read(&backup).unwrap();
+    let restore = |arguments: &[&str]| {
+        let mut command = std::process::Command::new(&quire_tests::programs().quire);
+        command.arg("restore").arg(&backup).args(arguments).args(["--http-addr", undoing.address()]);
+        command.env("QUIRE_ARCHIVE", undoing.archive.path()).output().unwrap()
+    };
+    let refused = restore(&["--force"]);
+    assert!(
+        !refused.status.success()
+            && String::from_utf8_lossy(&refused.stderr).contains("env -u QUIRE_ARCHIVE")
+    );
+    assert!(restore(&["--db", "loaded"]).status.success());
+    assert_eq!(std::fs::read(&backup).unwrap(), saved);
+    assert!(post(undoing.address(), "/db/query?db=loaded", r#"["SELECT a FROM saved"]"#).is_done());
 }
