@@ -69,7 +69,10 @@ impl AppDirectory {
         let own = || {
             plain(&root.file_name().unwrap_or_default().to_string_lossy()).trim_matches(['.', '-']).to_owned()
         };
-        let name = args.name.clone().filter(|_| args.db.is_empty()).unwrap_or_else(own);
+        // With `--db`, `--name` is that file's.
+        let given = args.name.clone().filter(|_| args.db.is_empty());
+        let may_share = given.is_some() || args.undo;
+        let name = given.unwrap_or_else(own);
         name::check(&format!("{name}{}", catalog::SUFFIX)).context("name the directory with --name")?;
         ensure!(
             name.len() <= MAX_NAME_LEN,
@@ -78,7 +81,7 @@ impl AppDirectory {
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let directory = AppDirectory { root, name, ignored, excluded, databases, links: Mutex::default() };
-        directory.record_use(args.name.is_some() || args.undo)?;
+        directory.record_use(may_share)?;
         Ok(directory)
     }
 
@@ -90,7 +93,7 @@ impl AppDirectory {
             Ok(other) => ensure!(
                 other == self.root || may_share,
                 "the name {0} is that of {1}. Give this directory its own with --name, on all machines; or, if both are \
-                 to have the same databases, add --name {0}",
+                 to have the same databases, add --name {0}. Leave out --db, as --name would be for that file",
                 self.name,
                 other.display()
             ),

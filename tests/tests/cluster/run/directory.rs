@@ -225,6 +225,9 @@ fn what_would_not_be_replicated_is_refused() {
     // Another app's directory has the same name.
     let said = refused(&run(&["--dir", "other/data", "--", "true"]));
     assert!(said.contains("--name"), "{said}");
+    // The name of a --db lifted that check.
+    let said = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
+    assert!(said.contains("the name data is that of"), "{said}");
     printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
 
     // The app must not begin with empty databases.
