@@ -35,6 +35,8 @@ use walkdir::{DirEntry, WalkDir};
 
 /// How often the catalog is checked for changes of other machines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Failed checks in a row that aren't reported, as the node may only be restarting.
+const QUIET_FAILURES: u32 = 50;
 /// The longest name of a directory, which leaves room for its databases' names.
 const MAX_NAME_LEN: usize = 32;
 /// Room at the end of a database's name for a number that makes it unique.
@@ -234,10 +236,20 @@ impl AppDirectory {
     /// Follows the changes of other machines, for as long as the process runs.
     pub(super) fn follow_catalog(self: Arc<Self>) {
         std::thread::spawn(move || {
+            let mut failures = 0;
             loop {
                 std::thread::sleep(POLL_INTERVAL);
-                // The node may be restarting. The app's start and its changes report what lasts.
-                let _ = self.refresh();
+                let result = self.refresh();
+                match &result {
+                    Err(why) if failures == QUIET_FAILURES => {
+                        note!("ATTENTION: {} no longer follows the cluster: {why:#}", self.root.display());
+                    }
+                    Ok(()) if failures > QUIET_FAILURES => {
+                        note!("{} follows the cluster again", self.root.display())
+                    }
+                    _ => {}
+                }
+                failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
             }
         });
     }
