@@ -230,7 +230,7 @@ pub fn needed(method: &Method, path: &str) -> &'static [&'static str] {
         "/db/query" | "/db/diff" | "/db/changes" | "/outcome" => &["query"],
         "/db/request" | "/db/revert/rows" => &["query", "execute"],
         "/db/backup" => &["backup"],
-        "/db/load" | "/db/revert" | "/db/revert/tables" | "/boot" => &["load"],
+        "/db/load" | "/db/revert" | "/db/revert/tables" | "/db/revert/tables/preview" | "/boot" => &["load"],
         "/snapshot" | "/reap" => &["snapshot"],
         "/remove" => &["remove"],
         "/readyz" => &["ready"],

@@ -49,6 +49,7 @@ pub mod outcome;
 mod position;
 mod refused;
 mod revert;
+mod revert_job;
 mod revocation;
 mod rows;
 pub mod server;
@@ -116,6 +117,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/db/load/rows", post(rows::import))
         .route("/db/revert", post(revert::revert))
         .route("/db/revert/tables", post(revert::revert_tables))
+        .route("/db/revert/tables/preview", post(revert::preview_tables))
         .route("/db/revert/rows", post(undo::undo))
         .route("/boot", post(load::boot))
         .route("/db/list", get(databases::list))

@@ -66,7 +66,6 @@ impl From<LoadError> for Refused {
             | LoadError::Damaged(_)
             | LoadError::Script(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,
-            LoadError::Table(_) => StatusCode::CONFLICT,
             LoadError::Stopped(_) => StatusCode::REQUEST_TIMEOUT,
             LoadError::NoRoom { .. } => StatusCode::INSUFFICIENT_STORAGE,
             LoadError::Refused(_) | LoadError::Database(_) => StatusCode::SERVICE_UNAVAILABLE,

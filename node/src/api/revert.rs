@@ -5,70 +5,101 @@
 //!
 //! The answer is `{"database", "pages", "index", "at": {"index", "time"}}`.
 //!
-//! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` permits broken foreign keys. The
-//! answer also has `tables`: `[{"table", "rows", "before"}]`. It is a route of its own, as older nodes would
-//! ignore the parameter and revert everything.
+//! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that say
+//! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. It is a route of its
+//! own, as older nodes would ignore the parameter and revert everything.
+//!
+//! `POST /db/revert/tables/preview` gives the same response and changes nothing; older nodes would ignore a
+//! parameter for that, too.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
-use super::{Params, body};
+use super::{Params, body, revert_job};
 use crate::archive::moment::rfc3339;
+use crate::archive::past::Past;
 use crate::backup::load;
-use crate::backup::tables::{self, Reverted};
+use crate::backup::revert::{self, PAST, Policy, Reverted};
+use crate::backup::revert_job::RevertJob;
 use crate::cluster::catalog;
+use crate::db::database::Database;
+use crate::gate::own::WriteTarget;
 use axum::extract::State;
 use axum::http::StatusCode;
-use serde_json::json;
+use axum::response::IntoResponse as _;
+use serde_json::{Value, json};
 use tracing::info;
 
 /// Reverts a database, or makes another one from a past state.
-pub(super) async fn revert(api: ApiState, params: Params) -> HttpResult {
-    Box::pin(put_back(api, &params, Vec::new())).await
-}
-
-pub(super) async fn revert_tables(api: ApiState, params: Params) -> HttpResult {
-    let tables = common::tables(&params);
-    if tables.is_empty() || params.get("to").is_some() {
-        return Err("tables=a,b says what is put back, in the same database".into());
+pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
+    let name = common::database_name(&params)?;
+    let (at, timeout) = (common::moment(&params, "at")?, common::patience(&params)?);
+    if params.flag("preview") || params.get("tables").is_some() {
+        return Err("this route reverts the entire database at once; use /db/diff for a preview, or /db/revert/tables".into());
     }
-    Box::pin(put_back(api, &params, tables)).await
-}
-
-async fn put_back(State(api): ApiState, params: &Params, tables: Vec<String>) -> HttpResult {
-    let name = common::database_name(params)?;
-    let moment = common::moment(params, "at")?;
-    let (patience, force) = (common::patience(params)?, params.flag("force"));
     let target = params.get("to").unwrap_or(&name).to_owned();
     crate::core::name::check(&target).map_err(|why| why.to_string())?;
-    let place = api.place_to_load()?;
-    let past = api.past(&name, moment).await?;
-    let database = catalog::open(&api.node, &target, tables.is_empty(), Some(past.page_size())).await?;
+    let permit = api.place_to_load()?;
+    let past = Box::pin(api.past(&name, at)).await?;
+    let database = catalog::open(&api.node, &target, true, Some(past.page_size())).await?;
     if target != name && database.pages() > 1 {
         return Err(Refused(StatusCode::CONFLICT, format!("{target} exists and is not empty")));
     }
-    if tables.is_empty() && database.page_size != past.page_size() {
+    if database.page_size != past.page_size() {
         return Err(Refused::from(format!(
             "{name} had pages of {} bytes then, and has pages of {} bytes now: make another database of that state with to=",
             past.page_size().get(),
             database.page_size.get()
         )));
     }
-    let from = past.clone();
-    let revert = move |at: &_, stop: &_| {
-        if !tables.is_empty() {
-            return tables::revert(&from, &tables, force, at, stop);
-        }
-        let from = from.connect().map_err(load::sqlite("opening the past state"))?;
-        load::copy(&from, at.connect()?, stop).map(|()| Vec::new())
+    let source = past.clone();
+    let revert = move |target: &WriteTarget, stop: &_| {
+        let source = source.connect().map_err(load::sqlite("opening the past state"))?;
+        load::copy(&source, target.connect()?, stop)
     };
-    let (reverted, status) = place.write(&database, patience, revert).await?;
-    info!(database = target, index = status.index, of = name, at = past.index, "a past state is back");
-    let at = json!({ "index": past.index, "time": rfc3339(past.time) });
-    let mut answer = json!({ "database": target, "pages": status.pages, "index": status.index, "at": at });
-    if !reverted.is_empty() {
-        let table =
-            |table: &Reverted| json!({ "table": table.name, "rows": table.rows, "before": table.before });
-        answer["tables"] = reverted.iter().map(table).collect();
+    let ((), status) = permit.write(&database, timeout, revert).await?;
+    info!(database = target, index = status.index, of = name, at = past.index, "restored a past state");
+    Ok(body(&response(&database, &past), params.flag("pretty")))
+}
+
+pub(super) async fn revert_tables(api: ApiState, params: Params) -> HttpResult {
+    let is_preview = params.flag("preview");
+    Box::pin(run_tables(api, &params, is_preview)).await
+}
+
+pub(super) async fn preview_tables(api: ApiState, params: Params) -> HttpResult {
+    Box::pin(run_tables(api, &params, true)).await
+}
+
+async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> HttpResult {
+    let tables = common::tables(params);
+    if tables.is_empty() || params.get("to").is_some() {
+        return Err("name the tables with tables=a,b; they are reverted within their database".into());
     }
-    Ok(body(&answer, params.flag("pretty")))
+    let name = common::database_name(params)?;
+    let (at, timeout) = (common::moment(params, "at")?, common::patience(params)?);
+    let permit = api.place_to_load()?;
+    let past = api.past(&name, at).await?;
+    let database = catalog::open(&api.node, &name, false, None).await?;
+    let policy = Policy { force: params.flag("force"), ..Policy::default() };
+    let job = RevertJob { states: vec![(PAST, past.clone())], policy, is_preview };
+    let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
+        revert::revert_tables(db, &tables, policy)
+    });
+    let report = match reverted.await? {
+        Ok(report) => report,
+        Err(refusal) => return Ok(refusal.into_response()),
+    };
+    if !is_preview {
+        info!(database = name, index = database.status().index, at = past.index, "reverted tables");
+    }
+    let table = |table: &Reverted| json!({ "table": table.name, "rows": table.rows, "before": table.before });
+    let mut response = response(&database, &past);
+    (response["tables"], response["notes"]) =
+        (report.tables.iter().map(table).collect(), json!(report.notes));
+    Ok(body(&response, params.flag("pretty")))
+}
+
+fn response(database: &Database, past: &Past) -> Value {
+    let (status, at) = (database.status(), json!({ "index": past.index, "time": rfc3339(past.time) }));
+    json!({ "database": database.name, "pages": status.pages, "index": status.index, "at": at })
 }

@@ -1,41 +1,69 @@
-//! `POST /db/revert/rows`: undoes the changes between two moments, in one new transaction, and keeps later
+//! `POST /db/revert/rows`: undoes the changes between two points in time, in one new transaction, and keeps later
 //! changes.
 //!
-//! `preview` changes nothing, and says what would be changed. `force`: though rows may then refer to nothing.
+//! `preview` changes nothing, and gives the same response. `force` overrides the refusals that say `can_force`.
 //!
-//! The answer is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys"}]}`: the number of
-//! undone rows, the number of rows that were changed since and stay, and the keys of the first thousand of
-//! these.
+//! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`:
+//! the number of undone rows, the number of skipped rows, the keys of the first thousand of these, the same rows as
+//! `{"key", "reason"}`, and sentences about everything else that happens.
 
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
-use super::{Params, body};
+use super::{Params, body, revert_job};
 use crate::archive::diff::Diff;
-use crate::backup::undo::{self, How, Undone};
+use crate::archive::paired::key_text;
+use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
+use crate::backup::revert_job::RevertJob;
 use crate::cluster::catalog;
+use crate::core::rows::{Change, Go, Pair};
 use axum::extract::State;
+use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
 use tracing::info;
 
 pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (from, to) = common::moments(&params)?;
-    let (wanted, patience) = (common::wanted(&params), common::patience(&params)?);
-    let how = How { force: params.flag("force"), is_preview: params.flag("preview") };
-    let place = api.place_to_load()?;
+    let (wanted, timeout) = (common::wanted(&params), common::patience(&params)?);
+    let is_preview = params.flag("preview");
+    let permit = api.place_to_load()?;
     let (from, to) = (api.past(&name, from).await?, api.past(&name, to).await?);
     if from.index > to.index {
-        return Err("from is later than to: give the earlier moment first".into());
+        return Err("from is later than to: give the earlier point in time first".into());
     }
+    let policy = Policy { force: params.flag("force"), ..Policy::default() };
+    let job = RevertJob { states: vec![(PAST, from.clone()), (UNTIL, to.clone())], policy, is_preview };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
-    let undo = move |at: &_, stop: &_| undo::undo(&diff, &wanted, how, at, stop);
-    let (undone, status) = place.write(&database, patience, undo).await?;
-    if !how.is_preview {
-        info!(database = name, index = status.index, "changes are undone");
+    let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
+        let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
+            diff.changes(&may_go_on, &mut |pair, change| Ok(visit(pair, change))).map(drop)
+        };
+        let has_row = |pair: &Pair, change: &Change| wanted.has(pair, change);
+        let rows = (!wanted.key.is_empty()).then_some(&has_row as _);
+        revert::undo(db, &changes, Selection { tables: &wanted.tables, rows }, policy)
+    });
+    let report = match Box::pin(undone).await? {
+        Ok(report) => report,
+        Err(refusal) => return Ok(refusal.into_response()),
+    };
+    let index = database.status().index;
+    if !is_preview {
+        info!(database = name, index, "undid changes");
     }
-    let table = |(table, Undone { rows, kept, kept_keys }): (&String, &Undone)| json!({ "table": table, "rows": rows, "kept": kept, "kept_keys": kept_keys });
-    let tables: Vec<Value> = undone.iter().map(table).collect();
-    let answer = json!({ "database": name, "index": status.index, "tables": tables });
-    Ok(body(&answer, params.flag("pretty")))
+    let tables: Vec<Value> = report.tables.iter().map(table).collect();
+    let response = json!({ "database": name, "index": index, "tables": tables, "notes": report.notes });
+    Ok(body(&response, params.flag("pretty")))
+}
+
+fn table(undone: &Undone) -> Value {
+    let (mut keys, mut skipped) = (Vec::new(), Vec::new());
+    for (key, reason) in &undone.skipped_rows {
+        let parts: Vec<Option<String>> = key.iter().map(key_text).collect();
+        keys.extend(parts.iter().cloned().collect::<Option<Vec<String>>>());
+        let parts: Vec<&str> = parts.iter().map(|part| part.as_deref().unwrap_or("NULL")).collect();
+        skipped.push(json!({ "key": parts, "reason": reason.to_string() }));
+    }
+    json!({ "table": undone.table, "rows": undone.rows, "kept": undone.skipped, "kept_keys": keys, "skipped": skipped })
 }

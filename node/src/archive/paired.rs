@@ -128,11 +128,15 @@ fn key(table: &Table, row: &Row) -> Option<Vec<String>> {
     if table.key.is_empty() {
         return Some(vec![row.rowid.to_string()]);
     }
-    let text = |column: &usize| match row.values.get(*column)? {
+    table.key.iter().map(|column| key_text(row.values.get(*column)?)).collect()
+}
+
+/// One column of such a key.
+pub fn key_text(value: &Value) -> Option<String> {
+    match value {
         Value::Null => None,
         Value::Integer(number) => Some(number.to_string()),
         Value::Real(bits) => Some(f64::from_bits(*bits).to_string()),
         Value::Text(bytes) | Value::Blob(bytes) => String::from_utf8(bytes.clone()).ok(),
-    };
-    table.key.iter().map(text).collect()
+    }
 }

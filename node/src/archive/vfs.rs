@@ -43,11 +43,11 @@ impl Past {
         Connection::open_with_flags_and_vfs(&self.key, flags, NAME)
     }
 
-    /// Adds it to a connection of another VFS, as the schema `was`.
-    pub fn attach_to(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
+    /// Adds it to a connection of another VFS, under this schema name.
+    pub fn attach_to(&self, connection: &Connection, schema: &str) -> Result<(), rusqlite::Error> {
         LazyLock::force(&REGISTERED);
         let uri = format!("file:{}?vfs={}&mode=ro", uri_path(Path::new(&self.key)), NAME.to_string_lossy());
-        connection.execute("ATTACH ?1 AS was", [uri]).map(drop)
+        connection.execute("ATTACH ?1 AS ?2", [&uri, schema]).map(drop)
     }
 
     /// The same with another state, as the schema `was`.

@@ -66,8 +66,6 @@ pub enum LoadError {
     Damaged(String),
     #[error("the SQL script fails, and nothing was changed: {0}")]
     Script(ScriptError),
-    #[error("nothing was changed: {0}")]
-    Table(String),
     /// The rows of a text file.
     #[error("{0}")]
     Rows(String),

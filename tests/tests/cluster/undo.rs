@@ -270,10 +270,21 @@ fn undo_gives_no_rows_to_another_parent() {
     let deleted = undoing.write(&["DELETE FROM notes", "DELETE FROM users"]);
     let undo = || undoing.undo(&format!("from={}&to={deleted}", deleted - 1));
     undoing.write(&["INSERT INTO users(name) VALUES ('eve')"]);
-    assert!(undo().unwrap_err().contains("would get that one's rows of notes"));
+    assert!(undo().unwrap_err().contains("as its key 1 has been reused"));
+    let only_notes = format!("/db/revert/rows?from={}&to={deleted}&tables=notes", deleted - 1);
+    let refusal = post(undoing.address(), &only_notes, "").json();
+    assert_eq!((&refusal["code"], &refusal["can_force"]), (&json!("foreign_key"), &json!(true)), "{refusal}");
     // Nothing referred to the other one.
     undoing.write(&["UPDATE users SET id = 2"]);
+    let preview = format!("/db/revert/rows?from={}&to={deleted}&preview", deleted - 1);
+    let skipped = json!([{ "key": ["2"], "reason": "a later row has its key" }]);
+    assert_eq!(post(undoing.address(), &preview, "").json()["tables"][1]["skipped"], skipped);
     assert_eq!(undo(), Ok(vec!["notes: 1 0".into(), "users: 1 1".into()]));
+
+    // The history shows that this parent is still the same row.
+    let deleted = undoing.write(&["DELETE FROM notes"]);
+    undoing.write(&["UPDATE users SET name = 'anne' WHERE id = 1"]);
+    assert_eq!(undoing.undo(&format!("from={}&to={deleted}", deleted - 1)), Ok(vec!["notes: 1 0".into()]));
 }
 
 /// Searches found nothing afterwards, and a deletion said "malformed".
@@ -297,12 +308,30 @@ fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     undoing.write(&["DELETE FROM posts", "INSERT INTO tags VALUES (1)", "INSERT INTO tagged VALUES (1)"]);
     let revert =
         |table: &str| post(undoing.address(), &format!("/db/revert/tables?at={before}&tables={table}"), "");
+    let preview = post(undoing.address(), &format!("/db/revert/tables/preview?at={before}&tables=posts"), "");
+    assert_eq!(preview.json()["notes"], json!(["The full-text index search is rebuilt."]));
+    assert_eq!(undoing.read("SELECT count(*) FROM posts"), json!([[0]]));
     assert_eq!(revert("posts").status, 200);
     assert_eq!(undoing.read("SELECT rowid FROM search('tea')"), json!([[1]]));
     undoing.write(&["INSERT INTO search(search, rank) VALUES ('integrity-check', 1)", "DELETE FROM posts"]);
     assert!(revert("mail").body.contains("maintain the virtual table copies"));
     // The old orphan hid the new one.
     assert!(revert("tags").body.contains("rows of tagged would refer to rows that aren't there (1)"));
+}
+
+/// The update arrived as deletions and insertions, and its undo revived a row that was deleted later.
+#[test]
+fn the_undo_of_a_large_update_revives_no_row() {
+    let undoing = Undoing::start();
+    undoing.write(&[
+        "CREATE TABLE files(name TEXT PRIMARY KEY, version, data)",
+        "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400) \
+         INSERT INTO files SELECT 'f' || i, 1, zeroblob(100000) FROM n",
+    ]);
+    let updated = undoing.write(&["UPDATE files SET version = 2"]);
+    undoing.write(&["DELETE FROM files WHERE name = 'f7'"]);
+    assert_eq!(undoing.undo(&format!("from={}&to={updated}", updated - 1)), Ok(vec!["files: 399 1".into()]));
+    assert_eq!(undoing.read("SELECT count(*), max(version) FROM files"), json!([[399, 1]]));
 }
 
 /// The variable made the backup the output, and the command overwrote it.

@@ -1,0 +1,176 @@
+//! Virtual tables, and the shadow tables in which they keep their data.
+//!
+//! Shadow tables only make sense together. They are undone row by row only if none of them has changed since;
+//! otherwise a full-text index is rebuilt from its content, and any other virtual table is refused.
+
+use super::catalog::{self, Names, SchemaObject, is_sql_error, values};
+use super::triggers::Usage;
+use super::{MAIN, UNTIL};
+use crate::sql::keywords::identifier;
+use crate::sql::words::{Word, words};
+use rusqlite::{Connection, ErrorCode, Result};
+
+/// Where a full-text index gets its text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// From its shadow table `NAME_content`.
+    Own,
+    /// From this table or view; `None` if its name contains quotes.
+    External(Option<String>),
+    /// It keeps none, or isn't a full-text index. So it can't be rebuilt.
+    None,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct VirtualTable {
+    pub(super) name: String,
+    pub(super) content: Content,
+    is_fts5: bool,
+    shadows: Names,
+}
+
+impl VirtualTable {
+    pub(super) fn list(db: &Connection, schema: &str) -> Result<Vec<VirtualTable>> {
+        let objects = catalog::objects(db, schema)?;
+        let mut all = Vec::new();
+        for object in objects.iter().filter(|object| object.is_virtual) {
+            let (module, content) = parse(&String::from_utf8_lossy(&object.sql));
+            let suffixes: Option<&[&str]> = match module.as_str() {
+                "fts5" => Some(&["data", "idx", "content", "docsize", "config"]),
+                "fts3" | "fts4" => Some(&["segments", "segdir", "content", "docsize", "stat"]),
+                "rtree" | "rtree_i32" | "geopoly" => Some(&["node", "rowid", "parent"]),
+                "fts5vocab" | "fts4aux" | "fts3tokenize" | "dbstat" => Some(&[]),
+                // Only the app has the module, so any table with the prefix may belong to it.
+                _ => None,
+            };
+            let prefix = format!("{}_", object.name.to_ascii_lowercase());
+            let is_shadow = |table: &&SchemaObject| {
+                let name = table.name.to_ascii_lowercase();
+                let Some(suffix) = name.strip_prefix(&prefix) else { return false };
+                let is_external = suffix == "content" && matches!(content, Content::External(_));
+                table.kind == "table"
+                    && !table.is_virtual
+                    && !is_external
+                    && suffixes.is_none_or(|all| all.contains(&suffix))
+            };
+            let shadows = objects.iter().filter(is_shadow).map(|table| table.name.as_str()).collect();
+            all.push(VirtualTable { name: object.name.clone(), content, is_fts5: module == "fts5", shadows });
+        }
+        Ok(all)
+    }
+
+    pub(super) fn is_external(&self) -> bool {
+        matches!(self.content, Content::External(_))
+    }
+
+    /// Whether triggers may write it, and nothing can tell afterwards if it is stale.
+    pub(super) fn is_written(&self, usage: &Usage) -> bool {
+        let has_data = self.shadows.iter().next().is_some();
+        !self.is_external()
+            && (usage.written_by_triggers.contains(&self.name) || usage.error.is_some() && has_data)
+    }
+
+    pub(super) fn owns(&self, table: &str) -> bool {
+        self.shadows.contains(table)
+    }
+
+    /// Whether a rebuild reads this shadow table instead of replacing it.
+    pub(super) fn is_own_content(&self, table: &str) -> bool {
+        self.content == Content::Own && table.eq_ignore_ascii_case(&format!("{}_content", self.name))
+    }
+
+    /// Whether it is a full-text index of any of these tables.
+    pub(super) fn indexes(&self, db: &mut Connection, tables: &Names) -> Result<bool> {
+        match &self.content {
+            Content::External(Some(content)) => {
+                let Usage { read, error, .. } = Usage::of_reading(db, content)?;
+                Ok(tables.contains(content)
+                    || error.is_some()
+                    || read.iter().any(|table| tables.contains(table)))
+            }
+            Content::External(None) => Ok(true),
+            Content::Own | Content::None => Ok(false),
+        }
+    }
+
+    /// Whether its definition and shadow tables are now as they were after the changes that are undone.
+    pub(super) fn is_unchanged(&self, db: &Connection) -> Result<bool> {
+        let [until, now] = [catalog::objects(db, UNTIL)?, catalog::objects(db, MAIN)?];
+        let is_same = |name: &str| catalog::relation(&until, name) == catalog::relation(&now, name);
+        if !is_same(&self.name) || !self.shadows.iter().all(is_same) {
+            return Ok(false);
+        }
+        for table in self.shadows.iter().map(identifier) {
+            let select = |schema: &str| db.prepare(&format!("SELECT * FROM {schema}.{table}"));
+            let (mut then, mut now) = (select(UNTIL)?, select(MAIN)?);
+            let width = now.column_count();
+            let read = |row: &rusqlite::Row<'_>| values(row, 0..width);
+            let (mut then, mut now) = (then.query_map([], read)?, now.query_map([], read)?);
+            loop {
+                match (then.next().transpose()?, now.next().transpose()?) {
+                    (None, None) => break,
+                    (then, now) if then != now => return Ok(false),
+                    _ => {}
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a full-text index has exactly the rows of its content. False if that can't be checked.
+    pub(super) fn matches_content(&self, db: &Connection) -> Result<bool> {
+        let name = identifier(&self.name);
+        // Only with this rank does FTS5 read an external content table.
+        let (column, rank) = if self.is_fts5 { (", rank", ", 1") } else { ("", "") };
+        db.execute_batch("SAVEPOINT integrity_check")?;
+        let checked = db.execute_batch(&format!(
+            "INSERT INTO {MAIN}.{name}({name}{column}) VALUES ('integrity-check'{rank})"
+        ));
+        let matches = match checked {
+            Ok(()) => true,
+            Err(error)
+                if is_sql_error(&error) || error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) =>
+            {
+                false
+            }
+            Err(error) => return Err(error),
+        };
+        // The rollback drops what the module has cached of its shadow tables, which may change next.
+        db.execute_batch("ROLLBACK TO integrity_check; RELEASE integrity_check")?;
+        Ok(matches)
+    }
+
+    /// Rebuilds a full-text index, and returns a note that says so.
+    pub(super) fn rebuild(&self, db: &Connection) -> Result<String> {
+        let name = identifier(&self.name);
+        db.execute_batch(&format!("INSERT INTO {MAIN}.{name}({name}) VALUES ('rebuild')"))?;
+        Ok(format!("The full-text index {} is rebuilt.", self.name))
+    }
+}
+
+/// The module and the content of a `CREATE VIRTUAL TABLE`. SQLite has no pragma for them.
+fn parse(sql: &str) -> (String, Content) {
+    let mut rest = words(sql).skip_while(|word| !word.is("using")).skip(1);
+    let module = rest.next().map(Word::name).unwrap_or_default().to_ascii_lowercase();
+    let rest: Vec<Word<'_>> = rest.collect();
+    // FTS5 accepts any prefix of an option's name.
+    let is_content = |option: Word<'_>| {
+        let option = option.name().to_ascii_lowercase();
+        option == "content" || module == "fts5" && "content".starts_with(&option)
+    };
+    let option =
+        rest.split(|word| matches!(word, Word::Sign(b'(' | b',' | b')'))).find_map(
+            |argument| match argument {
+                [option, Word::Sign(b'='), value @ ..] if is_content(*option) => Some(value),
+                _ => None,
+            },
+        );
+    let content = match (module.as_str(), option) {
+        ("fts3", _) | ("fts4" | "fts5", None) => Content::Own,
+        ("fts4" | "fts5", Some([] | [Word::Quoted([])])) => Content::None,
+        ("fts4" | "fts5", Some([name])) => Content::External(Some(name.name())),
+        ("fts4" | "fts5", Some(_)) => Content::External(None),
+        _ => Content::None,
+    };
+    (module, content)
+}
