@@ -16,7 +16,9 @@
 //! | `table` | what the records of a table mean, as `db/schema.rs` finds out with SQLite |
 //! | `parents` | which pages lie above the changed ones |
 //! | `tree` | the rows that differ between two b-trees |
+//! | `keyed` | pairs them by their primary keys |
 
+mod keyed;
 mod page;
 mod parents;
 mod side;
@@ -31,11 +33,12 @@ pub use side::{Object, Side};
 pub use table::{Change, Column, Row, Sorted, Table};
 
 use bytes::Bytes;
+use keyed::KeyJoin;
 use parents::Touched;
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use tree::RowAddress;
 
-/// Changed rows of a table are paired in memory up to this size.
+/// Memory for pairing the changed rows of a table.
 const PAIRED: usize = 64 << 20;
 
 pub trait Pages {
@@ -151,6 +154,16 @@ impl<'s> Comparison<'s> {
         parents: &mut Parents,
         mut take: impl FnMut(Change) -> Result<Go, RowsError>,
     ) -> Result<Go, RowsError> {
+        self.located(pair, parents, |change, _| take(change))
+    }
+
+    /// The same, with the address of each old row.
+    fn located(
+        &self,
+        pair: &Pair,
+        parents: &mut Parents,
+        mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(Go::On) };
         let old = pair.old.as_deref();
         if old.is_none_or(|old| old.root != new.root) {
@@ -160,7 +173,7 @@ impl<'s> Comparison<'s> {
         if let Some(was) = old
             && (was.order != new.order)
         {
-            let gone = |row| take(Change { before: Some(row), after: None });
+            let gone = |row, address| take(Change { before: Some(row), after: None }, address);
             if tree::all(self.old, was, gone)? == Go::Enough {
                 return Ok(Go::Enough);
             }
@@ -186,49 +199,6 @@ impl<'s> Comparison<'s> {
             });
         }
         // A row that was deleted and inserted again may be in another place.
-        let (mut rows, mut size) = (BTreeMap::<_, Change>::new(), 0);
-        let gathered = self.stored(pair, parents, |change| {
-            if let Some(row) = change.before {
-                size += row.size();
-                let change = rows.entry(old.unwrap_or(new).key_of(&row)).or_default();
-                change.before = Some(row);
-            }
-            if let Some(row) = change.after {
-                size += row.size();
-                let change = rows.entry(new.key_of(&row)).or_default();
-                change.after = Some(row);
-            }
-            Ok(if size > self.paired { Go::Enough } else { Go::On })
-        })?;
-        if gathered == Go::On {
-            for change in rows.into_values().filter(is_real) {
-                if take(change)? == Go::Enough {
-                    return Ok(Go::Enough);
-                }
-            }
-            return Ok(Go::On);
-        }
-        drop(rows);
-        // Removed rows come first, so that a reader that repeats the changes never has a key twice.
-        for is_after in [false, true] {
-            let one = |change: Change| {
-                if is_real(&change) {
-                    let Change { before, after } = change;
-                    let half = if is_after {
-                        Change { before: None, after }
-                    } else {
-                        Change { before, after: None }
-                    };
-                    if half != Change::default() {
-                        return take(half);
-                    }
-                }
-                Ok(Go::On)
-            };
-            if self.stored(pair, parents, one)? == Go::Enough {
-                return Ok(Go::Enough);
-            }
-        }
-        Ok(Go::On)
+        KeyJoin { comparison: self, pair, old: old.unwrap_or(new), new }.run(parents, &mut take)
     }
 }

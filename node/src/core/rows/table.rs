@@ -57,10 +57,20 @@ pub struct Change {
 }
 
 /// Identifies a row: its primary key, or the rowid.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     Rowid(i64),
     Columns(Vec<Value>),
+}
+
+impl Key {
+    /// The approximate size of its values in memory.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Key::Rowid(_) => 0,
+            Key::Columns(values) => values.iter().map(Value::size).sum(),
+        }
+    }
 }
 
 /// Compares texts by one of SQLite's collations. For an app's own collation, more of the table is read than

@@ -396,40 +396,32 @@ fn schemas_that_have_changed_as_often_are_told_from_each_other() {
     assert!(!one.has_schema_of(&Side::new(&other).unwrap()).unwrap());
 }
 
-/// Whoever repeats them has each key once at any time.
+/// Beyond the memory limit, updates came as deletions and insertions, and their undo revived deleted rows.
 #[test]
-fn rows_that_are_too_many_to_be_paired_go_before_others_come() {
+fn rows_are_paired_beyond_the_memory_limit() {
     let directory = tempfile::tempdir().unwrap();
     let mut watched = create(&mut Rng::new(3), &directory.path().join("a.db"));
     let fill = "INSERT INTO k SELECT 'key ' || value, value, 'x' FROM seq";
     watched.db.execute_batch(fill).unwrap();
     watched.commit(true);
-    let (was, old) = (read(&watched.db, "k"), watched.image.clone());
-    let change = "DELETE FROM k WHERE n % 7 = 1; REPLACE INTO k SELECT id, n + 1, v FROM k WHERE n % 2";
-    watched.db.execute_batch(change).unwrap();
-    let changed = watched.commit(true).unwrap();
-    let (old, new) = (Side::new(&old).unwrap(), Side::new(&watched.image).unwrap());
-    let tables = schema::tables(&old.schema().unwrap()).unwrap();
-    let mut parents = Parents::look(&old, &tables).unwrap();
-    let of = TablesAt { side: &old, tables: &tables };
-    let mut comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
-    comparison.paired = 5000;
-    let table = tables.iter().find(|table| table.name == "k").unwrap();
-    let pair = Pair { old: Some(table.clone()), new: Some(table.clone()) };
-    let mut rows: BTreeMap<Value, Vec<Value>> =
-        was.into_values().map(|(_, row)| (row["id"].clone(), row.into_values().collect())).collect();
-    let all = comparison.rows(&pair, &mut parents, |change| {
-        if let Some(row) = change.before {
-            assert!(change.after.is_none() && rows.remove(&row.values[0]).is_some());
-        } else if let Some(row) = change.after {
-            assert!(rows.insert(row.values[0].clone(), row.values).is_none(), "it is still there");
-        }
-        Ok(Go::On)
-    });
-    assert_eq!(all.unwrap(), Go::On);
-    let now = read(&watched.db, "k").into_values();
-    let now: BTreeMap<_, _> = now.map(|(_, row)| (row["id"].clone(), row.into_values().collect())).collect();
-    assert_eq!(rows, now);
+    for change in [
+        "UPDATE k SET v = zeroblob(600)",
+        "DELETE FROM k WHERE n % 7 = 1; REPLACE INTO k SELECT id, n + n % 3, v FROM k WHERE n % 2",
+        "UPDATE k SET id = id || 'x' WHERE n % 5 = 0; UPDATE k SET v = 1 WHERE n % 4 = 0",
+        "UPDATE k SET v = 2 WHERE n % 2; DELETE FROM k WHERE n % 3 = 0",
+    ] {
+        let (was, old) = (read_all(&watched.db), watched.image.clone());
+        watched.db.execute_batch(change).unwrap();
+        let changed = watched.commit(true).unwrap();
+        let (old, new) = (Side::new(&old).unwrap(), Side::new(&watched.image).unwrap());
+        let tables = schema::tables(&old.schema().unwrap()).unwrap();
+        let mut parents = Parents::look(&old, &tables).unwrap();
+        let of = TablesAt { side: &old, tables: &tables };
+        let mut comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
+        comparison.paired = 5000;
+        let all = found(&comparison, &pairs(&tables, &tables), &mut parents).unwrap();
+        check(&all, &expected(&was, &read_all(&watched.db)), change);
+    }
 }
 
 /// As a disk or an archive may give them.

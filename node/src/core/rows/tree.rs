@@ -23,6 +23,13 @@ struct Place {
     height: usize,
 }
 
+/// Where a row is stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RowAddress {
+    page: u32,
+    item: usize,
+}
+
 /// Reads a b-tree.
 struct Cursor<'s> {
     side: &'s Side<'s>,
@@ -80,6 +87,12 @@ impl<'s> Cursor<'s> {
         self.path.last().map_or(0, |place| place.height)
     }
 
+    /// The address of the next item.
+    fn address(&self) -> RowAddress {
+        let address = |place: &Place| RowAddress { page: place.number, item: place.next };
+        self.path.last().map(address).unwrap_or_default()
+    }
+
     fn skip(&mut self) {
         self.values = None;
         self.path.last_mut().into_iter().for_each(|place| place.next += 1);
@@ -122,13 +135,13 @@ fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, touched: &Touched)
 }
 
 /// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` ends
-/// it. Records where pages are now.
+/// it. It also gets the address of the old row, if there is one. Records where pages are now.
 pub(super) fn compare(
     (old, old_table): (&Side<'_>, Option<&Table>),
     (new, new_table): (&Side<'_>, &Table),
     touched: &Touched,
     parents: &mut Parents,
-    mut take: impl FnMut(Change) -> Result<Go, RowsError>,
+    mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
 ) -> Result<Go, RowsError> {
     let mut before = Cursor::new(old, old_table.map(|table| table.root))?;
     let mut after = Cursor::new(new, Some(new_table.root))?;
@@ -172,7 +185,7 @@ pub(super) fn compare(
             (None, Some(Item::Row(b))) => (None, Some(b)),
             (None, None) => return Ok(Go::On),
         };
-        let mut found = Change::default();
+        let (mut found, address) = (Change::default(), before.address());
         if let Some(cell) = change.0 {
             found.before = Some(before.take(old_table, &cell)?);
         }
@@ -180,9 +193,19 @@ pub(super) fn compare(
             found.after = Some(after.take(new_table, &cell)?);
             parents.follow(new, &cell)?;
         }
-        if take(found)? == Go::Enough {
+        if take(found, address)? == Go::Enough {
             return Ok(Go::Enough);
         }
+    }
+}
+
+/// Reads a row again.
+pub(super) fn row_at(side: &Side<'_>, table: &Table, address: RowAddress) -> Result<Row, RowsError> {
+    // A page is read once for each of its rows, which is more than the limit of a pass.
+    side.begin();
+    match side.page(address.page)?.item(address.item) {
+        Some(Item::Row(cell)) => Ok(table.row(cell.rowid, side.record(&cell, address.page)?)),
+        _ => Err(RowsError::Damaged(address.page)),
     }
 }
 
@@ -190,14 +213,15 @@ pub(super) fn compare(
 pub(super) fn all(
     side: &Side<'_>,
     table: &Table,
-    mut take: impl FnMut(Row) -> Result<Go, RowsError>,
+    mut take: impl FnMut(Row, RowAddress) -> Result<Go, RowsError>,
 ) -> Result<Go, RowsError> {
     let mut cursor = Cursor::new(side, Some(table.root))?;
     while let Some(item) = cursor.peek()? {
         match item {
             Item::Page(page) => cursor.enter(page)?,
             Item::Row(cell) => {
-                if take(cursor.take(table, &cell)?)? == Go::Enough {
+                let address = cursor.address();
+                if take(cursor.take(table, &cell)?, address)? == Go::Enough {
                     return Ok(Go::Enough);
                 }
             }
