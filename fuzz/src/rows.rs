@@ -1,7 +1,7 @@
 //! Pages of a database, as a damaged disk or archive may give them: 512 bytes each, then what the other state has otherwise, three
 //! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
 
-use crate::core::rows::{Comparison, Go, Pages, Parents, RowsError, Side, TablesAt, pairs};
+use crate::core::rows::{Comparison, Go, Pages, Parents, RowsError, Side, TablesAt};
 use crate::db::schema;
 use bytes::Bytes;
 
@@ -51,9 +51,9 @@ fn compare(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<(), Rows
         }
         None => Comparison::of_all(&old, &new),
     };
-    for pair in pairs(&tables, &new_tables) {
+    for pair in comparison.pairs(&tables, &new_tables)? {
         comparison.rows(&pair, &mut parents, |change| {
-            assert!(change.before != change.after);
+            assert!(change.before != change.after || pair.old != pair.new);
             Ok(Go::On)
         })?;
     }

@@ -184,17 +184,39 @@ fn golden_side_file() {
 
 #[test]
 fn golden_change_feed() {
-    let (table, events) =
-        ("orders".to_owned(), br#"{"op":"DELETE","table":"orders","old_row_id":7}"#.to_vec());
-    let part = segment::FeedRecord { index: 77, time: 1_777_630_830_123, more: true, table, events };
+    use segment::RecordKind::{Changes, Renamed, Truncated, Version1, View};
     let last = segment::FeedRecord { index: 77, time: 1_777_630_830_123, ..Default::default() };
-    let mut bytes = segment::header(DB.0, 76);
-    [&part, &last].iter().for_each(|record| record.encode(&mut bytes).unwrap());
-    let kept = golden("changes-1", &bytes);
-    let mut from = &kept[segment::HEADER as usize..];
-    for record in [part, last] {
-        let left = from.len() as u64;
-        assert_eq!(keep::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
+    let part = |kind, other: &str, events: &[u8]| segment::FeedRecord {
+        more: true,
+        table: "orders".into(),
+        other: other.into(),
+        kind,
+        events: events.to_vec(),
+        ..last.clone()
+    };
+    let delete = br#"{"op":"DELETE","table":"orders","old_row_id":7}"#;
+    let tagged = b"{\"after\":{\"a\":\x01\"aGk=\",\"b\":\x02\"9e999\",\"c\":\x03\"/w==\"}}";
+    let first = vec![part(Version1, "", delete), segment::FeedRecord { kind: Version1, ..last.clone() }];
+    let second = vec![
+        part(Changes, "", tagged),
+        part(Renamed, "new", delete),
+        part(View, "new", delete),
+        part(Truncated, "new", b""),
+        last.clone(),
+    ];
+    let exact = crate::feed::values::ValueFormat { exact: true, blob_array: true }.render(tagged).unwrap();
+    assert_eq!(*exact, *br#"{"after":{"a":[104,105],"b":9e999,"c":{"text":[255]}}}"#);
+    for (name, mut bytes, records) in [
+        ("changes-1", segment::header_of_version(1, DB.0, 76), first),
+        ("changes-2", segment::header(DB.0, 76), second),
+    ] {
+        records.iter().for_each(|record| record.encode(&mut bytes).unwrap());
+        let kept = golden(name, &bytes);
+        let mut from = &kept[segment::HEADER as usize..];
+        for record in records {
+            let left = from.len() as u64;
+            assert_eq!(keep::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
+        }
     }
 }
 

@@ -11,7 +11,7 @@
 //! {"index":1300}
 //! ```
 //!
-//! `op` is `INSERT`, `UPDATE`, `DELETE`, or `SCHEMA` with the table's SQL before and after. A line of more than 1 MiB is divided: all parts
+//! `op` is `INSERT`, `UPDATE`, `DELETE`, or `SCHEMA` with the table's SQL and columns before and after. A line of more than 1 MiB is divided: all parts
 //! but the last have `"more":true`. The last line of all names the entry up to which everything was read, or the `error` that ended it.
 //! With `last`, it also has `from`, the entry after which they begin: the `to` of whoever wants those before.
 
@@ -20,10 +20,11 @@ use super::refused::Refused;
 use super::sink::{self, BodySink};
 use super::tally::Tally;
 use super::{Params, live};
-use crate::archive::changes::{At, Changes, Event, Wanted};
+use crate::archive::changes::{At, Changes, ChangesError, Event, Wanted};
 use crate::archive::moment::Moment;
 use crate::backup::stop::Stop;
 use crate::feed::event;
+use crate::feed::values::ValueFormat;
 use crate::sql::json::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -44,14 +45,17 @@ const MOST_LAST: usize = 1000;
 const SOON: Duration = Duration::from_millis(100);
 
 pub(super) async fn changes(State(api): ApiState, params: Params, headers: HeaderMap) -> Response {
+    let values = ValueFormat { exact: params.flag("exact"), blob_array: params.flag("blob_array") };
+    // Earlier versions ignore these parameters, so a client needs to know that they were understood.
+    let exact = values.exact.then_some([("x-quire-exact", "true")]);
     if params.get("to").is_none() {
-        return Box::pin(live::follow(api, &params, &headers)).await;
+        return (exact, Box::pin(live::follow(api, &params, &headers, values)).await).into_response();
     }
-    let begun = Box::pin(begin(api, &params)).await;
-    begun.map(|body| ([(header::CONTENT_TYPE, "application/x-ndjson")], body)).into_response()
+    let begun = Box::pin(begin(api, &params, values)).await;
+    begun.map(|body| ([(header::CONTENT_TYPE, "application/x-ndjson")], exact, body)).into_response()
 }
 
-async fn begin(api: Arc<Api>, params: &Params) -> Result<Body, Refused> {
+async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Body, Refused> {
     let name = common::database_name(params)?;
     let last = params.get("last").map(|text| {
         let last = text.parse::<usize>().ok().filter(|last| *last > 0);
@@ -66,7 +70,12 @@ async fn begin(api: Arc<Api>, params: &Params) -> Result<Body, Refused> {
     if let Moment::Entry(from) = moments.0 {
         super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
     }
-    let form = Form { counts: params.flag("counts"), says_begin: last.is_some() };
+    let form = Form {
+        counts: params.flag("counts"),
+        says_begin: last.is_some(),
+        values,
+        allows_missing: params.flag("allow_missing"),
+    };
     let wanted = common::wanted(params);
     let grace = params.duration("timeout")?.unwrap_or(sink::GRACE).min(sink::MAX_GRACE);
     let place = api.place_to_compare()?;
@@ -88,6 +97,9 @@ struct Form {
     counts: bool,
     /// The last one, where they begin.
     says_begin: bool,
+    values: ValueFormat,
+    /// A requested table that didn't exist is no error.
+    allows_missing: bool,
 }
 
 fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
@@ -98,8 +110,12 @@ fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySin
         None => Ok(()),
     };
     let tally = form.counts.then(Tally::default);
-    let mut lines = Lines { sink, open: None, tally, wrote: Instant::now() };
+    let mut lines = Lines { sink, open: None, tally, values: form.values, wrote: Instant::now() };
     let read = changes.read(wanted, &api.staging, &may_go_on, &mut |at, event| lines.take(at, &event));
+    let read = match read {
+        Err(ChangesError::NoTable(_)) if form.allows_missing => Ok(()),
+        read => read,
+    };
     lines.close(None)?;
     let (through, after) = (changes.through, changes.after());
     let last = match read {
@@ -117,6 +133,7 @@ struct Lines {
     open: Option<(At, Json)>,
     /// The counts of a transaction, if requested.
     tally: Option<Tally>,
+    values: ValueFormat,
     /// When the last line was written.
     wrote: Instant,
 }
@@ -141,7 +158,7 @@ impl Lines {
         }
         let Some((_, mut line)) = self.open.take() else { return Ok(()) };
         event::end_line(&mut line, mark);
-        self.write(line.out)
+        self.write(self.values.render(&line.out)?.into_owned())
     }
 
     fn take(&mut self, at: At, event: &Event<'_>) -> io::Result<()> {

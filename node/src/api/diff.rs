@@ -43,13 +43,14 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let compared = spawn_blocking(move || {
         let (_place, limit) = (place, limit.min(MOST));
         let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
-        match wanted {
-            Some(wanted) => diff.paired(&wanted, limit, &may_go_on),
-            None => diff.differences(limit, &may_go_on),
+        let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
+        let Some(wanted) = wanted else { return diff.differences(limit, &may_go_on).map_err(failed) };
+        if let Some(table) = diff.missing_table(&wanted.tables, &may_go_on).map_err(failed)? {
+            return Err(format!("there is no table {table} in either state of {name}").into());
         }
+        diff.paired(&wanted, limit, &may_go_on).map_err(failed)
     });
-    let found =
-        compared.await?.map_err(|why| Refused::unavailable(format!("{name} can't be compared: {why}")))?;
+    let found = compared.await??;
     answer["differences"] = found.into();
     Ok(body(&answer, params.flag("pretty")))
 }

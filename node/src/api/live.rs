@@ -10,11 +10,15 @@
 //! Removed changes come from a member that still has them, or from the archive (`older`). If neither has
 //! them, the answer is 410 with the entry after which all changes are stored: `{"oldest":900,"error":"…"}`.
 //!
+//! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't exist, 410
+//! for a transaction that only the archive can give as requested ([`crate::feed::select`]).
+//!
 //! Readers don't delay the node, as each reads files. The connection of one that takes nothing for 30 s is
 //! closed.
 
 use super::Params;
 use super::common::{self, Api};
+use super::missing;
 use super::older::{ArchivedChanges, Older};
 use super::position;
 use super::refused::Refused;
@@ -23,7 +27,9 @@ use crate::core::command::DbId;
 use crate::feed::event;
 use crate::feed::keep::{Feeds, Over};
 use crate::feed::segment::FeedRecord;
+use crate::feed::select::{FeedFilter, SelectError};
 use crate::feed::tail::{Tail, TailItem};
+use crate::feed::values::ValueFormat;
 use crate::node::leader;
 use axum::Json;
 use axum::body::Body;
@@ -51,7 +57,12 @@ const VISIBLE: Duration = Duration::from_secs(5);
 const PIECE: usize = 256 << 10;
 const LINE: usize = 1 << 20;
 
-pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) -> Response {
+pub(super) async fn follow(
+    api: Arc<Api>,
+    params: &Params,
+    headers: &HeaderMap,
+    values: ValueFormat,
+) -> Response {
     let accepts = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let form = if accepts.contains("text/event-stream") { Form::Events } else { Form::Lines };
     let (name, feeds, id, mut tail) = match begin(&api, params, headers).await {
@@ -60,6 +71,11 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
     };
     let epoch = match position::epoch(&api.node) {
         Ok(epoch) => epoch.map(|id| [("x-quire-epoch", id)]),
+        Err(refused) => return refused.into_response(),
+    };
+    let filter = FeedFilter { tables: common::tables(params), values };
+    let missing = match missing_tables(&api, (&name, &feeds), &filter.tables, params, headers).await {
+        Ok(missing) => missing,
         Err(refused) => return refused.into_response(),
     };
     let (from, mut older) = (tail.index(), None);
@@ -83,7 +99,9 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
     let (pieces, mut ready) = mpsc::channel(1);
     let lines = Lines {
         form,
-        tables: common::tables(params),
+        filter,
+        missing,
+        has_failed: false,
         open: None,
         out: Vec::new(),
         sent: from,
@@ -103,6 +121,31 @@ pub(super) async fn follow(api: Arc<Api>, params: &Params, headers: &HeaderMap) 
 
 fn gone(oldest: u64) -> String {
     format!("changes are kept after entry {oldest}: read all rows, and go on from there")
+}
+
+/// The requested tables that don't exist now. They are an error, unless the reader's past changes mention them.
+async fn missing_tables(
+    api: &Api,
+    (name, feeds): (&str, &Feeds),
+    tables: &[String],
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Vec<String>, Refused> {
+    // A browser may reconnect during a migration, between the drop of a table and the rename of its successor.
+    if params.flag("allow_missing") || headers.contains_key("last-event-id") {
+        return Ok(Vec::new());
+    }
+    let missing = missing::tables(api, name, tables).await?;
+    let Some(table) = missing.first() else { return Ok(missing) };
+    if params.get("from").is_none() {
+        return Err(missing::message(name, table).into());
+    }
+    // The feed must have the drop of such a table before the reader reaches its end.
+    let (now, mut position) = (api.node.taken(), feeds.position());
+    if !timeout(VISIBLE, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
+        return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
+    }
+    Ok(missing)
 }
 
 async fn begin(
@@ -157,8 +200,11 @@ enum Form {
 /// Formats stored changes as lines.
 struct Lines {
     form: Form,
-    /// The requested tables; all if empty.
-    tables: Vec<String>,
+    filter: FeedFilter,
+    /// Requested tables that don't exist, and that no record has mentioned so far.
+    missing: Vec<String>,
+    /// The last line was an error, and nothing may follow.
+    has_failed: bool,
     /// The current line.
     open: Option<Vec<u8>>,
     out: Vec<u8>,
@@ -171,14 +217,21 @@ struct Lines {
 }
 
 impl Lines {
-    fn wants(&self, table: &str) -> bool {
-        self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
-    }
-
     fn take(&mut self, record: &FeedRecord) -> io::Result<()> {
-        if !record.events.is_empty() && self.wants(&record.table) {
+        self.missing.retain(|name| {
+            !name.eq_ignore_ascii_case(&record.table) && !name.eq_ignore_ascii_case(&record.other)
+        });
+        let events = match self.filter.events(record) {
+            Ok(events) => events,
+            Err(SelectError::Corrupt(error)) => return Err(error),
+            Err(why) => {
+                let why = format!("{why}: read that entry from the archive (to=now), or read all rows again");
+                return self.fail(StatusCode::GONE, &why);
+            }
+        };
+        if !events.is_empty() {
             match &mut self.open {
-                Some(line) if line.len() + record.events.len() <= LINE => line.push(b','),
+                Some(line) if line.len() + events.len() <= LINE => line.push(b','),
                 open => {
                     if let Some(line) = open.take() {
                         self.close(line, None)?;
@@ -186,7 +239,7 @@ impl Lines {
                     self.open = Some(event::begin_line(record.index, record.time).out);
                 }
             }
-            self.open.get_or_insert_default().extend_from_slice(&record.events);
+            self.open.get_or_insert_default().extend_from_slice(&events);
         }
         self.is_amid = record.more;
         if record.more {
@@ -208,7 +261,17 @@ impl Lines {
         self.send(&line, index)
     }
 
+    /// Ends the lines with an error that a retry would get again.
+    fn fail(&mut self, status: StatusCode, why: &str) -> io::Result<()> {
+        self.send(json!({ "error": why, "status": status.as_u16() }).to_string().as_bytes(), None)?;
+        self.has_failed = true;
+        Ok(())
+    }
+
     fn send(&mut self, line: &[u8], index: Option<u64>) -> io::Result<()> {
+        if self.has_failed {
+            return Ok(());
+        }
         if self.form == Form::Lines {
             self.out.extend_from_slice(line);
             self.out.push(b'\n');
@@ -282,7 +345,7 @@ impl Follower {
                 if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(gone()) }
             };
             let may_go_on = || if pieces.is_closed() { Err("the client is gone".to_owned()) } else { Ok(()) };
-            older.read(&may_go_on, &mut |record| {
+            older.read(lines.filter.tables.clone(), &may_go_on, &mut |record| {
                 lines.take(record)?;
                 if lines.out.len() >= PIECE { send(&mut lines.out) } else { Ok(()) }
             })?;
@@ -342,6 +405,11 @@ impl Follower {
                 (true, false)
             }
             TailItem::Wait => {
+                if let Some(table) = follower.lines.missing.pop() {
+                    follower
+                        .lines
+                        .fail(StatusCode::BAD_REQUEST, &missing::message(&follower.name, &table))?;
+                }
                 follower.mark_if_due(position)?;
                 (false, true)
             }
@@ -393,13 +461,13 @@ impl Follower {
             let TailItem::Record(record) = &step else { return Ok(step) };
             self.lines.take(record)?;
             self.last = record.index;
-            if self.lines.out.len() >= PIECE {
+            if self.lines.out.len() >= PIECE || self.lines.has_failed {
                 return Ok(step);
             }
         }
     }
 
-    /// Sends the lines. False: the client is gone, or doesn't read.
+    /// Sends the lines. False: they were the last ones, or the client is gone or doesn't read.
     async fn send(&mut self) -> io::Result<bool> {
         if self.lines.out.is_empty() {
             return Ok(true);
@@ -412,6 +480,6 @@ impl Follower {
         let piece = std::mem::take(&mut self.lines.out).into();
         let is_taken = matches!(timeout(STALLED, self.pieces.send(Ok(piece))).await, Ok(Ok(())));
         self.spoke = Some(Instant::now());
-        Ok(is_taken)
+        Ok(is_taken && !self.lines.has_failed)
     }
 }

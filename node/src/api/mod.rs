@@ -43,6 +43,7 @@ mod live;
 pub mod load;
 pub mod members;
 pub mod metrics;
+mod missing;
 mod older;
 mod origin;
 pub mod outcome;

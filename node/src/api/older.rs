@@ -3,12 +3,12 @@
 
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
-use crate::archive::changes::{Changes, Event, Wanted};
+use crate::archive::changes::{Changes, ChangesError, Event, Wanted};
 use crate::archive::diff::MayGoOn;
 use crate::archive::moment::Moment;
 use crate::core::command::DbId;
-use crate::feed::event::{Events, TakeRecord};
 use crate::feed::member::Member;
+use crate::feed::records::{Events, TakeRecord};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -36,7 +36,6 @@ impl Older {
 pub(super) struct ArchivedChanges {
     api: Arc<Api>,
     changes: Changes,
-    wanted: Wanted,
     _place: OwnedSemaphorePermit,
 }
 
@@ -50,13 +49,19 @@ impl ArchivedChanges {
         let moments = (Moment::Entry(from), Moment::Entry(to));
         let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
         let changes = changes.map_err(|why| text(&why))?;
-        Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _place: place })
+        Ok(ArchivedChanges { api: api.clone(), changes, _place: place })
     }
 
-    /// Delivers them. Blocks.
-    pub(super) fn read(&self, may_go_on: MayGoOn<'_>, take: TakeRecord<'_>) -> io::Result<()> {
+    /// Delivers those of some tables, or of all. Blocks.
+    pub(super) fn read(
+        &self,
+        tables: Vec<String>,
+        may_go_on: MayGoOn<'_>,
+        take: TakeRecord<'_>,
+    ) -> io::Result<()> {
         let mut events: Option<Events> = None;
-        let read = self.changes.read(&self.wanted, &self.api.staging, may_go_on, &mut |at, event| {
+        let wanted = Wanted { tables, ..Wanted::default() };
+        let read = self.changes.read(&wanted, &self.api.staging, may_go_on, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {
                 last.end(take)?;
             }
@@ -67,7 +72,10 @@ impl ArchivedChanges {
                 Event::Dropped => Ok(()),
             }
         });
-        read.map_err(io::Error::other)?;
-        events.map_or(Ok(()), |last| last.end(take))
+        match read {
+            // The table may be created later.
+            Ok(()) | Err(ChangesError::NoTable(_)) => events.map_or(Ok(()), |last| last.end(take)),
+            Err(error) => Err(io::Error::other(error)),
+        }
     }
 }

@@ -10,7 +10,8 @@ use super::store::Folder;
 use super::summary::holes;
 use super::written::NextPages;
 use super::{ArchiveError, journal};
-use crate::core::rows::{self, Change, Object, Pair, Row, Table, Value};
+use crate::core::rows::{self, Change, Object, Pair, Row, Side, Table, Value};
+use crate::core::text::hex;
 use crate::db::changed::Changed;
 use crate::db::schema;
 use std::io;
@@ -35,7 +36,7 @@ pub struct Changes {
 pub struct Wanted {
     /// Rows of these tables; of all tables if the list is empty.
     pub tables: Vec<String>,
-    /// Rows with this primary key, by its columns; all rows if the list is empty.
+    /// Rows with this primary key, by its columns, a BLOB as `x'6869'`; all rows if the list is empty.
     pub key: Vec<String>,
 }
 
@@ -97,6 +98,8 @@ impl Changes {
     }
 
     /// Delivers the changes in order. Written pages are kept in a directory meanwhile. Blocks.
+    ///
+    /// [`ChangesError::NoTable`] comes last, after all changes.
     pub fn read(
         &self,
         wanted: &Wanted,
@@ -125,10 +128,14 @@ impl Changes {
                 }
             }
         }
-        match reader.missing.pop().filter(|_| reader.changed.is_known()) {
-            Some(table) => Err(ChangesError::NoTable(table)),
-            None => Ok(()),
+        // Without a transaction, no schema was read so far.
+        if !reader.changed.is_known() && !reader.missing.is_empty() {
+            let Some(past) = self.base.as_deref() else { return Ok(()) };
+            let schema = Side::new(&AwaitedPast { past, may_go_on }).and_then(|side| side.schema());
+            let found = schema.and_then(|schema| wanted.tables(&schema, &mut reader.missing));
+            found.map_err(|error| ChangesError::Rows(at, error))?;
         }
+        reader.missing.pop().map_or(Ok(()), |table| Err(ChangesError::NoTable(table)))
     }
 
     /// The journals that have the transactions after an entry, in order.
@@ -241,7 +248,7 @@ impl Reader<'_> {
 
 impl Wanted {
     /// The requested tables of a state.
-    fn tables(
+    pub(crate) fn tables(
         &self,
         schema: &[Object],
         missing: &mut Vec<String>,
@@ -275,7 +282,11 @@ fn is_key(table: &Table, row: &Row, key: &[String]) -> bool {
         Value::Null => false,
         Value::Integer(number) => text.parse() == Ok(*number),
         Value::Real(bits) => text.parse() == Ok(f64::from_bits(*bits)),
-        Value::Text(bytes) | Value::Blob(bytes) => bytes == text.as_bytes(),
+        Value::Text(bytes) => bytes == text.as_bytes(),
+        Value::Blob(bytes) => {
+            let is_literal = || text.eq_ignore_ascii_case(&format!("x'{}'", hex(bytes)));
+            bytes == text.as_bytes() || text.len() == 2 * bytes.len() + 3 && is_literal()
+        }
     };
     let columns: Vec<&Value> = table.key.iter().filter_map(|column| row.values.get(*column)).collect();
     match columns.is_empty() {

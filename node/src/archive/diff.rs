@@ -112,9 +112,9 @@ impl Diff {
         take: TakeDifference<'_>,
     ) -> Result<Vec<Value>, rows::RowsError> {
         self.compare(may_go_on, |mut both| {
-            for pair in rows::pairs(both.tables, both.new_tables) {
+            for pair in both.comparison.pairs(both.tables, both.new_tables)? {
                 let told = match self.is_backwards {
-                    true => Pair { old: pair.new.clone(), new: pair.old.clone() },
+                    true => pair.reversed(),
                     false => pair.clone(),
                 };
                 let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
@@ -129,6 +129,22 @@ impl Diff {
             let others = objects(both.was, both.is).into_iter().filter(|((_, kind, _), _)| *kind != "table");
             Ok(others.filter_map(|(object, sql)| self.altered(object, sql)).collect())
         })
+    }
+
+    /// The first of these names that no table has in either state. Blocks.
+    pub fn missing_table(
+        &self,
+        names: &[String],
+        may_go_on: MayGoOn<'_>,
+    ) -> Result<Option<String>, rows::RowsError> {
+        let mut missing = names.to_vec();
+        for past in &self.states {
+            if !missing.is_empty() {
+                let tables = schema::tables(&Side::new(&AwaitedPast { past, may_go_on })?.schema()?)?;
+                missing.retain(|name| !tables.iter().any(|table| table.name.eq_ignore_ascii_case(name)));
+            }
+        }
+        Ok(missing.into_iter().next())
     }
 
     /// An object of the schema, if it has another SQL.
@@ -154,7 +170,7 @@ impl Diff {
             let altered = self.altered(object, sql);
             let is_altered = altered.is_some();
             all.extend(altered);
-            let pair = Pair { old: of(tables, name), new: of(new_tables, name) };
+            let pair = comparison.pair(of(tables, name), of(new_tables, name))?;
             let (true, Some(old), Some(new)) = (kind == "table", &pair.old, &pair.new) else { continue };
             let mut found =
                 Found { limit, is_keyless: !is_altered && new.alias.is_none(), ..Found::default() };

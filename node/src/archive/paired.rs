@@ -4,6 +4,7 @@
 use super::changes::Wanted;
 use super::diff::{Diff, MayGoOn, quoted};
 use crate::core::rows::{self, Change, Go, Pair, Row, Table, Value};
+use crate::core::text::hex;
 use rusqlite::Connection;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
@@ -81,7 +82,7 @@ impl Found {
     }
 
     fn finish(self) -> Json {
-        let Pair { old, new } = &self.pair;
+        let Pair { old, new, .. } = &self.pair;
         let mut found = json!({
             "table": name(&self.pair),
             "columns": new.as_ref().or(old.as_ref()).map_or_else(Vec::new, |table| columns(table)),
@@ -102,17 +103,18 @@ fn columns(table: &Table) -> Vec<&str> {
 }
 
 fn row(print: &Connection, pair: &Pair, change: &Change) -> Result<Json, rows::RowsError> {
-    let shape = pair.new.as_ref().or(pair.old.as_ref()).map_or_else(Vec::new, |table| columns(table));
-    // Uses the latest names of the columns, as the table may have been altered.
-    let side = |table: &Option<Arc<Table>>, row: &Option<Row>| -> Result<Json, rows::RowsError> {
-        let Some((table, row)) = table.as_ref().zip(row.as_ref()) else { return Ok(Json::Null) };
-        let values = shape.iter().map(|name| {
-            let at = table.columns.iter().position(|column| column.name == *name);
+    let Some(latest) = pair.new.as_ref().or(pair.old.as_ref()) else { return Ok(Json::Null) };
+    // Both sides have the latest columns, as the table may have been altered.
+    let side = |row: &Option<Row>, is_mapped: bool| -> Result<Json, rows::RowsError> {
+        let Some(row) = row else { return Ok(Json::Null) };
+        let own = latest.declared().into_iter().filter(|at| !latest.columns[*at].is_generated);
+        let values = own.map(|at| {
+            let at = if is_mapped { pair.sources[at] } else { Some(at) };
             at.map(|at| quoted(print, &row.values[at])).transpose()
         });
         Ok(json!(values.collect::<Result<Vec<_>, _>>()?))
     };
-    let (was, is) = (side(&pair.old, &change.before)?, side(&pair.new, &change.after)?);
+    let (was, is) = (side(&change.before, pair.new.is_some())?, side(&change.after, false)?);
     Ok(json!({ "key": key_of(pair, change), "was": was, "is": is }))
 }
 
@@ -132,7 +134,8 @@ fn key(table: &Table, row: &Row) -> Option<Vec<String>> {
         Value::Null => None,
         Value::Integer(number) => Some(number.to_string()),
         Value::Real(bits) => Some(f64::from_bits(*bits).to_string()),
-        Value::Text(bytes) | Value::Blob(bytes) => String::from_utf8(bytes.clone()).ok(),
+        Value::Text(bytes) => String::from_utf8(bytes.clone()).ok(),
+        Value::Blob(bytes) => Some(format!("x'{}'", hex(bytes))),
     };
     table.key.iter().map(text).collect()
 }

@@ -1,6 +1,7 @@
 //! `quire changes`: the rows that each transaction has changed. From the archive up to a moment, or live, for as long as the database
 //! is there: to standard output, or to a webhook.
 
+mod batch;
 mod lines;
 mod live;
 mod nodes;
@@ -40,6 +41,7 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
             bail!("--follow and --snapshot go on for ever: leave out --to, or give it a URL")
         }
         _ if args.secret_file.is_some() => bail!("--secret-file signs what is sent: give its URL with --to"),
+        _ if args.webhook_name.is_some() => bail!("--name names a webhook: give its URL with --to"),
         None if args.is_live() => follow(args)?,
         to => print(args, to.unwrap_or("now"))?,
     }
@@ -54,7 +56,8 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let key: String = args.key.iter().map(|value| format!("&key={}", escape(value))).collect();
     let (from, to) = (escape(from), escape(to));
     let path = format!("/db/changes?{}&from={from}&to={to}{key}&timeout=10m", what(args));
-    let mut lines = Lines::new(client.open_long(&path)?.into_body().into_reader());
+    let answer = client.open_long(&path)?;
+    let mut lines = Lines::new(nodes::check_exact(&client, answer, args.exact)?.into_body().into_reader());
     let mut out = io::stdout().lock();
     loop {
         let cut_off = || format!("{} did not send all changes", client.address());
@@ -85,20 +88,22 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
         bail!("{} has the positions of webhooks: each of its changes would make another", args.name);
     }
     let mut live = live(args)?;
-    let mut position = Position::find(live.nodes.clone(), &args.name, &url)?;
+    let mut position = Position::find(live.nodes.clone(), args, &url)?;
     let webhook = Webhook::new(url, args.secret_file.as_deref(), &args.name, &live.nodes.id())?;
     live.way_out = format!(
         "to begin again with all rows, add --snapshot to this command, then run: quire shell --db {} \"DELETE FROM webhook WHERE database = '{}' AND \
          target = '{}'\"",
         position::DATABASE,
         args.name,
-        position.target()
+        position.target().replace('\'', "''")
     );
     // Also without a position: a supervisor may restart the command as soon as that was deleted.
     let begins_over = position.at.is_none() && (args.snapshot || args.from.is_some());
     (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !begins_over), Some(position.clone()));
+    // The requested tables need not exist now, if they do in the changes that are still to be sent.
+    let is_checked = std::mem::replace(&mut live.has_tables, true);
     live.now()?;
-    live.last = position.at;
+    (live.last, live.has_tables) = (position.at, is_checked);
     let is_new = position.at.is_none();
     let (sender, lines) = sync_channel(WAITING);
     let args = args.clone();
@@ -118,7 +123,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
     if args.snapshot {
         // Begun first, so that the feed reaches back to the backup.
         let now = live.now()?;
-        let index = snapshot::read(&mut live.nodes, &args.name, &args.tables, take)?;
+        let index = snapshot::read(&mut live.nodes, args, take)?;
         live.last = Some(index.max(now));
         return Ok(());
     }
@@ -142,6 +147,8 @@ fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
     Ok(Live {
         nodes: FeedNodes::named(&args.client)?,
         what: what(args),
+        exact: args.exact,
+        has_tables: false,
         last: None,
         epoch: None,
         webhook: None,
@@ -150,7 +157,9 @@ fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
 }
 
 fn what(args: &ChangesArgs) -> String {
-    format!("db={}{}", args.name, tables(&args.tables))
+    let exact = if args.exact { "&exact&blob_array" } else { "" };
+    let allow_missing = if args.allow_missing { "&allow_missing" } else { "" };
+    format!("db={}{}{exact}{allow_missing}", args.name, tables(&args.tables))
 }
 
 /// Ends the command when nobody reads its output any more, even if there is nothing to print.

@@ -1,7 +1,7 @@
 //! Computes the rows that each transaction changes, from the pages before and after it.
 
 use crate::core::rows::{
-    Change, Comparison, Go, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt, pairs,
+    Change, Comparison, Go, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt,
 };
 use std::io;
 use std::sync::Arc;
@@ -57,17 +57,28 @@ impl Changed {
         }
         let state = TablesAt { side: &old, tables: &self.tables };
         let comparison = Comparison::new(state, &new, written, parents)?;
-        let same = |table: &Arc<Table>| Pair { old: Some(table.clone()), new: Some(table.clone()) };
+        let same = |table: &Arc<Table>| Pair::new(Some(table.clone()), Some(table.clone()));
         let pairs = match &tables {
-            Some(tables) => pairs(&self.tables, tables),
+            Some(tables) => comparison.pairs(&self.tables, tables)?,
             None => self.tables.iter().filter(|table| comparison.touches(table)).map(same).collect(),
         };
         for pair in pairs {
+            // With another primary key, a reader couldn't find the old rows after the change of the schema. So
+            // they are deleted before it, and all rows are inserted after it.
+            let replaced = pair.old.as_ref().filter(|_| pair.has_new_key());
+            if let Some(old) = replaced {
+                let unaltered = same(old);
+                comparison.old_rows(old, |row| {
+                    take(&unaltered, Some(&Change { before: Some(row), after: None }))?;
+                    Ok(Go::On)
+                })?;
+            }
             let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
             if old != new {
                 take(&pair, None)?;
             }
-            comparison.rows(&pair, parents, |change| {
+            let created = replaced.map(|_| Pair::new(None, pair.new.clone()));
+            comparison.rows(created.as_ref().unwrap_or(&pair), parents, |change| {
                 take(&pair, Some(&change))?;
                 Ok(Go::On)
             })?;

@@ -4,7 +4,7 @@
 
 use crate::core::rows::{Column, Object, RowsError, Sorted, Table, Value};
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OptionalExtension as _, Result};
+use rusqlite::{Connection, Result, Row};
 use std::sync::Arc;
 
 impl From<rusqlite::Error> for RowsError {
@@ -42,7 +42,8 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     };
     let found: Vec<&Object> = objects.iter().filter(is_table).collect();
     let sql = |object: &Object| object.sql.clone().unwrap_or_default();
-    let parsed = load(found.iter().map(|object| (object.name.as_str(), sql(object), object.is_index)))?;
+    let parsed =
+        load("UTF-8", found.iter().map(|object| (object.name.as_str(), sql(object), object.is_index)))?;
     let understand = |object: &&Object| {
         let table = table(&parsed, object);
         table.map(Arc::new).map_err(|why| RowsError::Schema(format!("table {}: {why}", object.name)))
@@ -52,8 +53,12 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
 
 /// Makes a database with these tables, some of them without rowids. Each gets one row with a single value, so
 /// that the other columns show their defaults.
-fn load<'a>(tables: impl Iterator<Item = (&'a str, String, bool)> + Clone) -> Result<Connection> {
+fn load<'a>(
+    encoding: &str,
+    tables: impl Iterator<Item = (&'a str, String, bool)> + Clone,
+) -> Result<Connection> {
     let db = Connection::open_in_memory()?;
+    db.pragma_update(None, "encoding", encoding)?;
     for (n, (_, _, is_index)) in tables.clone().enumerate() {
         let key = if is_index { "x PRIMARY KEY) WITHOUT ROWID" } else { "x)" };
         db.execute_batch(&format!("CREATE TABLE t{n}({key}; INSERT INTO t{n} VALUES (0)"))?;
@@ -69,76 +74,86 @@ fn load<'a>(tables: impl Iterator<Item = (&'a str, String, bool)> + Clone) -> Re
 
 /// The value that a column has in rows that are older than it. The column gets a table of its own, as the rows of
 /// its real one may be readable only with the app's collations.
-fn default_value(declared: &str, default: &str) -> Result<Value> {
+fn default_value(encoding: &str, declared: &str, default: &str) -> Result<Value> {
     let declared = if declared.is_empty() { String::new() } else { quoted(declared) };
     let read = |default: String| {
-        let db =
-            load([("t", format!("CREATE TABLE t(x, c {declared} DEFAULT {default})"), false)].into_iter())?;
-        db.query_row("SELECT c FROM t", [], |row| Ok(value(row.get_ref(0)?)))
+        let sql = format!("CREATE TABLE t(x, c {declared} DEFAULT {default})");
+        load(encoding, [("t", sql, false)].into_iter())?
+            .query_row("SELECT c FROM t", [], |row| Ok(value(row.get_ref(0)?)))
     };
     // SQLite reports an expression without its parentheses. Inside them, a bare word would be a column.
     read(format!("({default}\n)")).or_else(|_| read(default.to_owned()))
 }
 
+/// The rows of a pragma. Its table-valued function won't do: a table of the same name hides that.
+fn pragma<T>(
+    db: &Connection,
+    pragma: &str,
+    of: &str,
+    read: impl FnMut(&Row<'_>) -> Result<T>,
+) -> Result<Vec<T>> {
+    db.prepare(&format!("PRAGMA main.{pragma}({})", quoted(of)))?.query_map([], read)?.collect()
+}
+
 fn table(db: &Connection, object: &Object) -> Result<Table> {
     let name = object.name.as_str();
     // A named rowid needs no index.
-    let index = "SELECT name FROM pragma_index_list(?) WHERE origin = 'pk'";
-    let index: Option<String> = db.query_row(index, [name], |row| row.get(0)).optional()?;
-    let order = match &index {
-        // The record begins with the key.
-        Some(index) if object.is_index => {
-            let sql = "SELECT name, coll, \"desc\" FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno";
-            let sorted = |row: &rusqlite::Row<'_>| {
-                Ok((row.get(0)?, Sorted { collation: row.get(1)?, is_descending: row.get(2)? }))
-            };
-            Some(db.prepare(sql)?.query_map([index], sorted)?.collect::<Result<Vec<(String, _)>>>()?)
+    let indexes = pragma(db, "index_list", name, |row| Ok((row.get("name")?, row.get("origin")?)))?;
+    let index =
+        indexes.into_iter().find(|(_, origin): &(String, String)| origin == "pk").map(|(name, _)| name);
+    // Without rowids, the records are those of that index: the key's columns, then the others.
+    let layout = index.as_ref().filter(|_| object.is_index).map(|index| {
+        pragma(db, "index_xinfo", index, |row| {
+            let sorted = Sorted { collation: row.get("coll")?, is_descending: row.get("desc")? };
+            Ok((row.get::<_, i64>("cid")?, row.get::<_, bool>("key")?.then_some(sorted)))
+        })
+    });
+    let layout = layout.transpose()?;
+    let is_strict = || pragma(db, "table_list", name, |row| row.get("strict")).map(|all| all.contains(&true));
+    let mut stored = 0;
+    let found = pragma(db, "table_xinfo", name, |row| {
+        let (place, key, hidden): (u32, u32, u32) = (row.get("cid")?, row.get("pk")?, row.get("hidden")?);
+        // A generated column that isn't stored.
+        if hidden == 2 {
+            return Ok(None);
         }
-        _ => None,
-    };
-    // Generated columns that aren't stored are hidden = 2.
-    let sql = "SELECT name, type, hidden, cid, pk, dflt_value FROM pragma_table_xinfo(?) WHERE hidden <> 2 ORDER BY cid";
-    let column = |row: &rusqlite::Row<'_>| {
-        let column = Column {
-            name: row.get(0)?,
-            is_real: is_real(&row.get::<_, String>(1)?),
-            is_generated: row.get::<_, u32>(2)? != 0,
-            place: row.get(3)?,
-            default: Value::Null,
+        let declared_type: String = row.get("type")?;
+        let default = match row.get::<_, Option<String>>("dflt_value")? {
+            // No row is older than the first column, or the key.
+            Some(default) if key == 0 && place > 0 && hidden == 0 => {
+                let has_no_affinity = declared_type.eq_ignore_ascii_case("ANY") && is_strict()?;
+                default_value(object.encoding, if has_no_affinity { "" } else { &declared_type }, &default)?
+            }
+            _ => Value::Null,
         };
-        let default: Option<String> = row.get(5)?;
-        Ok((column, row.get(4)?, default.zip(Some(row.get(1)?))))
-    };
-    let found = db
-        .prepare(sql)?
-        .query_map([name], column)?
-        .collect::<Result<Vec<(Column, u32, Option<(String, String)>)>>>();
-    let mut found = found?;
-    let strict = "SELECT strict FROM pragma_table_list(?) WHERE schema = 'main'";
-    for (column, key, default) in &mut found {
-        // No row is older than the first column, or the key.
-        if let Some((default, declared)) =
-            default.as_ref().filter(|_| *key == 0 && column.place > 0 && !column.is_generated)
-        {
-            let has_no_affinity =
-                declared.eq_ignore_ascii_case("ANY") && db.query_row(strict, [name], |row| row.get(0))?;
-            column.default = default_value(if has_no_affinity { "" } else { declared }, default)?;
-        }
-    }
-    if let Some(order) = &order {
-        let place = |name: &str| order.iter().position(|key| key.0 == name).unwrap_or(order.len());
-        found.sort_by_key(|(column, ..)| place(&column.name));
-    }
+        let field = match &layout {
+            Some(layout) => layout.iter().position(|(cid, _)| *cid == i64::from(place)),
+            None => Some(stored),
+        };
+        stored += 1;
+        let column = Column {
+            name: row.get("name")?,
+            field: field.ok_or(rusqlite::Error::InvalidColumnIndex(place as usize))?,
+            is_real: is_real(&declared_type),
+            declared_type,
+            is_generated: hidden != 0,
+            place,
+            default,
+        };
+        Ok(Some((column, key)))
+    })?;
+    let mut found: Vec<(Column, u32)> = found.into_iter().flatten().collect();
+    found.sort_by_key(|(column, _)| column.field);
     let mut key: Vec<_> = (0..found.len()).filter(|n| found[*n].1 > 0).collect();
     key.sort_by_key(|n| found[*n].1);
     Ok(Table {
         name: name.to_owned(),
         root: object.root,
         sql: object.sql.clone().unwrap_or_default(),
-        columns: found.into_iter().map(|(column, ..)| column).collect(),
+        columns: found.into_iter().map(|(column, _)| column).collect(),
         alias: if index.is_none() { key.first().copied() } else { None },
         key,
-        order: order.map(|order| order.into_iter().map(|(_, sorted)| sorted).collect()),
+        order: layout.map(|layout| layout.into_iter().filter_map(|(_, sorted)| sorted).collect()),
     })
 }
 
@@ -159,7 +174,7 @@ mod tests {
 
     fn columns(sql: &str, is_index: bool) -> (Table, Vec<(String, Value)>) {
         let (kind, name, sql) = ("table".into(), "a \"b".into(), Some(sql.into()));
-        let mut found = tables(&[Object { kind, name, root: 2, sql, is_index }]).unwrap();
+        let mut found = tables(&[Object { kind, name, root: 2, sql, is_index, encoding: "UTF-8" }]).unwrap();
         let table = Arc::unwrap_or_clone(found.remove(0));
         let columns = table.columns.iter().map(|column| (column.name.clone(), column.default.clone()));
         let columns = columns.collect();
@@ -216,7 +231,9 @@ mod tests {
     #[test]
     fn what_is_no_table_is_named() {
         let (kind, name, sql) = ("table".into(), "t".into(), Some("CREATE TABLE t(a, a)".into()));
-        let why = tables(&[Object { kind, name, root: 2, sql, is_index: false }]).unwrap_err().to_string();
+        let why = tables(&[Object { kind, name, root: 2, sql, is_index: false, encoding: "UTF-8" }])
+            .unwrap_err()
+            .to_string();
         assert!(why.starts_with("the schema can't be read"), "{why}");
     }
 }

@@ -1,15 +1,14 @@
 //! Computes the changes of one database's transactions, in order.
 
 use super::before::{Before, FeedState};
-use super::event::Events;
 use super::keep::{FeedWriter, Feeds, Kept};
+use super::records::Events;
 use crate::archive::cursor::{Cursor, Effect};
 use crate::archive::log;
 use crate::archive::written::{NextPages, Shared};
 use crate::core::command::TransactionHead;
 use crate::db::changed::Changed;
 use crate::db::database::Database;
-use crate::db::schema;
 use crate::node::Node;
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
@@ -84,8 +83,10 @@ impl FeedBase {
         let old = FeedState { before, next: None, database };
         let new = FeedState { before, next: Some(next), database };
         let mut events = Events::new(index, *time);
-        changed.compare((&old, &new), &next.pages(), &mut schema::tables, &mut |pair, change| {
-            events.add(pair, change, &mut |record| writer.add(record))
+        let feeds = writer.feeds.clone();
+        let pages = next.pages();
+        events.compare(changed, (&old, &new, &pages), || feeds.view_limit(), &mut |record| {
+            writer.add(record)
         })?;
         events.end(&mut |record| writer.add(record)).map_err(not_kept)?;
         // Checkpoints have put pages into the database file that were yet to be compared. No reader has got

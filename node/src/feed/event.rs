@@ -1,15 +1,11 @@
-//! Formats changes as JSON, in the form of rqlite's change data capture, and collects them in records.
+//! Formats changes as JSON, in the form of rqlite's change data capture. Values are tagged: what is written here
+//! goes through [`values::ValueFormat::render`] before a reader gets it.
 
-use super::segment::FeedRecord;
+use super::values;
 use crate::archive::paired::name;
 use crate::core::rows::{Change, Pair, Row, Table};
-use crate::db::schema::value_ref;
-use crate::sql::json::{Json, infinity};
-use std::io;
+use crate::sql::json::Json;
 use std::sync::Arc;
-
-/// Approximate bytes of events in a record.
-const RECORD: usize = 1 << 20;
 
 /// Begins the line of a transaction: its events come next.
 pub fn begin_line(index: u64, time: u64) -> Json {
@@ -63,6 +59,52 @@ pub fn schema(line: &mut Json, pair: &Pair) {
             None => line.null(),
         }
     }
+    if let Some(old) = pair.renamed_from() {
+        line.key("renamed_from");
+        line.string(old);
+    }
+    definition(line, "old_schema", pair.old.as_deref(), |_, _| {});
+    definition(line, "new_schema", pair.new.as_deref(), |line, at| {
+        let (Some(old), Some(new)) = (&pair.old, &pair.new) else { return };
+        match pair.sources[at].map(|source| &old.columns[source].name) {
+            None => {
+                line.key("default");
+                values::write(line, &new.columns[at].default);
+            }
+            Some(name) if *name != new.columns[at].name => {
+                line.key("renamed_from");
+                line.string(name);
+            }
+            Some(_) => {}
+        }
+    });
+    line.end_object();
+}
+
+/// The columns of a table. `origin` adds where the values of one come from.
+fn definition(line: &mut Json, key: &str, table: Option<&Table>, origin: impl Fn(&mut Json, usize)) {
+    line.key(key);
+    let Some(table) = table else { return line.null() };
+    line.begin_object();
+    line.key("rowid");
+    line.bool(table.order.is_none());
+    line.key("columns");
+    line.begin_array();
+    for at in table.declared() {
+        let column = &table.columns[at];
+        line.begin_object();
+        line.key("name");
+        line.string(&column.name);
+        line.key("type");
+        line.string(&column.declared_type);
+        line.key("key");
+        line.integer(table.key.iter().position(|key| *key == at).map_or(0, |position| position as i64 + 1));
+        line.key("generated");
+        line.bool(column.is_generated);
+        origin(line, at);
+        line.end_object();
+    }
+    line.end_array();
     line.end_object();
 }
 
@@ -84,73 +126,7 @@ fn side(line: &mut Json, (id, values): (&str, &str), table: &Option<Arc<Table>>,
     line.begin_object();
     for column in table.declared() {
         line.key(&table.columns[column].name);
-        let value = value_ref(&row.values[column]);
-        // Many parsers refuse a line with such a number.
-        match value.as_f64().ok().and_then(infinity) {
-            Some(text) => line.string(text),
-            None => line.value(value, false),
-        }
+        values::write(line, &row.values[column]);
     }
     line.end_object();
-}
-
-/// Collects the changes of a transaction.
-#[derive(Debug)]
-pub(crate) struct Events {
-    /// The record that is being made, without its events.
-    record: FeedRecord,
-    events: Json,
-}
-
-fn events() -> Json {
-    let mut events = Json::new(false);
-    events.begin_array();
-    events
-}
-
-pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
-
-impl Events {
-    /// For the transaction in this entry.
-    pub(crate) fn new(index: u64, time: u64) -> Events {
-        Events { record: FeedRecord { index, time, ..FeedRecord::default() }, events: events() }
-    }
-
-    pub(crate) fn index(&self) -> u64 {
-        self.record.index
-    }
-
-    /// A row has changed, or the table's SQL.
-    pub(crate) fn add(
-        &mut self,
-        pair: &Pair,
-        change: Option<&Change>,
-        take: TakeRecord<'_>,
-    ) -> io::Result<()> {
-        let name = name(pair);
-        if self.record.table != name || self.events.out.len() >= RECORD {
-            if !self.record.table.is_empty() {
-                self.hand_over(true, take)?;
-            }
-            name.clone_into(&mut self.record.table);
-        }
-        match change {
-            Some(change) => row(&mut self.events, pair, change),
-            None => schema(&mut self.events, pair),
-        }
-        Ok(())
-    }
-
-    /// Ends the transaction.
-    pub(crate) fn end(mut self, take: TakeRecord<'_>) -> io::Result<()> {
-        self.hand_over(false, take)
-    }
-
-    fn hand_over(&mut self, more: bool, take: TakeRecord<'_>) -> io::Result<()> {
-        self.record.events = std::mem::replace(&mut self.events, events()).out;
-        // The bracket.
-        self.record.events.remove(0);
-        self.record.more = more;
-        take(&self.record)
-    }
 }

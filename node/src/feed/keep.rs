@@ -29,6 +29,8 @@ const SEGMENT: (u64, u64) = (64 << 10, 16 << 20);
 /// On a nearly full disk, the feeds keep at most this fraction of the free space, as databases have priority.
 const SPARE: u64 = 256 << 20;
 const SHARE: u64 = 16;
+/// The most bytes that a transaction stores of the unchanged rows of renamed tables, as checkpoints wait for that.
+const MAX_VIEW_BYTES: u64 = 64 << 20;
 
 /// The size at which a new file begins, for this total size.
 fn segment(room: u64) -> u64 {
@@ -269,6 +271,11 @@ impl Feeds {
         free.map_or(self.most, |free| self.most.min(free / SHARE))
     }
 
+    /// Bytes for the rows of the tables that a transaction renames. They must not displace most of the changes.
+    pub(super) fn view_limit(&self) -> usize {
+        (self.room() / 4).min(MAX_VIEW_BYTES) as usize
+    }
+
     /// Removes the oldest files above the limit.
     pub(super) fn trim(&self) {
         self.make_room(None);
@@ -343,7 +350,9 @@ mod tests {
     fn write(writer: &mut FeedWriter, index: u64, size: usize) {
         for more in [true, false] {
             let (table, events) = ("t".to_owned(), vec![b'x'; size / 2]);
-            writer.add(&FeedRecord { index, time: index, more, table, events }).unwrap();
+            writer
+                .add(&FeedRecord { index, time: index, more, table, events, ..FeedRecord::default() })
+                .unwrap();
         }
         writer.commit(index, index).unwrap();
         writer.flush().unwrap();
@@ -388,6 +397,21 @@ mod tests {
         let kept = last.of(ID, &stored(11)).unwrap();
         assert_eq!(Tail::new(kept.clone(), 10).gone(), Some(11));
         assert_eq!(read(&mut Tail::new(kept, 11)), (vec![], TailItem::Wait));
+    }
+
+    #[test]
+    fn a_file_of_version_1_is_continued_as_version_2() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = std::fs::read("../tests/golden/changes-1").unwrap();
+        let id = DbId(u64::from_le_bytes(old[16..24].try_into().unwrap()));
+        let file = path(&dir.path().join(format!("changes/{id}")), 76);
+        create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, old).unwrap();
+        let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
+        let kept = feeds.of(id, &stored(77)).unwrap();
+        write(&mut FeedWriter::new(kept.clone(), &feeds), 78, 10);
+        assert_eq!(read(&mut Tail::new(kept, 76)), (vec![77, 78], TailItem::Wait));
+        assert_eq!(std::fs::read(&file).unwrap()[8], 2);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! asker → member
-//!   ask      0  u8 6, u8 version 1, 6 × 0
+//!   ask      0  u8 6, u8 version 1, u8 the newest version of records that the asker reads (0 means 1), 5 × 0
 //!            8  u64 database id; u64 × 2: changes after this entry, up to this one
 //!           32  u64 × 2: file and offset where the last piece has ended, as the member said; at first 0
 //! member → asker
@@ -21,7 +21,7 @@
 //! ([`crate::transfer`]).
 
 use super::keep::{Feeds, next};
-use super::segment::FeedRecord;
+use super::segment::{self, FeedRecord};
 use super::tail::{Bookmark, Tail, TailItem};
 use crate::core::command::DbId;
 use crate::core::consensus::Frames;
@@ -63,6 +63,8 @@ struct Ask {
     after: u64,
     upto: u64,
     place: Bookmark,
+    /// The newest version of records that the asker reads.
+    records: u8,
 }
 
 /// Complete records, and the place of the next ones, if there are any.
@@ -94,7 +96,7 @@ fn number(frame: &[u8], at: usize) -> Option<u64> {
 impl Ask {
     fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(48);
-        out.put_slice(&[ASK, VERSION, 0, 0, 0, 0, 0, 0]);
+        out.put_slice(&[ASK, VERSION, self.records, 0, 0, 0, 0, 0]);
         let Bookmark { file, offset } = self.place;
         [self.database.0, self.after, self.upto, file, offset]
             .iter()
@@ -103,13 +105,14 @@ impl Ask {
     }
 
     fn decode(frame: &[u8]) -> Option<Ask> {
-        let [ASK, VERSION, ..] = *frame else { return None };
+        let [ASK, VERSION, records, ..] = *frame else { return None };
         let place = Bookmark { file: number(frame, 32)?, offset: number(frame, 40)? };
         Some(Ask {
             database: DbId(number(frame, 8)?),
             after: number(frame, 16)?,
             upto: number(frame, 24)?,
             place,
+            records,
         })
     }
 
@@ -140,7 +143,7 @@ impl Member {
     /// Asks all members for the changes of a database after an entry, up to another one. `None`: no member
     /// has them.
     pub(crate) async fn find(node: &Arc<Node>, database: DbId, (after, upto): (u64, u64)) -> Option<Member> {
-        let ask = Ask { database, after, upto, place: Bookmark::default() };
+        let ask = Ask { database, after, upto, place: Bookmark::default(), records: segment::VERSION };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
         let asked: Vec<_> = others
             .map(|id| {
@@ -247,17 +250,20 @@ async fn give(
     let mut tail = tail.ok_or("there is no such database")?;
     let read = spawn_blocking(move || {
         tail.go_to(ask.place)?;
-        piece(&mut tail, ask.upto)
+        piece(&mut tail, ask)
     });
     read.await.map_err(|_| "the node ends")?.map_err(|error| error.to_string())
 }
 
 /// Reads a piece of the stored changes up to an entry.
-fn piece(tail: &mut Tail, upto: u64) -> io::Result<Piece> {
+fn piece(tail: &mut Tail, ask: Ask) -> io::Result<Piece> {
     let mut records = Vec::new();
     while records.len() < PIECE {
         match tail.step()? {
-            TailItem::Record(record) if record.index <= upto => record.encode(&mut records)?,
+            TailItem::Record(record) if record.index <= ask.upto => {
+                let record = if ask.records < segment::VERSION { record.into_version_1()? } else { record };
+                record.encode(&mut records)?;
+            }
             TailItem::Record(_) | TailItem::Wait => return Ok(Piece { records, more: None }),
             TailItem::Over(_) | TailItem::Gone(_) => return Err(io::Error::other("it isn't kept any more")),
         }
@@ -272,7 +278,7 @@ mod tests {
     #[test]
     fn questions_there_and_back() {
         let place = Bookmark { file: 4, offset: 5 };
-        let ask = Ask { database: DbId(1), after: 2, upto: 3, place };
+        let ask = Ask { database: DbId(1), after: 2, upto: 3, place, records: 2 };
         let bytes = ask.encode();
         assert!(is_ask(&bytes));
         assert_eq!(Ask::decode(&bytes), Some(ask));

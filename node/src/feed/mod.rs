@@ -18,7 +18,9 @@
 //! | `reader` | reads the log |
 //! | `chain` | finds out what the transactions of one database change |
 //! | `before` | has the pages before and after a transaction |
-//! | `event` | a change as JSON |
+//! | `event`, `values` | a change as JSON |
+//! | `records` | the events of a transaction, as they are stored |
+//! | `select` | what a reader gets of them |
 //! | `keep`, `segment` | the files of all databases, and their bytes |
 //! | `tail` | reads them, also as they grow |
 //! | `member` | has another member read its own, for what is not kept here |
@@ -29,5 +31,10 @@ pub mod event;
 pub(crate) mod keep;
 pub(crate) mod member;
 pub(crate) mod reader;
+pub(crate) mod records;
 pub(crate) mod segment;
+pub(crate) mod select;
 pub(crate) mod tail;
+#[cfg(test)]
+mod tests;
+pub mod values;

@@ -2,31 +2,51 @@
 //!
 //! ```text
 //!  0  [u8;8]  "QUIRECHG"
-//!  8  u32     version, 1
+//!  8  u32     version, 2
 //! 12  u32     0
 //! 16  u64     id of the database
 //! 24  u64     FIRST: the entry after which the file begins, as in its name, which has 16 hexadecimal digits
 //! 32  u32     crc32 of the bytes before
 //! 36  records u32 length of what follows the checksum, u32 crc32 of that,
-//!             u64 index, u64 milliseconds since 1970, u8 flags (1: more of the transaction follows),
-//!             u16 length of the table's name, the name, and its events in JSON, with commas between them
+//!             u64 index, u64 milliseconds since 1970,
+//!             u8 flags (bit 0: more of the transaction follows; the others: the `RecordKind`),
+//!             u32 length of the table's name, the name, the same for its other name,
+//!             and its events in tagged JSON (`values`), with commas between them
 //! ```
 //!
 //! Each transaction has at least one record, even if no row has changed. A record has events of one table, so
 //! that readers can skip tables.
+//!
+//! The records of version 1 are those of kind 0. They have one name, whose length is a u16, and plain JSON. A file of
+//! version 2 may begin with such records.
 
 use std::io;
 
 const MAGIC: &[u8; 8] = b"QUIRECHG";
-const VERSION: u32 = 1;
+pub(super) const VERSION: u8 = 2;
 /// Bytes before the first record.
 pub(crate) const HEADER: u64 = 36;
 /// Bytes before the part that a record's checksum covers.
 pub(crate) const PREFIX: usize = 8;
-const FIXED: usize = 19;
+const FIXED: usize = 17;
 const MORE: u8 = 1;
 /// The longest record: SQLite's longest row, which JSON makes at most six times as long, twice.
 const LONGEST: usize = u32::MAX as usize;
+
+/// What a record holds, and for which readers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RecordKind {
+    /// Changes without value types, column lists and views.
+    Version1 = 0,
+    #[default]
+    Changes = 1,
+    /// The changes of a renamed table, for readers of both names.
+    Renamed = 2,
+    /// A rename as a drop or a creation, for readers of `table` who don't read `other`.
+    View = 3,
+    /// The view before it lacks rows.
+    Truncated = 4,
+}
 
 /// A part of what a transaction has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,13 +59,20 @@ pub(crate) struct FeedRecord {
     pub(crate) more: bool,
     /// The table; empty if no row has changed.
     pub(crate) table: String,
-    /// The events in JSON, with commas between them.
+    /// The other name of a renamed table.
+    pub(crate) other: String,
+    pub(crate) kind: RecordKind,
+    /// The events in tagged JSON, with commas between them.
     pub(crate) events: Vec<u8>,
 }
 
 pub(crate) fn header(id: u64, first: u64) -> Vec<u8> {
+    header_of_version(VERSION, id, first)
+}
+
+pub(crate) fn header_of_version(version: u8, id: u64, first: u64) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&VERSION.to_le_bytes());
+    out.extend_from_slice(&u32::from(version).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&id.to_le_bytes());
     out.extend_from_slice(&first.to_le_bytes());
@@ -59,8 +86,18 @@ fn invalid(why: &str) -> io::Error {
 
 impl FeedRecord {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> io::Result<()> {
-        let length = FIXED + self.table.len() + self.events.len();
-        let name = u16::try_from(self.table.len()).map_err(|_| invalid("the name of a table is too long"))?;
+        let too_long = |_| invalid("the name of a table is too long");
+        let mut names = Vec::new();
+        if self.kind == RecordKind::Version1 {
+            names.extend(u16::try_from(self.table.len()).map_err(too_long)?.to_le_bytes());
+            names.extend(self.table.as_bytes());
+        } else {
+            for name in [&self.table, &self.other] {
+                names.extend(u32::try_from(name.len()).map_err(too_long)?.to_le_bytes());
+                names.extend(name.as_bytes());
+            }
+        }
+        let length = FIXED + names.len() + self.events.len();
         if length > LONGEST {
             return Err(invalid("a row is too long"));
         }
@@ -69,9 +106,8 @@ impl FeedRecord {
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.index.to_le_bytes());
         out.extend_from_slice(&self.time.to_le_bytes());
-        out.push(if self.more { MORE } else { 0 });
-        out.extend_from_slice(&name.to_le_bytes());
-        out.extend_from_slice(self.table.as_bytes());
+        out.push((self.kind as u8) << 1 | if self.more { MORE } else { 0 });
+        out.extend_from_slice(&names);
         out.extend_from_slice(&self.events);
         let crc = crc32fast::hash(&out[start + PREFIX..]);
         out[start + 4..start + PREFIX].copy_from_slice(&crc.to_le_bytes());
@@ -90,11 +126,20 @@ impl FeedRecord {
             return None;
         }
         let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let (index, time, more) = (number(0)?, number(8)?, bytes.get(16)? & MORE != 0);
-        let name = usize::from(u16::from_le_bytes(*bytes.get(17..)?.first_chunk()?));
-        let table = String::from_utf8(bytes.get(FIXED..FIXED + name)?.to_vec()).ok()?;
-        bytes.drain(..FIXED + name);
-        Some(FeedRecord { index, time, more, table, events: bytes })
+        let (index, time, flags) = (number(0)?, number(8)?, *bytes.get(16)?);
+        use RecordKind::{Changes, Renamed, Truncated, Version1, View};
+        let kind = *[Version1, Changes, Renamed, View, Truncated].get(usize::from(flags >> 1))?;
+        let mut at = FIXED;
+        let mut name = |width: usize| {
+            let length =
+                bytes.get(at..at + width)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+            let name = bytes.get(at + width..)?.get(..length)?;
+            at += width + length;
+            String::from_utf8(name.to_vec()).ok()
+        };
+        let (table, other) = if kind == Version1 { (name(2)?, String::new()) } else { (name(4)?, name(4)?) };
+        bytes.drain(..at);
+        Some(FeedRecord { index, time, more: flags & MORE != 0, table, other, kind, events: bytes })
     }
 }
 
@@ -105,7 +150,15 @@ mod tests {
     #[test]
     fn a_record_is_whole_or_nothing() {
         let (table, events) = ("t".to_owned(), b"{}".to_vec());
-        let record = FeedRecord { index: 7, time: 9, more: true, table, events };
+        let record = FeedRecord {
+            index: 7,
+            time: 9,
+            more: true,
+            table,
+            other: "u".into(),
+            kind: RecordKind::View,
+            events,
+        };
         let mut bytes = Vec::new();
         record.encode(&mut bytes).unwrap();
         let (length, crc) = FeedRecord::prefix(*bytes.first_chunk().unwrap());

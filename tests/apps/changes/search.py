@@ -21,6 +21,9 @@ FOLLOW = ["quire", "changes", "shop", "--tables", "article"]
 def apply(db: sqlite3.Connection, event: dict[str, Any]) -> None:
     """Do with the index what was done with an article."""
     if event["op"] == "SCHEMA":
+        # A migration may drop the table. The rows of its successor then come as inserts.
+        if event["after"] is None:
+            db.execute("DELETE FROM article")
         return
     if "before" in event:
         db.execute("DELETE FROM article WHERE rowid = ?", (event["before"]["id"],))

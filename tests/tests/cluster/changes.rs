@@ -106,7 +106,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
     let addresses: Vec<String> = (1..=3).map(|id| test.node(id).http.clone()).collect();
     let address = &addresses[0];
     ok(address, "/db/create?db=main", "");
-    let mut live = feed(address, "tables=t");
+    let mut live = feed(address, "tables=t&allow_missing");
     write(address, "CREATE TABLE t(id INTEGER PRIMARY KEY, a)");
     write(address, "CREATE TABLE other(a)");
     let first = write(address, "INSERT INTO t VALUES (1, 'tea')");

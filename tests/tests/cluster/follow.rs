@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
+mod exact;
 mod examples;
 
 const DATABASE: &str = "shop";

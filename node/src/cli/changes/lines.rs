@@ -21,6 +21,9 @@ pub(super) struct LineHead {
     /// The error that ends the answer.
     #[serde(default)]
     pub(super) error: Option<String>,
+    /// The HTTP status of an error that a retry would get again.
+    #[serde(default)]
+    pub(super) status: Option<u16>,
 }
 
 impl LineHead {

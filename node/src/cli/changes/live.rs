@@ -6,13 +6,14 @@
 //! deleted come from the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
-use super::nodes::{FeedError, FeedNodes, answered};
+use super::nodes::{FeedError, FeedNodes, answered, check_exact};
 use super::position::Position;
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
 use std::io::{Read, Seek as _, Write as _};
 use std::time::{Duration, Instant};
 use tempfile::SpooledTempFile;
+use ureq::{Body, http::Response};
 
 /// A transaction beyond this size goes to a file.
 const HELD: usize = 4 << 20;
@@ -34,6 +35,10 @@ pub(super) struct Live {
     pub(super) nodes: FeedNodes,
     /// `db=NAME&tables=a,b`
     pub(super) what: String,
+    /// Whether `what` asks for exact values.
+    pub(super) exact: bool,
+    /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
+    pub(super) has_tables: bool,
     /// The last entry that was passed on. `None`: begin with the next transaction.
     pub(super) last: Option<u64>,
     /// The epoch of the history in which `last` was read, once it is known.
@@ -55,6 +60,8 @@ enum End {
     Lost(String),
     /// The node reported an error.
     Failed(String),
+    /// The node reported an error that a retry would get again.
+    Refused(FeedError),
 }
 
 impl Live {
@@ -64,8 +71,8 @@ impl Live {
             let before = self.last;
             let opened = self.open();
             let reopen_at = self.epoch.is_none().then(|| Instant::now() + EPOCH_POLL_INTERVAL);
-            let end = match (opened, before) {
-                (Ok(stream), _) => self.read(stream, take, |nodes, head| {
+            let end = match opened {
+                Ok(stream) => self.read(stream, take, |nodes, head| {
                     if !head.dropped && reopen_at.is_some_and(|at| Instant::now() >= at) {
                         return Some(End::Reopen);
                     }
@@ -73,17 +80,18 @@ impl Live {
                     let lost = || End::Lost(format!("{} knows no leader", nodes.address()));
                     if head.dropped { Some(End::Done) } else { is_cut_off.then(lost) }
                 })?,
-                (Err(refused), Some(last)) if refused.status == Some(GONE) => {
+                Err(refused) => End::Refused(refused),
+            };
+            let why = match (end, self.last) {
+                (End::Done, _) => return Ok(()),
+                (End::Reopen, _) => continue,
+                (End::Lost(why) | End::Failed(why), _) => why,
+                (End::Refused(refused), Some(last)) if refused.status == Some(GONE) => {
                     let archived = self.read_archive(&last.to_string(), take);
                     archived.with_context(|| format!("{refused}; {}", self.way_out))?;
-                    End::Lost(refused.to_string())
+                    refused.to_string()
                 }
-                (Err(refused), _) => return Err(refused.into()),
-            };
-            let why = match end {
-                End::Done => return Ok(()),
-                End::Reopen => continue,
-                End::Lost(why) | End::Failed(why) => why,
+                (End::Refused(refused), _) => return Err(refused.into()),
             };
             self.nodes.turn();
             if self.last == before {
@@ -99,6 +107,7 @@ impl Live {
             match lines.next() {
                 // A line with events waits to be passed on.
                 Ok(Some((head, _))) if head.error.is_none() => {
+                    self.has_tables = true;
                     return Ok(head.index.saturating_sub(u64::from(!head.is_mark())));
                 }
                 _ => self.nodes.turn(),
@@ -112,13 +121,14 @@ impl Live {
         let mut from = escape(from);
         loop {
             let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.query());
-            let answer = self.nodes.ask(|client| answered(client, client.stream(&path, ARCHIVE, ARCHIVE)))?;
+            let answer = self.get(&path, ARCHIVE, ARCHIVE)?;
             let stream = answer.into_body().into_reader();
             match self.read(stream, take, |_, head| head.is_mark().then_some(End::Done))? {
                 End::Done => return Ok(()),
                 End::Reopen => {}
                 End::Lost(why) => self.nodes.wait(&why),
                 End::Failed(why) => bail!(why),
+                End::Refused(refused) => return Err(refused.into()),
             }
             from = self.last.map_or(from, |last| last.to_string());
         }
@@ -126,13 +136,20 @@ impl Live {
 
     fn query(&self) -> String {
         let epoch = self.epoch.as_deref().map(|epoch| format!("&epoch={}", escape(epoch)));
-        format!("{}{}", self.what, epoch.unwrap_or_default())
+        let allow_missing = if self.has_tables { "&allow_missing" } else { "" };
+        format!("{}{}{allow_missing}", self.what, epoch.unwrap_or_default())
+    }
+
+    fn get(&mut self, path: &str, begin: Duration, silence: Duration) -> Result<Response<Body>, FeedError> {
+        let exact = self.exact;
+        self.nodes
+            .ask(|client| check_exact(client, answered(client, client.stream(path, begin, silence))?, exact))
     }
 
     fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
         let path = format!("/db/changes?{}{from}", self.query());
-        let answer = self.nodes.ask(|client| answered(client, client.stream(&path, BEGIN, SILENCE)))?;
+        let answer = self.get(&path, BEGIN, SILENCE)?;
         if let Some(epoch) = answer.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
             match (&mut self.webhook, &self.epoch) {
                 (Some(position), None) => position.store_epoch(epoch)?,
@@ -162,8 +179,14 @@ impl Live {
                 Err(why) => return Ok(End::Lost(format!("{}: {why}", self.nodes.address()))),
             };
             if let Some(why) = &head.error {
-                return Ok(End::Failed(format!("{}: {why}", self.nodes.address())));
+                let why = format!("{}: {why}", self.nodes.address());
+                return Ok(match head.status {
+                    None => End::Failed(why),
+                    status => End::Refused(FeedError { status, why }),
+                });
             }
+            // A node checks the tables before its first mark.
+            self.has_tables |= head.is_mark();
             // Two marks may have the same position.
             if self.last.is_some_and(|last| head.index < last + u64::from(!head.is_mark())) {
                 continue;

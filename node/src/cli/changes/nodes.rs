@@ -163,6 +163,19 @@ impl FeedNodes {
     }
 }
 
+/// Rejects the answer of a node that has ignored a request for exact values.
+pub(super) fn check_exact(
+    client: &Client,
+    answer: Response<Body>,
+    exact: bool,
+) -> Result<Response<Body>, FeedError> {
+    if exact && !answer.headers().contains_key("x-quire-exact") {
+        let why = format!("{} runs a version of Quire without --exact: upgrade it", client.address());
+        return Err(FeedError { status: Some(400), why });
+    }
+    Ok(answer)
+}
+
 /// The answer, or an error if it is a refusal.
 pub(super) fn answered(
     client: &Client,

@@ -2,13 +2,18 @@
 //! `webhook(database, target, position)` in the database `changes`. `webhook_epoch(database, target, epoch)` has the
 //! history that it belongs to; it is a table of its own, as earlier versions insert without naming columns.
 //!
-//! A URL may contain a secret, and users with the permission to query can read the table. So `target` has the
-//! URL's host and a hash of the whole URL. An update succeeds only if the stored position is the one that the
+//! `webhook_name(database, name, target)` leads from a webhook's names to its position: from its `--name`, from each URL
+//! that it has had, and without `--name`, from its URL without the query. A position keeps its first `target`, under
+//! which earlier versions find it, so a cluster can be upgraded node by node.
+//!
+//! A URL may contain a secret, and users with the permission to query can read the tables. So they have only a
+//! URL's origin and a hash of the rest. An update succeeds only if the stored position is the one that the
 //! command stored last: of two commands with the same target, the second one fails.
 
 use super::nodes::{FeedError, FeedNodes};
+use crate::config::args::ChangesArgs;
 use crate::core::text::hex;
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use url::Url;
@@ -24,6 +29,13 @@ const CREATE_EPOCHS: &str = "CREATE TABLE IF NOT EXISTS webhook_epoch(database T
                              PRIMARY KEY (database, target)) WITHOUT ROWID";
 const FIND_EPOCH: &str = "SELECT epoch FROM webhook_epoch WHERE database = ? AND target = ?";
 const SET_EPOCH: &str = "REPLACE INTO webhook_epoch VALUES (?, ?, ?)";
+const CREATE_NAMES: &str = "CREATE TABLE IF NOT EXISTS webhook_name(database TEXT, name TEXT, target TEXT, \
+                            PRIMARY KEY (database, name, target)) WITHOUT ROWID";
+const ALL_NAMES: &str = "SELECT name, target FROM webhook_name WHERE database = ?";
+const ALL_TARGETS: &str = "SELECT target FROM webhook WHERE database = ?";
+const ADD_NAME: &str = "INSERT INTO webhook_name VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
+/// Separates a URL's origin from its hash. A `--name` doesn't contain it.
+const HASHED: &str = "/…";
 /// Status if the database exists.
 const CONFLICT: u16 = 409;
 
@@ -37,15 +49,29 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Reads the position, and creates its row if there is none.
-    pub(super) fn find(mut nodes: FeedNodes, database: &str, url: &Url) -> anyhow::Result<Position> {
+    /// Reads a webhook's position, and stores its names.
+    pub(super) fn find(mut nodes: FeedNodes, args: &ChangesArgs, url: &Url) -> anyhow::Result<Position> {
         match nodes.post(&format!("/db/create?db={DATABASE}"), &json!([])) {
             Err(refused) if refused.status != Some(CONFLICT) => return Err(refused.into()),
             _ => {}
         }
-        let mut position = Position { nodes, of: [database.to_owned(), target(url)], at: None };
-        position.execute(&json!([CREATE]))?;
-        position.execute(&json!([CREATE_EPOCHS]))?;
+        let database = &args.name;
+        let mut position = Position { nodes, of: [database.clone(), String::new()], at: None };
+        for create in [CREATE, CREATE_EPOCHS, CREATE_NAMES] {
+            position.execute(&json!([create]))?;
+        }
+        let mut rows = |sql: &str| -> anyhow::Result<Vec<Vec<String>>> {
+            Ok(serde_json::from_value::<Option<_>>(position.rows(&json!([[sql, database]]))?)?
+                .unwrap_or_default())
+        };
+        let names = rows(ALL_NAMES)?.into_iter().filter_map(|row| row.try_into().ok()).collect();
+        let stored = StoredWebhooks { names, targets: rows(ALL_TARGETS)?.concat() };
+        let name = args.webhook_name.as_deref();
+        let found = stored.resolve(name, url, args.snapshot || args.from.is_some())?;
+        for name in [name.map_or_else(|| default_name(url), str::to_owned), target(url)] {
+            position.execute(&json!([[ADD_NAME, database, name, found]]))?;
+        }
+        position.of[1] = found;
         position.at = position.read()?;
         Ok(position)
     }
@@ -76,7 +102,8 @@ impl Position {
         // The update may have been committed although its answer was lost.
         if done["results"][0]["rows_affected"] != 1 && self.read()? != Some(index) {
             bail!(
-                "another command sends the changes of {} to {}: run one at a time, by quire run --single",
+                "another command sends the changes of {} to {}: run one at a time, by quire run --single, and \
+                 give different webhooks a --name each",
                 self.of[0],
                 self.of[1]
             );
@@ -95,16 +122,88 @@ impl Position {
 
     fn query(&mut self, sql: &str) -> Result<Value, FeedError> {
         let [database, target] = &self.of;
-        let path = format!("/db/query?db={DATABASE}&level=linearizable");
-        let found = self.nodes.post(&path, &json!([[sql, database, target]]))?;
-        Ok(found["results"][0]["values"][0][0].clone())
+        Ok(self.rows(&json!([[sql, database, target]]))?[0][0].clone())
     }
+
+    fn rows(&mut self, statements: &Value) -> Result<Value, FeedError> {
+        let path = format!("/db/query?db={DATABASE}&level=linearizable");
+        Ok(self.nodes.post(&path, statements)?["results"][0]["values"].take())
+    }
+}
+
+/// The webhooks of a database.
+#[derive(Default)]
+struct StoredWebhooks {
+    /// Names, each with a target.
+    names: Vec<[String; 2]>,
+    /// The targets that have a position.
+    targets: Vec<String>,
+}
+
+impl StoredWebhooks {
+    /// The target of a webhook. `has_start`: the command says where a new one begins.
+    fn resolve(&self, name: Option<&str>, url: &Url, has_start: bool) -> anyhow::Result<String> {
+        let own = target(url);
+        let targets_of = |name: &str| -> Vec<&String> {
+            self.names.iter().filter(|row| row[0] == name).map(|row| &row[1]).collect()
+        };
+        let mut of_url = self
+            .targets
+            .iter()
+            .find(|target| **target == own)
+            .map_or_else(|| targets_of(&own), |own| vec![own]);
+        let found = match name {
+            Some(name) if self.targets.iter().any(|target| target == name) => return Ok(name.to_owned()),
+            Some(name) => {
+                let is_valid =
+                    !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+                ensure!(is_valid, "--name {name:?}: use letters, digits, '-', '_' and '.'");
+                // A webhook that gets its first name keeps its position. Another name is another webhook.
+                of_url.retain(|target| {
+                    !self.names.iter().any(|row| row[1] == **target && !row[0].contains(HASHED))
+                });
+                Some(targets_of(name)).filter(|found| !found.is_empty()).unwrap_or(of_url)
+            }
+            None if of_url.is_empty() => targets_of(&default_name(url)),
+            None => of_url,
+        };
+        let candidates = match found[..] {
+            [target] => return Ok(target.clone()),
+            // An earlier version may have stored this webhook's position under another query.
+            [] if !has_start => {
+                let origin = format!("{}{HASHED}", url.origin().ascii_serialization());
+                let is_unclaimed = |target: &&String| !self.names.iter().any(|row| row[1] == **target);
+                self.targets
+                    .iter()
+                    .filter(|target| target.starts_with(&origin))
+                    .filter(is_unclaimed)
+                    .collect()
+            }
+            _ => found,
+        };
+        let candidates: Vec<_> = candidates.into_iter().map(|target| format!("--name '{target}'")).collect();
+        ensure!(
+            candidates.is_empty(),
+            "a stored position may belong to this webhook under an earlier URL: continue from it with {}, or begin a \
+             new webhook with a new --name and --from now",
+            candidates.join(" or ")
+        );
+        Ok(name.map_or(own, str::to_owned))
+    }
+}
+
+/// The name of a webhook without `--name`: its URL without the parts that hold credentials.
+fn default_name(url: &Url) -> String {
+    let mut url = url.clone();
+    url.set_query(None);
+    let _ = url.set_username("").and_then(|()| url.set_password(None));
+    format!("{}?*", target(&url))
 }
 
 /// `https://example.org/…1f2e3d4c5b6a7988`.
 fn target(url: &Url) -> String {
     let hash = hex(&digest(&SHA256, url.as_str().as_bytes()).as_ref()[..8]);
-    format!("{}/…{hash}", url.origin().ascii_serialization())
+    format!("{}{HASHED}{hash}", url.origin().ascii_serialization())
 }
 
 #[cfg(test)]
@@ -117,5 +216,39 @@ mod tests {
         let found = of("https://ann:secret@example.org/hooks/secret?token=secret");
         assert!(found.starts_with("https://example.org/…") && !found.contains("secret"), "{found}");
         assert_ne!(found, of("https://example.org/hooks/secret"));
+    }
+
+    /// A new `?token=` began at the present, and skipped the changes before it.
+    #[test]
+    fn a_position_follows_its_webhook() {
+        let url = |query: &str| format!("https://example.org/hook?{query}").parse::<Url>().unwrap();
+        let start = |stored: &mut StoredWebhooks, name: Option<&str>, query: &str| {
+            let url = url(query);
+            let found = stored.resolve(name, &url, false)?;
+            for name in [name.map_or_else(|| default_name(&url), str::to_owned), target(&url)] {
+                let row = [name, found.clone()];
+                stored.names.retain(|other| *other != row);
+                stored.names.push(row);
+            }
+            anyhow::Ok(found)
+        };
+        // As earlier versions have stored it.
+        let first = target(&url("token=a"));
+        let stored = &mut StoredWebhooks { targets: vec![first.clone()], ..StoredWebhooks::default() };
+        assert!(start(stored, None, "token=b").unwrap_err().to_string().contains(&first));
+        assert_eq!(stored.resolve(Some(&first), &url("token=b"), false).unwrap(), first);
+        assert_eq!(stored.resolve(Some("new"), &url("token=b"), true).unwrap(), "new");
+        for (name, query) in
+            [(None, "token=a"), (None, "token=b"), (Some("crm"), "token=b"), (Some("crm"), "c")]
+        {
+            assert_eq!(start(stored, name, query).unwrap(), first, "{name:?} {query}");
+        }
+        assert_eq!(start(stored, Some("audit"), "token=b").unwrap(), "audit");
+
+        // Two of them that differ only in their queries stay apart.
+        let targets = ["id=1", "id=2"].map(|query| target(&url(query)));
+        let stored = &mut StoredWebhooks { targets: targets.to_vec(), ..StoredWebhooks::default() };
+        assert_eq!(["id=1", "id=2"].map(|query| start(stored, None, query).unwrap()), targets);
+        assert!(start(stored, None, "id=3").is_err());
     }
 }

@@ -7,9 +7,11 @@ use super::lines::{LineHead, TakeLine};
 use super::nodes::{FeedError, FeedNodes, answered};
 use crate::archive::moment;
 use crate::cli::client::Client;
+use crate::config::args::ChangesArgs;
 use crate::core::rows::{self, Comparison, Go, Pages, Pair, Parents, Side, Table};
 use crate::db::schema::tables;
 use crate::feed::event;
+use crate::feed::values::ValueFormat;
 use crate::sql::json::Json;
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -46,14 +48,11 @@ impl Pages for Copy {
 }
 
 /// Passes all rows of a database, or of these tables, to `take`, and returns the log entry of that state.
-pub(super) fn read(
-    nodes: &mut FeedNodes,
-    name: &str,
-    wanted: &[String],
-    take: TakeLine<'_>,
-) -> anyhow::Result<u64> {
+pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>) -> anyhow::Result<u64> {
+    let (name, wanted) = (&args.name, &args.tables);
+    let values = ValueFormat { exact: args.exact, blob_array: args.exact };
     let copy = nodes.ask(|client| copy(client, name))??;
-    let mut lines = Lines { index: copy.index, time: moment::now(), line: None, take };
+    let mut lines = Lines { index: copy.index, time: moment::now(), line: None, values, take };
     let read = copy.hand_over(name, wanted, &mut lines);
     read.with_context(|| format!("the rows of {name} can't be read"))?;
     lines.end()?;
@@ -124,7 +123,7 @@ impl Copy {
             if !wanted.is_empty() && !wanted.iter().any(|name| is_it(&table, name)) {
                 continue;
             }
-            let pair = Pair { old: None, new: Some(table) };
+            let pair = Pair::new(None, Some(table));
             event::schema(lines.next()?, &pair);
             comparison.stored(&pair, &mut Parents::default(), |row| {
                 event::read(lines.next()?, &pair, &row);
@@ -140,6 +139,7 @@ struct Lines<'a> {
     index: u64,
     time: u64,
     line: Option<Json>,
+    values: ValueFormat,
     take: TakeLine<'a>,
 }
 
@@ -156,7 +156,8 @@ impl Lines<'_> {
         let Some(mut line) = self.line.take() else { return Ok(()) };
         event::end_line(&mut line, more.then_some("more"));
         line.out.push(b'\n');
-        (self.take)(&LineHead::part(self.index, more), &line.out).map_err(io::Error::other)
+        (self.take)(&LineHead::part(self.index, more), &self.values.render(&line.out)?)
+            .map_err(io::Error::other)
     }
 
     /// A database without tables has a line, too.

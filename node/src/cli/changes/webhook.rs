@@ -6,8 +6,9 @@
 //!
 //! The receiver acknowledges a request by any status 2xx; after any other answer, the command sends it
 //! again. It stores each acknowledged position in the cluster ([`super::position`]) before it sends the next
-//! request. So a restarted command repeats at most the last request.
+//! request. So a restarted command repeats at most the last request. After a 413, it halves its requests.
 
+use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
 use super::position::Position;
 use crate::cli::client::{authorization, told};
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread::sleep;
 use std::time::Duration;
+use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
 
@@ -28,8 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// First and longest pause between attempts. Each pause is twice as long as the one before.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Approximate size of a request, in bytes.
-const REQUEST: usize = 1 << 20;
+/// The largest body, unless a single event is larger. By default, Express accepts 100 KiB and nginx 1 MiB.
+const MAX_BODY: usize = 100_000;
 /// The command reads so much of an answer, to reuse the connection.
 const ANSWER: u64 = 64 << 10;
 /// After so many entries, the command stores the position even if it had nothing to send.
@@ -37,6 +39,15 @@ const OLD: u64 = 100;
 
 /// A line to send, and its fields.
 pub(super) type Delivery = (LineHead, Vec<u8>);
+
+/// A request wasn't acknowledged.
+#[derive(Debug, thiserror::Error)]
+enum PostError {
+    #[error("does not answer ({0})")]
+    Unreachable(String),
+    #[error("answers {0}")]
+    Status(StatusCode),
+}
 
 pub(super) struct Webhook {
     agent: ureq::Agent,
@@ -81,50 +92,63 @@ impl Webhook {
         Ok(Webhook { agent, url, authorization, secret: secret.map(key).transpose()?, begin })
     }
 
-    /// Sends all lines that wait as one request, then stores the position. Returns once the channel is
-    /// closed.
+    /// Sends the lines that wait, and stores the position after each request. Returns once the channel is closed.
     pub(super) fn send(&self, lines: &Receiver<Delivery>, position: &mut Position) -> anyhow::Result<()> {
-        while let Ok(first) = lines.recv() {
-            let (mut body, mut next, mut received) = (self.begin.clone(), Some(first), None);
-            while let Some((head, line)) = next {
-                if !head.is_mark() {
-                    if body.len() > self.begin.len() {
-                        body.push(b',');
-                    }
-                    body.extend_from_slice(line.trim_ascii_end());
-                }
-                if !head.more {
-                    received = Some(head.index);
-                }
-                next = if body.len() < REQUEST { lines.try_recv().ok() } else { None };
+        let (mut pending, mut limit) = (PendingLines::default(), MAX_BODY.saturating_sub(self.begin.len()));
+        loop {
+            if pending.is_empty() {
+                let Ok((head, line)) = lines.recv() else { return Ok(()) };
+                pending.push(head, &line)?;
             }
-            let has_events = body.len() > self.begin.len();
-            if has_events {
-                body.extend_from_slice(b"]}");
-                self.deliver(&body);
+            while pending.bytes < limit
+                && let Ok((head, line)) = lines.try_recv()
+            {
+                pending.push(head, &line)?;
             }
+            let payload = pending.peek(limit);
+            let has_events = !payload.json.is_empty();
+            if has_events && !self.deliver(&payload) {
+                limit = payload.json.len() / 2;
+                continue;
+            }
+            pending.pop(&payload);
             let is_due = |index: &u64| has_events || position.at.is_none_or(|at| *index >= at + OLD);
-            if let Some(index) = received.filter(is_due) {
+            if let Some(index) = payload.complete.filter(is_due) {
                 position.store(index)?;
             }
         }
-        Ok(())
     }
 
-    /// Repeats the request until the receiver acknowledges it.
-    fn deliver(&self, body: &[u8]) {
-        let mut pause = FIRST_PAUSE;
-        while let Err(why) = self.post(body) {
-            if pause == FIRST_PAUSE {
+    /// Repeats a request until the receiver acknowledges it. False: it is too large, and can be divided.
+    fn deliver(&self, payload: &Payload) -> bool {
+        let body = [&self.begin, &payload.json, &b"]}"[..]].concat();
+        let (mut pause, mut reported) = (FIRST_PAUSE, None);
+        while let Err(why) = self.post(&body) {
+            let is_too_large = matches!(why, PostError::Status(StatusCode::PAYLOAD_TOO_LARGE));
+            if is_too_large && payload.events > 1 {
+                return false;
+            }
+            if reported.replace(is_too_large) != Some(is_too_large) {
                 let origin = self.url.origin().ascii_serialization();
-                eprintln!("quire: {origin} {why}; the changes are sent again until it takes them");
+                match is_too_large {
+                    true => eprintln!(
+                        "quire: {origin} {why} to a single event of entry {}, which can't be divided: raise its body \
+                         limit to {} bytes or more; the event is sent again until then",
+                        payload.index,
+                        body.len()
+                    ),
+                    false => {
+                        eprintln!("quire: {origin} {why}; the changes are sent again until it takes them")
+                    }
+                }
             }
             sleep(pause);
             pause = (2 * pause).min(MAX_PAUSE);
         }
+        true
     }
 
-    fn post(&self, body: &[u8]) -> Result<(), String> {
+    fn post(&self, body: &[u8]) -> Result<(), PostError> {
         let mut request = self.agent.post(self.url.as_str()).header("content-type", "application/json");
         if let Some(value) = &self.authorization {
             request = request.header("authorization", value);
@@ -132,13 +156,13 @@ impl Webhook {
         if let Some(secret) = &self.secret {
             request = request.header("x-quire-signature", signature(secret, body));
         }
-        let mut answer = request.send(body).map_err(|why| format!("does not answer ({})", told(&why)))?;
+        let mut answer = request.send(body).map_err(|why| PostError::Unreachable(told(&why)))?;
         match answer.status().as_u16() {
             200..300 => {
                 let _ = answer.body_mut().with_config().limit(ANSWER).read_to_vec();
                 Ok(())
             }
-            _ => Err(format!("answers {}", answer.status())),
+            _ => Err(PostError::Status(answer.status())),
         }
     }
 }

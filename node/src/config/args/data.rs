@@ -143,6 +143,15 @@ pub struct ChangesArgs {
     /// Sign requests to the webhook with the secret in this file.
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
+    /// Store the webhook's position under this name, so that its URL can change [default: the URL without its query].
+    #[arg(long = "name", value_name = "NAME")]
+    pub webhook_name: Option<String>,
+    /// Keep the type of each value: BLOBs are arrays of bytes, infinities are numbers, invalid text keeps its bytes.
+    #[arg(long)]
+    pub exact: bool,
+    /// Accept tables that don't exist yet.
+    #[arg(long)]
+    pub allow_missing: bool,
     #[command(flatten)]
     pub client: ClientArgs,
 }

@@ -36,7 +36,7 @@ impl KeyJoin<'_> {
             drop(rows);
             return self.run_in_passes(parents, take);
         }
-        for change in rows.into_values().filter(|change| self.is_real(change)) {
+        for change in rows.into_values().filter(|change| self.pair.is_changed(change)) {
             if take(change)? == Go::Enough {
                 return Ok(Go::Enough);
             }
@@ -92,7 +92,7 @@ impl KeyJoin<'_> {
                 return Ok(Go::On);
             }
             change.before = removed.remove(&key).map(old_row).transpose()?;
-            if self.is_real(&change) { take(change) } else { Ok(Go::On) }
+            if self.pair.is_changed(&change) { take(change) } else { Ok(Go::On) }
         })?;
         if added == Go::Enough {
             return Ok(Go::Enough);
@@ -121,14 +121,12 @@ impl KeyJoin<'_> {
                         Go::Enough => Ok(Go::Enough),
                     }
                 }
-                (Some(key), _) | (_, Some(key)) if self.is_real(&change) => take(key, change, address),
+                (Some(key), _) | (_, Some(key)) if self.pair.is_changed(&change) => {
+                    take(key, change, address)
+                }
                 _ => Ok(Go::On),
             }
         })
-    }
-
-    fn is_real(&self, change: &Change) -> bool {
-        change.is_real(self.pair.old.as_deref(), self.new)
     }
 }
 

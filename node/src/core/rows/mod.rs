@@ -14,12 +14,14 @@
 //! | `page` | b-tree pages, records and values |
 //! | `side` | one state: its pages, its schema |
 //! | `table` | what the records of a table mean, as `db/schema.rs` finds out with SQLite |
+//! | `pair` | which tables and columns of two states are the same ones |
 //! | `parents` | which pages lie above the changed ones |
 //! | `tree` | the rows that differ between two b-trees |
 //! | `keyed` | pairs them by their primary keys |
 
 mod keyed;
 mod page;
+mod pair;
 mod parents;
 mod side;
 mod table;
@@ -28,6 +30,7 @@ mod tests;
 mod tree;
 
 pub use page::Value;
+pub use pair::Pair;
 pub use parents::Parents;
 pub use side::{Object, Side};
 pub use table::{Change, Column, Row, Sorted, Table};
@@ -76,34 +79,6 @@ pub struct TablesAt<'s> {
     pub tables: &'s [Arc<Table>],
 }
 
-/// A table in both states.
-#[derive(Clone, Debug)]
-pub struct Pair {
-    /// `None`: it is new.
-    pub old: Option<Arc<Table>>,
-    /// `None`: it was dropped.
-    pub new: Option<Arc<Table>>,
-}
-
-/// Pairs the tables of both states: those with the same name, and one that was renamed.
-pub fn pairs(old: &[Arc<Table>], new: &[Arc<Table>]) -> Vec<Pair> {
-    let mut left = old.to_vec();
-    let mut take = |is_it: &dyn Fn(&Table) -> bool| {
-        left.iter().position(|old| is_it(old)).map(|at| left.swap_remove(at))
-    };
-    let same: Vec<_> = new.iter().map(|table| take(&|old| old.name == table.name)).collect();
-    let mut all: Vec<Pair> = new
-        .iter()
-        .zip(same)
-        .map(|(table, same)| {
-            let is_it = |old: &Table| old.root == table.root && old.columns == table.columns;
-            Pair { old: same.or_else(|| take(&is_it)), new: Some(table.clone()) }
-        })
-        .collect();
-    all.extend(left.into_iter().map(|old| Pair { old: Some(old), new: None }));
-    all
-}
-
 /// Compares two states.
 pub struct Comparison<'s> {
     old: &'s Side<'s>,
@@ -135,11 +110,20 @@ impl<'s> Comparison<'s> {
         self.touched.has(table.root)
     }
 
+    /// Calls `take` with all rows that a table had in the old state.
+    pub fn old_rows(
+        &self,
+        table: &Table,
+        take: impl FnMut(Row) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
+        self.old.rows(table, take)
+    }
+
     /// Whether no row of a table has changed.
     fn is_same(&self, pair: &Pair) -> bool {
         match (&pair.old, &pair.new) {
             (Some(old), Some(new)) => {
-                old.root == new.root && old.columns == new.columns && !self.touched.has(new.root)
+                old.root == new.root && !self.touched.has(new.root) && pair.has_same_layout()
             }
             (_, None) => true,
             _ => false,
@@ -177,9 +161,10 @@ impl<'s> Comparison<'s> {
             if tree::all(self.old, was, gone)? == Go::Enough {
                 return Ok(Go::Enough);
             }
-            return tree::compare((self.old, None), (self.new, new), &self.touched, parents, take);
+            return tree::compare((self.old, None), (self.new, new), None, parents, take);
         }
-        tree::compare((self.old, old), (self.new, new), &self.touched, parents, take)
+        let touched = Some(&self.touched).filter(|_| pair.has_same_layout());
+        tree::compare((self.old, old), (self.new, new), touched, parents, take)
     }
 
     /// Calls `take` with the rows of a table that have changed, by their primary keys.
@@ -191,9 +176,8 @@ impl<'s> Comparison<'s> {
     ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref() else { return Ok(Go::On) };
         let old = pair.old.as_deref();
-        let is_real = |change: &Change| change.is_real(old, new);
         if new.is_by_rowid() && old.is_none_or(Table::is_by_rowid) {
-            return self.stored(pair, parents, |change| match is_real(&change) {
+            return self.stored(pair, parents, |change| match pair.is_changed(&change) {
                 true => take(change),
                 false => Ok(Go::On),
             });

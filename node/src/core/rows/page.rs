@@ -182,7 +182,8 @@ impl Value {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Encoding {
     Utf8,
-    Utf16(fn([u8; 2]) -> u16),
+    Utf16Le,
+    Utf16Be,
 }
 
 impl Encoding {
@@ -190,22 +191,35 @@ impl Encoding {
     pub(super) fn new(number: u32) -> Option<Encoding> {
         match number {
             0 | 1 => Some(Encoding::Utf8),
-            2 => Some(Encoding::Utf16(u16::from_le_bytes)),
-            3 => Some(Encoding::Utf16(u16::from_be_bytes)),
+            2 => Some(Encoding::Utf16Le),
+            3 => Some(Encoding::Utf16Be),
             _ => None,
         }
     }
 
-    fn read(self, text: &[u8]) -> Vec<u8> {
+    pub(super) fn name(self) -> &'static str {
         match self {
-            Encoding::Utf8 => text.to_vec(),
-            Encoding::Utf16(unit) => {
-                let units = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-                let text =
-                    char::decode_utf16(units).map(|found| found.unwrap_or(char::REPLACEMENT_CHARACTER));
-                text.collect::<String>().into_bytes()
+            Encoding::Utf8 => "UTF-8",
+            Encoding::Utf16Le => "UTF-16le",
+            Encoding::Utf16Be => "UTF-16be",
+        }
+    }
+
+    /// Converts text to UTF-8. An unpaired surrogate is encoded as in WTF-8, so that different texts stay different.
+    fn read(self, text: &[u8]) -> Vec<u8> {
+        let unit = match self {
+            Encoding::Utf8 => return text.to_vec(),
+            Encoding::Utf16Le => u16::from_le_bytes,
+            Encoding::Utf16Be => u16::from_be_bytes,
+        };
+        let mut out = Vec::with_capacity(text.len());
+        for found in char::decode_utf16(text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))) {
+            match found.map_err(|error| error.unpaired_surrogate()) {
+                Ok(letter) => out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+                Err(unit) => out.extend([0xed, 0x80 | (unit >> 6 & 0x3f) as u8, 0x80 | (unit & 0x3f) as u8]),
             }
         }
+        out
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads one state of a database from its pages, without SQL.
 
 use super::page::{self, Encoding, Item, LEAST_USABLE, Page, PageCell, Value, u32_at};
-use super::{Pages, RowsError};
+use super::{Go, Pages, Row, RowsError, Table, tree};
 use bytes::Bytes;
 use std::cell::Cell as Counter;
 
@@ -32,6 +32,8 @@ pub struct Object {
     pub sql: Option<String>,
     /// Whether it is a table without rowids, which is stored like an index.
     pub is_index: bool,
+    /// The database's text encoding, as `PRAGMA encoding` names it. The values of defaults may depend on it.
+    pub encoding: &'static str,
 }
 
 impl<'s> Side<'s> {
@@ -133,6 +135,15 @@ impl<'s> Side<'s> {
         page::record(&bytes, self.encoding).ok_or(RowsError::Damaged(of))
     }
 
+    /// Calls `take` with all rows of a table, in the order of storage.
+    pub fn rows(
+        &self,
+        table: &Table,
+        mut take: impl FnMut(Row) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
+        tree::all(self, table, |row, _| take(row))
+    }
+
     /// All items of the schema, by kind and name.
     pub fn schema(&self) -> Result<Vec<Object>, RowsError> {
         self.begin();
@@ -163,6 +174,6 @@ impl<'s> Side<'s> {
             _ => 0,
         };
         let is_index = kind == "table" && root != 0 && self.page(root)?.is_of_index();
-        Ok(Some(Object { kind, name, root, sql: text(sql), is_index }))
+        Ok(Some(Object { kind, name, root, sql: text(sql), is_index, encoding: self.encoding.name() }))
     }
 }

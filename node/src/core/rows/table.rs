@@ -24,6 +24,10 @@ pub struct Table {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     pub name: String,
+    /// Empty if it has none.
+    pub declared_type: String,
+    /// Its position in the record. A key may store a column twice, with different collations.
+    pub field: usize,
     /// SQLite stores whole numbers as integers there, and reads them as reals.
     pub is_real: bool,
     pub is_generated: bool,
@@ -100,9 +104,10 @@ impl Table {
         orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
     }
 
-    pub(super) fn row(&self, rowid: i64, record: Vec<Value>) -> Row {
-        let mut record = record.into_iter();
-        let values = self.columns.iter().enumerate().map(|(n, column)| match record.next() {
+    pub(super) fn row(&self, rowid: i64, mut record: Vec<Value>) -> Row {
+        let mut take =
+            |field: usize| record.get_mut(field).map(|value| std::mem::replace(value, Value::Null));
+        let values = self.columns.iter().enumerate().map(|(n, column)| match take(column.field) {
             _ if self.alias == Some(n) => Value::Integer(rowid),
             Some(Value::Integer(number)) if column.is_real => Value::real(number as f64),
             Some(value) => value,
@@ -114,8 +119,7 @@ impl Table {
     pub(super) fn key_of(&self, row: &Row) -> Key {
         let key: Vec<_> = self.key.iter().filter_map(|column| row.values.get(*column).cloned()).collect();
         // A primary key may be NULL in more than one row.
-        let is_rowid = self.is_by_rowid() || key.contains(&Value::Null);
-        if is_rowid { Key::Rowid(row.rowid) } else { Key::Columns(key) }
+        if key.is_empty() || key.contains(&Value::Null) { Key::Rowid(row.rowid) } else { Key::Columns(key) }
     }
 
     /// A row's columns in the order of their declaration, as places in [`Row::values`].
@@ -130,19 +134,5 @@ impl Row {
     /// Its size in memory, about.
     pub fn size(&self) -> usize {
         self.values.iter().map(Value::size).sum()
-    }
-}
-
-impl Change {
-    /// Whether the row's values have changed, in the present columns.
-    pub(super) fn is_real(&self, old: Option<&Table>, new: &Table) -> bool {
-        let (Some(before), Some(after), Some(old)) = (&self.before, &self.after, old) else { return true };
-        if old.columns == new.columns {
-            return before.values != after.values;
-        }
-        new.columns.iter().zip(&after.values).any(|(column, value)| {
-            let was = old.columns.iter().position(|old| old.name == column.name);
-            value != was.map_or(&column.default, |at| &before.values[at])
-        })
     }
 }

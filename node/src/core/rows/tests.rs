@@ -328,7 +328,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
         };
         let of = TablesAt { side: &old, tables: &tables };
         let comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
-        let all = found(&comparison, &pairs(&tables, &new_tables), &mut parents);
+        let all = found(&comparison, &comparison.pairs(&tables, &new_tables).unwrap(), &mut parents);
         let all = all.unwrap_or_else(|error| panic!("{context}: {error}"));
         let mut was = state.0;
         if let Some((_, name)) = alteration.split_once(" RENAME TO ") {
@@ -352,9 +352,8 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
 fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Differences, RowsError> {
     let (old, new) = (Side::new(old)?, Side::new(new)?);
     let (old_tables, new_tables) = (schema::tables(&old.schema()?)?, schema::tables(&new.schema()?)?);
-    let by_name = |new: &Arc<Table>| Pair {
-        old: old_tables.iter().find(|old| old.name == new.name).cloned(),
-        new: Some(new.clone()),
+    let by_name = |new: &Arc<Table>| {
+        Pair::new(old_tables.iter().find(|old| old.name == new.name).cloned(), Some(new.clone()))
     };
     let pairs: Vec<Pair> = new_tables.iter().map(by_name).collect();
     let mut parents = Parents::look(&old, &old_tables)?;
@@ -419,7 +418,7 @@ fn rows_are_paired_beyond_the_memory_limit() {
         let of = TablesAt { side: &old, tables: &tables };
         let mut comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
         comparison.paired = 5000;
-        let all = found(&comparison, &pairs(&tables, &tables), &mut parents).unwrap();
+        let all = found(&comparison, &comparison.pairs(&tables, &tables).unwrap(), &mut parents).unwrap();
         check(&all, &expected(&was, &read_all(&watched.db)), change);
     }
 }

@@ -136,16 +136,19 @@ fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, touched: &Touched)
 
 /// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` ends
 /// it. It also gets the address of the old row, if there is one. Records where pages are now.
+/// Without `touched`, equal bytes may mean different values, and all rows are delivered.
 pub(super) fn compare(
     (old, old_table): (&Side<'_>, Option<&Table>),
     (new, new_table): (&Side<'_>, &Table),
-    touched: &Touched,
+    touched: Option<&Touched>,
     parents: &mut Parents,
     mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
 ) -> Result<Go, RowsError> {
     let mut before = Cursor::new(old, old_table.map(|table| table.root))?;
     let mut after = Cursor::new(new, Some(new_table.root))?;
     let old_table = old_table.unwrap_or(new_table);
+    let all = Touched::all();
+    let (skips_equal, touched) = (touched.is_some(), touched.unwrap_or(&all));
     parents.enter(new, new_table.root)?;
     loop {
         let change = match (before.peek()?, after.peek()?) {
@@ -168,7 +171,7 @@ pub(super) fn compare(
                 continue;
             }
             (Some(Item::Row(a)), Some(Item::Row(b))) => {
-                if a == b && (a.overflow == 0 || !touched.has(a.overflow)) {
+                if skips_equal && a == b && (a.overflow == 0 || !touched.has(a.overflow)) {
                     before.skip();
                     after.skip();
                     continue;

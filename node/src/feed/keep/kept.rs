@@ -9,11 +9,12 @@
 use crate::core::command::DbId;
 use crate::core::files::remove_if_there;
 use crate::core::lock::lock;
-use crate::feed::segment::{FeedRecord, HEADER, PREFIX, header};
+use crate::feed::segment::{FeedRecord, HEADER, PREFIX, header, header_of_version};
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::fs::{File, read_dir, remove_dir_all};
 use std::io::{self, BufReader, Read as _, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
@@ -207,7 +208,11 @@ fn mend(path: &Path, id: DbId, first: u64) -> io::Result<(End, u64)> {
         return Ok(end);
     }
     from.read_exact(&mut head)?;
-    if head != header(id.0, first) {
+    if head == header_of_version(1, id.0, first) {
+        // Before records of version 2 follow, which earlier versions would misread.
+        file.write_all_at(&header(id.0, first), 0)?;
+        file.sync_data()?;
+    } else if head != header(id.0, first) {
         let why = "it is damaged, or another version of Quire wrote it";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }

@@ -18,7 +18,7 @@ const BLOCK: usize = 1 << 20;
 #[derive(Debug)]
 pub(in crate::feed) struct FeedWriter {
     kept: Arc<Kept>,
-    feeds: Arc<Feeds>,
+    pub(in crate::feed) feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
     /// Buffered records, and how many of their bytes are written at once.
     buffer: Vec<u8>,

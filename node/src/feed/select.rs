@@ -1,0 +1,84 @@
+//! Selects the events that a reader gets from the stored records.
+
+use super::segment::{FeedRecord, RecordKind};
+use super::values::ValueFormat;
+use crate::sql::words::{Word, words};
+use serde::Deserialize;
+use std::borrow::Cow;
+use std::io;
+
+/// What a reader has asked for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FeedFilter {
+    /// All tables if empty.
+    pub(crate) tables: Vec<String>,
+    pub(crate) values: ValueFormat,
+}
+
+/// A record can't be served as requested.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SelectError {
+    #[error("entry {index} renames the table {old} to {new}, and the feed doesn't hold all rows of {new}")]
+    Renamed { index: u64, old: String, new: String },
+    #[error("entry {0} was stored by an earlier version of Quire, without exact types")]
+    Untyped(u64),
+    #[error(transparent)]
+    Corrupt(#[from] io::Error),
+}
+
+impl FeedFilter {
+    fn wants(&self, table: &str) -> bool {
+        self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
+    }
+
+    /// The reader's events of a record, as JSON with commas between them; often none.
+    pub(crate) fn events<'r>(&self, record: &'r FeedRecord) -> Result<Cow<'r, [u8]>, SelectError> {
+        let FeedRecord { index, table, other, .. } = record;
+        let renamed = |old: &str| SelectError::Renamed { index: *index, old: old.into(), new: table.clone() };
+        let is_selected = match record.kind {
+            RecordKind::Changes => self.wants(table),
+            RecordKind::Renamed => self.wants(table) && self.wants(other),
+            RecordKind::View => self.wants(table) && !self.wants(other),
+            RecordKind::Truncated if self.wants(table) && !self.wants(other) => return Err(renamed(other)),
+            RecordKind::Truncated => false,
+            RecordKind::Version1 => {
+                if let Some(old) = old_name(record).filter(|old| self.wants(old) != self.wants(table)) {
+                    return Err(renamed(&old));
+                }
+                let is_selected = !record.events.is_empty() && self.wants(table);
+                if is_selected && self.values != ValueFormat::default() {
+                    return Err(SelectError::Untyped(*index));
+                }
+                is_selected
+            }
+        };
+        Ok(if is_selected { self.values.render(&record.events)? } else { Cow::default() })
+    }
+}
+
+/// The name that a table had before a record of version 1 altered it. Only its SQL has that.
+fn old_name(record: &FeedRecord) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Schema {
+        before: String,
+    }
+    if !record.events.starts_with(br#"{"op":"SCHEMA""#) {
+        return None;
+    }
+    let event = serde_json::Deserializer::from_slice(&record.events).into_iter::<Schema>().next()?.ok()?;
+    // SQLite stores `CREATE TABLE name`, without other words between them.
+    let name = words(&event.before).nth(2).map(Word::name)?;
+    // A name with quotes in it isn't one word.
+    Some(name).filter(|_| !record.table.contains(['"', '\'', '`']))
+}
+
+impl FeedRecord {
+    /// Converts it for a node that reads only version 1.
+    pub(super) fn into_version_1(self) -> io::Result<FeedRecord> {
+        let events = match self.kind {
+            RecordKind::View | RecordKind::Truncated => Vec::new(),
+            _ => ValueFormat::default().render(&self.events)?.into_owned(),
+        };
+        Ok(FeedRecord { kind: RecordKind::Version1, other: String::new(), events, ..self })
+    }
+}
