@@ -14,10 +14,14 @@
 //! | `page` | b-tree pages, records and values |
 //! | `side` | one state: its pages, its schema |
 //! | `table` | what the records of a table mean, as `db/schema.rs` finds out with SQLite |
+//! | `pair` | which tables and columns of two states are the same ones |
 //! | `parents` | which pages lie above the changed ones |
 //! | `tree` | the rows that differ between two b-trees |
+//! | `keyed` | pairs them by their primary keys |
 
+mod keyed;
 mod page;
+mod pair;
 mod parents;
 mod side;
 mod table;
@@ -26,16 +30,18 @@ mod tests;
 mod tree;
 
 pub use page::Value;
+pub use pair::Pair;
 pub use parents::Parents;
 pub use side::{Object, Side};
 pub use table::{Change, Column, Row, Sorted, Table};
 
 use bytes::Bytes;
+use keyed::KeyJoin;
 use parents::Touched;
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use tree::RowAddress;
 
-/// Changed rows of a table are paired in memory up to this size.
+/// Memory for pairing the changed rows of a table.
 const PAIRED: usize = 64 << 20;
 
 pub trait Pages {
@@ -73,34 +79,6 @@ pub struct TablesAt<'s> {
     pub tables: &'s [Arc<Table>],
 }
 
-/// A table in both states.
-#[derive(Clone, Debug)]
-pub struct Pair {
-    /// `None`: it is new.
-    pub old: Option<Arc<Table>>,
-    /// `None`: it was dropped.
-    pub new: Option<Arc<Table>>,
-}
-
-/// Pairs the tables of both states: those with the same name, and one that was renamed.
-pub fn pairs(old: &[Arc<Table>], new: &[Arc<Table>]) -> Vec<Pair> {
-    let mut left = old.to_vec();
-    let mut take = |is_it: &dyn Fn(&Table) -> bool| {
-        left.iter().position(|old| is_it(old)).map(|at| left.swap_remove(at))
-    };
-    let same: Vec<_> = new.iter().map(|table| take(&|old| old.name == table.name)).collect();
-    let mut all: Vec<Pair> = new
-        .iter()
-        .zip(same)
-        .map(|(table, same)| {
-            let is_it = |old: &Table| old.root == table.root && old.columns == table.columns;
-            Pair { old: same.or_else(|| take(&is_it)), new: Some(table.clone()) }
-        })
-        .collect();
-    all.extend(left.into_iter().map(|old| Pair { old: Some(old), new: None }));
-    all
-}
-
 /// Compares two states.
 pub struct Comparison<'s> {
     old: &'s Side<'s>,
@@ -132,11 +110,20 @@ impl<'s> Comparison<'s> {
         self.touched.has(table.root)
     }
 
+    /// Calls `take` with all rows that a table had in the old state.
+    pub fn old_rows(
+        &self,
+        table: &Table,
+        take: impl FnMut(Row) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
+        self.old.rows(table, take)
+    }
+
     /// Whether no row of a table has changed.
     fn is_same(&self, pair: &Pair) -> bool {
         match (&pair.old, &pair.new) {
             (Some(old), Some(new)) => {
-                old.root == new.root && old.columns == new.columns && !self.touched.has(new.root)
+                old.root == new.root && !self.touched.has(new.root) && pair.has_same_layout()
             }
             (_, None) => true,
             _ => false,
@@ -151,6 +138,16 @@ impl<'s> Comparison<'s> {
         parents: &mut Parents,
         mut take: impl FnMut(Change) -> Result<Go, RowsError>,
     ) -> Result<Go, RowsError> {
+        self.located(pair, parents, |change, _| take(change))
+    }
+
+    /// The same, with the address of each old row.
+    fn located(
+        &self,
+        pair: &Pair,
+        parents: &mut Parents,
+        mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
+    ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(Go::On) };
         let old = pair.old.as_deref();
         if old.is_none_or(|old| old.root != new.root) {
@@ -160,13 +157,14 @@ impl<'s> Comparison<'s> {
         if let Some(was) = old
             && (was.order != new.order)
         {
-            let gone = |row| take(Change { before: Some(row), after: None });
+            let gone = |row, address| take(Change { before: Some(row), after: None }, address);
             if tree::all(self.old, was, gone)? == Go::Enough {
                 return Ok(Go::Enough);
             }
-            return tree::compare((self.old, None), (self.new, new), &self.touched, parents, take);
+            return tree::compare((self.old, None), (self.new, new), None, parents, take);
         }
-        tree::compare((self.old, old), (self.new, new), &self.touched, parents, take)
+        let touched = Some(&self.touched).filter(|_| pair.has_same_layout());
+        tree::compare((self.old, old), (self.new, new), touched, parents, take)
     }
 
     /// Calls `take` with the rows of a table that have changed, by their primary keys.
@@ -178,57 +176,13 @@ impl<'s> Comparison<'s> {
     ) -> Result<Go, RowsError> {
         let Some(new) = pair.new.as_deref() else { return Ok(Go::On) };
         let old = pair.old.as_deref();
-        let is_real = |change: &Change| change.is_real(old, new);
         if new.is_by_rowid() && old.is_none_or(Table::is_by_rowid) {
-            return self.stored(pair, parents, |change| match is_real(&change) {
+            return self.stored(pair, parents, |change| match pair.is_changed(&change) {
                 true => take(change),
                 false => Ok(Go::On),
             });
         }
         // A row that was deleted and inserted again may be in another place.
-        let (mut rows, mut size) = (BTreeMap::<_, Change>::new(), 0);
-        let gathered = self.stored(pair, parents, |change| {
-            if let Some(row) = change.before {
-                size += row.size();
-                let change = rows.entry(old.unwrap_or(new).key_of(&row)).or_default();
-                change.before = Some(row);
-            }
-            if let Some(row) = change.after {
-                size += row.size();
-                let change = rows.entry(new.key_of(&row)).or_default();
-                change.after = Some(row);
-            }
-            Ok(if size > self.paired { Go::Enough } else { Go::On })
-        })?;
-        if gathered == Go::On {
-            for change in rows.into_values().filter(is_real) {
-                if take(change)? == Go::Enough {
-                    return Ok(Go::Enough);
-                }
-            }
-            return Ok(Go::On);
-        }
-        drop(rows);
-        // Removed rows come first, so that a reader that repeats the changes never has a key twice.
-        for is_after in [false, true] {
-            let one = |change: Change| {
-                if is_real(&change) {
-                    let Change { before, after } = change;
-                    let half = if is_after {
-                        Change { before: None, after }
-                    } else {
-                        Change { before, after: None }
-                    };
-                    if half != Change::default() {
-                        return take(half);
-                    }
-                }
-                Ok(Go::On)
-            };
-            if self.stored(pair, parents, one)? == Go::Enough {
-                return Ok(Go::Enough);
-            }
-        }
-        Ok(Go::On)
+        KeyJoin { comparison: self, pair, old: old.unwrap_or(new), new }.run(parents, &mut take)
     }
 }
