@@ -13,9 +13,33 @@ use crate::node::leader;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Opens the database of a request. `main` is created if it doesn't exist.
+/// The database of requests that name none. It exists implicitly, as rqlite's clients expect.
+const DEFAULT: &str = "main";
+
+/// Opens the database of a request that may write. `main` is created if it doesn't exist.
 pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Result<Arc<Database>, Reply> {
-    let opening = tokio::time::timeout_at(deadline.into(), catalog::open(node, name, name == "main", None));
+    open_or_create(node, name, name == DEFAULT, deadline).await
+}
+
+/// Opens the database of a read. `None`: it is `main`, which nobody has written yet, and so reads as empty.
+pub(super) async fn open_to_read(
+    node: &Arc<Node>,
+    name: &str,
+    deadline: Instant,
+) -> Result<Option<Arc<Database>>, Reply> {
+    match open_or_create(node, name, false, deadline).await {
+        Err(Reply::Failed { status: 404, .. }) if name == DEFAULT => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+async fn open_or_create(
+    node: &Arc<Node>,
+    name: &str,
+    create: bool,
+    deadline: Instant,
+) -> Result<Arc<Database>, Reply> {
+    let opening = tokio::time::timeout_at(deadline.into(), catalog::open(node, name, create, None));
     let opened = tokio::select! {
         biased;
         opened = opening => opened,

@@ -21,8 +21,8 @@ use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::db::memory;
 use bytes::Bytes;
-use rusqlite::Connection;
 use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags};
 use std::cell::RefCell;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -83,6 +83,8 @@ pub(super) enum Source {
     Database(Arc<Database>),
     /// A past state, and another one to compare with.
     Past(Arc<Past>, Option<Arc<Past>>),
+    /// Stands in for `main` until its first write.
+    Empty,
 }
 
 impl Source {
@@ -90,7 +92,7 @@ impl Source {
     fn index(&self) -> u64 {
         match self {
             Source::Database(database) => database.dealt_with(),
-            Source::Past(..) => 0,
+            Source::Past(..) | Source::Empty => 0,
         }
     }
 }
@@ -297,6 +299,7 @@ impl Readers {
             Source::Database(database) => open_reader(database)?,
             Source::Past(past, None) => past.connect()?,
             Source::Past(past, Some(other)) => past.connect_with(other)?,
+            Source::Empty => Connection::open_in_memory_with_flags(OpenFlags::SQLITE_OPEN_READ_ONLY)?,
         };
         let guard = Guard::install(&mut connection, self.foreign_keys)?;
         connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;

@@ -8,7 +8,7 @@
 use super::consent::{self, AwaitedRequest, Origin, RequestFate, Sent};
 use super::crew::Crew;
 use super::forward::{ConsentRequest, Forward, ForwardAnswer, encode_consent};
-use super::fresh::{fresh, open};
+use super::fresh::{fresh, open, open_to_read};
 use super::guard::Gone;
 use super::interactive::{EndError, Timeouts, Transactions};
 use super::nesting::is_whole;
@@ -313,20 +313,18 @@ impl Service {
         if is_writers() {
             return self.write(asked).await;
         }
-        let database = match open(node, &options.database, deadline).await {
-            Ok(database) => database,
-            Err(_) if is_writers() => return self.write(asked).await,
-            Err(reply) => return reply.into(),
-        };
         let may_read = match call.kind {
             Kind::Execute => false,
             Kind::Query => true,
             Kind::Request => !request.statements.iter().any(|s| certainly_writes(&s.sql)),
         };
-        if may_read && let Ok(reply) = self.read(asked, &database).await {
+        if may_read && let Ok(reply) = self.read(asked).await {
             return reply.into();
         }
-        self.write(asked).await
+        match open(node, &options.database, deadline).await {
+            Err(reply) if !is_writers() => reply.into(),
+            _ => self.write(asked).await,
+        }
     }
 
     pub async fn begin(
@@ -543,25 +541,28 @@ impl Service {
         }
     }
 
-    async fn read(&self, asked: Serving<'_>, database: &Arc<Database>) -> Result<Reply, Writes> {
+    async fn read(&self, asked: Serving<'_>) -> Result<Reply, Writes> {
         let Serving { node, options, deadline, .. } = asked;
-        let readers = self.entry(node, database).readers;
-        if let Err(reply) = fresh(asked, database).await {
-            return Ok(reply);
-        }
-        if !database.is_dropped() {
-            return answer(&readers, asked).await;
-        }
-        // Another one of its name may have been created since.
-        let again = async {
-            let database = open(node, &options.database, deadline).await?;
-            fresh(asked, &database).await?;
-            Ok(self.entry(node, &database).readers)
+        let readers = loop {
+            let database = match open_to_read(node, &options.database, deadline).await {
+                Ok(Some(database)) => database,
+                Ok(None) => break Readers::new(Source::Empty, self.crew.clone(), self.place.foreign_keys),
+                Err(reply) => return Ok(reply),
+            };
+            let readers = self.entry(node, &database).readers;
+            if let Err(reply) = fresh(asked, &database).await {
+                return Ok(reply);
+            }
+            if !database.is_dropped() {
+                break readers;
+            }
+            // Another one of its name may have been created since.
+            if Instant::now() >= deadline {
+                return Ok(Reply::unavailable(format!("{} was dropped; try again", database.name)));
+            }
+            tokio::task::yield_now().await;
         };
-        match Box::pin(again).await {
-            Ok(readers) => answer(&readers, asked).await,
-            Err(reply) => Ok(reply),
-        }
+        answer(&readers, asked).await
     }
 
     async fn read_past(&self, asked: Serving<'_>, moment: Moment) -> Reply {
