@@ -1,6 +1,5 @@
 //! The `quire` program.
 
-use clap::Parser;
 use quire_node::{Allocator, Cli};
 use std::process::ExitCode;
 
@@ -8,7 +7,7 @@ use std::process::ExitCode;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    match quire_node::cli::run(Cli::parse()) {
+    match quire_node::cli::run(Cli::from_command_line()) {
         Ok(code) => code,
         Err(error) => {
             quire_node::cli::complain(&error);

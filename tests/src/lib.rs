@@ -22,6 +22,7 @@ pub mod receiver;
 pub mod released;
 pub mod sqlite;
 pub mod standby;
+pub mod terminal;
 pub mod toolchains;
 
 pub use quire_node::cli::local::{MAX_PATIENCE, patience, poll};

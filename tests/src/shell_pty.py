@@ -119,8 +119,12 @@ shell.type(
 )
 shell.type(f"SELECT 1 AS id, '{'x' * 200}' AS long;" + ENTER, r"-- row 1\n  id = 1\nlong = x+\n.*" + PROMPT)
 # What can't be undone is asked about.
-shell.type(".remove 7" + ENTER, r"Type 7 to go on: $")
-shell.type("no" + ENTER, r"nothing was done.*" + PROMPT)
+for answer in ("no" + ENTER, INTERRUPT):
+    shell.type(".remove 7" + ENTER, r"Type 7 to continue: $")
+    shell.type(answer, r"nothing was changed.*" + PROMPT)
+# An empty result says so, and NULL differs from the empty text.
+shell.type("SELECT 1 WHERE 0;" + ENTER, r"\n\(no rows\)\n.*" + PROMPT)
+shell.type("SELECT NULL AS a, '' AS b;" + ENTER, r"\| NULL \|   \|.*" + PROMPT)
 shell.type("help" + ENTER, r"See what is there.*" + PROMPT)
 # What other shells have for it is understood.
 shell.type(r"\d terminal" + ENTER, r"CREATE TABLE terminal\(alpha, beta\);.*" + PROMPT)

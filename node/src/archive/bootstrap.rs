@@ -130,7 +130,7 @@ async fn retry(node: &Arc<Node>, source: &Source) -> Result<Option<Restoration>,
             ) => {
                 return Err(format!(
                     "the newest state of the archive {url} can't be restored: {why}. Start the node with a new \
-                     --archive, and load what is intact with `quire restore --from {url} --all --into`, or an earlier \
+                     --archive, and load what is intact with `quire restore --archive {url} --all --into`, or an earlier \
                      state with --at"
                 ));
             }

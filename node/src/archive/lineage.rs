@@ -126,7 +126,7 @@ pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, 
     if node.archive().status().is_some_and(|status| status.foreign) {
         let why = node.archive().fault().unwrap_or_default();
         return Err(ArchiveError::Missing(format!(
-            "the archive has another history, which only `quire restore --from` reads: {why}"
+            "the archive has another history, which only `quire restore --archive` reads: {why}"
         )));
     }
     let theirs = archive.head().await?.map(|head| head.epochs).unwrap_or_default();

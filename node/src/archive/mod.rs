@@ -106,7 +106,7 @@ pub enum ArchiveError {
     Gone,
     #[error("quire.json was changed by somebody else: the node looks again how far the archive is")]
     Changed,
-    #[error("the archive has no whole state of {0}")]
+    #[error("the archive has no snapshot of database {0}")]
     Empty(String),
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: std::io::Error },

@@ -1,11 +1,39 @@
-//! A moment of a database: a log entry, or a time.
+//! A point in time of a database: a log entry, or a time.
+//!
+//! The forms here mean the same on every machine. The command line resolves local times, such as `11:04`, itself.
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat, Utc};
+use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, SecondsFormat, Utc};
 use std::fmt;
 use std::str::FromStr;
 
 /// Times without a zone, which are in UTC.
 const FORMS: [&str; 3] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
+/// Times from which [`split_zone`] has removed the zone: ISO 8601, and the output of `date` in English locales.
+const CALENDAR_FORMS: [&str; 10] = [
+    "%Y-%m-%dT%H:%M:%S%.f",
+    "%Y-%m-%dT%H:%M",
+    "%Y-%m-%d %H:%M:%S%.f",
+    "%Y-%m-%d %H:%M",
+    "%a %b %d %H:%M:%S %Y",
+    "%a %b %d %I:%M:%S %p %Y",
+    "%a %d %b %H:%M:%S %Y",
+    "%a %d %b %Y %H:%M:%S",
+    "%a %d %b %Y %I:%M:%S %p",
+    "%a, %d %b %Y %H:%M:%S",
+];
+/// Abbreviations with a single meaning, and their hours east of UTC. CST, IST, BST and many others have several.
+const ZONES: [(&str, i32); 10] = [
+    ("Z", 0),
+    ("UTC", 0),
+    ("GMT", 0),
+    ("WET", 0),
+    ("WEST", 1),
+    ("CET", 1),
+    ("CEST", 2),
+    ("EET", 2),
+    ("EEST", 3),
+    ("JST", 9),
+];
 const HELP: &str = "give the index of a log entry, a time such as 2026-05-01T10:20:30Z, @1777630830 for seconds since 1970, or -10m for \
                     ten minutes ago (s, m, h, d, w)";
 
@@ -85,7 +113,49 @@ fn since_1970(text: &str) -> Option<u64> {
     seconds.parse::<u64>().ok().filter(|_| is_number(seconds))?.checked_mul(1000)?.checked_add(millis)
 }
 
-fn time(text: &str) -> Option<i64> {
+/// Separates a time from its zone, which may be a word of its own or follow the time of day directly.
+pub fn split_zone(text: &str) -> (String, Option<&str>) {
+    let is_name = |word: &str| {
+        word.bytes().all(|byte| byte.is_ascii_uppercase()) && !matches!(word, "AM" | "PM") || word == "utc"
+    };
+    let (mut rest, mut zone) = (Vec::new(), None);
+    for word in text.split_whitespace() {
+        let suffix = word.find(':').and_then(|colon| Some(colon + word[colon..].find(['+', '-', 'Z', 'z'])?));
+        let start = if word.starts_with(['+', '-']) || is_name(word) { Some(0) } else { suffix };
+        let (before, after) = word.split_at(start.filter(|_| zone.is_none()).unwrap_or(word.len()));
+        rest.extend(Some(before).filter(|before| !before.is_empty()));
+        zone = zone.or(Some(after).filter(|after| !after.is_empty()));
+    }
+    (rest.join(" "), zone)
+}
+
+/// The offset of `+02`, `+0200`, `+02:00`, or an unambiguous abbreviation.
+pub fn zone_offset(zone: &str) -> Option<FixedOffset> {
+    if let Some((_, hours)) = ZONES.iter().find(|(name, _)| name.eq_ignore_ascii_case(zone)) {
+        return FixedOffset::east_opt(hours * 3600);
+    }
+    // chrono ignores what follows an offset.
+    let digits = zone.strip_prefix(['+', '-'])?.replacen(':', "", 1);
+    let minutes = match digits.len() {
+        2 => "00",
+        4 => "",
+        _ => return None,
+    };
+    format!("{}{digits}{minutes}", &zone[..1]).parse().ok()
+}
+
+/// A date with a time of day, without a zone.
+pub fn calendar_time(text: &str) -> Option<NaiveDateTime> {
+    CALENDAR_FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
+}
+
+fn zoned_time(text: &str) -> Option<i64> {
+    let (rest, zone) = split_zone(text);
+    Some(calendar_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
+}
+
+/// RFC 3339, or a part of it in UTC.
+fn iso_time(text: &str) -> Option<i64> {
     let text = text.replacen(' ', "T", 1).replace(" +", "+").replace(" -", "-");
     if let Ok(time) = DateTime::parse_from_rfc3339(&text) {
         return Some(time.timestamp_millis());
@@ -104,7 +174,7 @@ impl FromStr for Moment {
 
     fn from_str(text: &str) -> Result<Moment, String> {
         let text = text.trim();
-        let bad = || format!("{text:?} is no moment: {HELP}");
+        let bad = || format!("{text:?} is not a valid point in time: {HELP}");
         if text == "now" {
             return Ok(Moment::Ago(0));
         }
@@ -117,7 +187,8 @@ impl FromStr for Moment {
         if let Ok(index) = text.parse() {
             return Ok(Moment::Entry(index));
         }
-        time(text).and_then(|time| u64::try_from(time).ok()).map(Moment::Time).ok_or_else(bad)
+        let time = iso_time(text).or_else(|| zoned_time(text));
+        time.and_then(|time| u64::try_from(time).ok()).map(Moment::Time).ok_or_else(bad)
     }
 }
 
@@ -139,6 +210,15 @@ mod tests {
             ("@1777630830", Moment::Time(at)),
             ("@1777630830.25", Moment::Time(at + 250)),
             ("2026-05-01T10:20", Moment::Time(at - 30_000)),
+            ("2026-05-01T10:20Z", Moment::Time(at - 30_000)),
+            ("2026-05-01 10:20:30 UTC", Moment::Time(at)),
+            ("2026-05-01 12:20:30+02", Moment::Time(at)),
+            ("2026-05-01T12:20+02", Moment::Time(at - 30_000)),
+            ("2026-05-01 06:50 -03:30", Moment::Time(at - 30_000)),
+            ("Fri May  1 10:20:30 UTC 2026", Moment::Time(at)),
+            ("Fri May  1 12:20:30 PM CEST 2026", Moment::Time(at)),
+            ("Fri 01 May 2026 01:20:30 PM +03", Moment::Time(at)),
+            ("Fri, 01 May 2026 12:20:30 +0200", Moment::Time(at)),
             ("2026-05-01", Moment::Time(at - 37_230_000)),
         ] {
             assert_eq!(text.parse(), Ok(expected), "{text}");
@@ -163,6 +243,13 @@ mod tests {
             "@-1",
             "soon",
             "yesterday",
+            "11:04",
+            "2026-05-01 10:20:30 CST",
+            "2026-05-01 10:20:30 UTC +02",
+            "2026-05-01 10:20:30 UTC+2",
+            "2026-05-01 10:20:30 +0é",
+            "Fri May  1 10:20:30 2026",
+            "Sat May  1 10:20:30 UTC 2026",
             "2026-13-01",
             "1.5",
             "-99999999999999999999d",

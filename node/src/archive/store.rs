@@ -8,7 +8,7 @@ use super::listing::{Listing, is_passing};
 use super::outbox::{Outbox, Sending};
 use super::unfinished::{OpenUpload, OpenUploads};
 use super::{ArchiveError, HEAD, damaged, moment};
-use crate::config::shared::{URL_HELP, archive_url};
+use crate::config::shared::{URL_HELP, archive_url, url_problem};
 use crate::core::settings::Epoch;
 use crate::core::uncertain::UncertainPeriod;
 use bytes::Bytes;
@@ -163,7 +163,7 @@ impl Archive {
     pub fn open(text: &str, may_begin: bool) -> Result<Archive, ArchiveError> {
         let text = &archive_url(text);
         let bad = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
-        let url = Url::parse(text).map_err(|error| bad(format!("{error}; {URL_HELP}")))?;
+        let url = Url::parse(text).map_err(|error| bad(url_problem(error)))?;
         // The client of the stores uses the process's default provider, which may exist already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| bad(URL_HELP.to_owned()))?;

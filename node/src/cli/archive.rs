@@ -1,10 +1,10 @@
-//! `quire restore --from`: states of databases from an archive, to files. No node needs to run for that.
+//! `quire restore --archive`: states of databases from an archive, to files. No node needs to run for that.
 
-use super::backup::BackupTarget;
+use super::backup::{BackupTarget, confirm_overwrite};
 use super::client::{Client, list, text};
 use super::litter::Litter;
-use super::progress;
 use super::run::paths::replicated;
+use super::{database, progress, time};
 use crate::archive::ArchiveError;
 use crate::archive::locate::ArchivedState;
 use crate::archive::moment::{Moment, now, rfc3339};
@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
+use url::Url;
 
 /// The longest delay of an archive while a node is running, in milliseconds.
 const RECENT: u64 = 3_700_000;
@@ -49,7 +50,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     let litter = if args.into { Litter::watch()? } else { Litter::default() };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let archive = Archive::open(url, false)?;
-    let moment = match &args.at {
+    let moment = match time::resolve_optional("--at", args.at.as_deref())? {
         Some(text) => text.parse().map_err(anyhow::Error::msg).context("--at")?,
         None => Moment::Newest,
     };
@@ -59,29 +60,37 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.list {
         return site.print_states(&all()?, args.client.json);
     }
-    let names = || if args.all.is_some() { all() } else { Ok(vec![args.db.clone()]) };
     if args.client.names_node() || args.into {
-        names()?.first().into_iter().for_each(|name| hurry(&args.client, url, name, moment));
+        let any = args.db.clone().or(all()?.into_iter().next());
+        hurry(&args.client, url, any.as_deref().unwrap_or(database::MAIN), moment);
     }
-    let mut databases = names()?;
-    if args.all.is_some() {
-        databases = site.existing(databases)?;
-    }
+    let databases = match args.all {
+        Some(_) => site.existing(all()?)?,
+        None => vec![site.choose(args.db.as_deref(), all()?)?],
+    };
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {moment}");
     if args.into {
         return site.restore(args, &databases, &litter);
     }
+    let file_of = |name: &str| match (&args.file, &args.all) {
+        (Some(file), _) => Ok(file.clone()),
+        (None, Some(directory)) if !directory.as_os_str().is_empty() => {
+            Ok(directory.join(format!("{name}.db")))
+        }
+        _ => Err(anyhow!(
+            "name the directory for the files after --all, or restore into the cluster with --into"
+        )),
+    };
+    let files = databases.iter().map(|name| file_of(name)).collect::<anyhow::Result<Vec<_>>>()?;
+    if let Some(directory) = &args.all {
+        std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    }
+    files.iter().try_for_each(|file| check_outside(file, url))?;
+    if args.force {
+        confirm_overwrite(args.confirm, files.iter())?;
+    }
     let (done, failed) = each(&databases, |name| {
-        let file = match (&args.file, &args.all) {
-            (Some(file), _) => file.clone(),
-            (None, Some(directory)) if !directory.as_os_str().is_empty() => {
-                std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-                directory.join(format!("{name}.db"))
-            }
-            _ => {
-                bail!("name the directory for the files after --all, or restore into the cluster with --into")
-            }
-        };
+        let file = file_of(name)?;
         let restored = site.one(name, &target(&file, args.force)?)?;
         Ok(Some(json!({
             "database": name,
@@ -128,6 +137,18 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     // The uploader knows whether later states in it are the cluster's.
     faults.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
     Ok(faults)
+}
+
+/// Refuses to overwrite a file of the archive that is being read.
+fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
+    let root = Url::parse(url).ok().filter(|url| url.scheme() == "file");
+    let root = root.and_then(|url| url.to_file_path().ok()?.canonicalize().ok());
+    let is_inside = root.zip(file.canonicalize().ok()).is_some_and(|(root, file)| {
+        // A database that an earlier restore has put there is not the archive's.
+        file.starts_with(root) && file.extension().is_none_or(|extension| extension != "db")
+    });
+    ensure!(!is_inside, "{} is in the archive that is being read; name another file", file.display());
+    Ok(())
 }
 
 fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
@@ -190,13 +211,32 @@ fn hurry(node: &ClientArgs, url: &str, database: &str, moment: Moment) {
 }
 
 impl Site {
+    /// The database that is named, or the default among those that the archive has.
+    fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
+        if let Some(name) = given {
+            crate::core::name::check(name)?;
+            return Ok(name.to_owned());
+        }
+        if all.len() > 1 {
+            // The restore itself reports errors of the archive.
+            let existed = |name: &String| {
+                self.runtime.block_on(existed(&self.archive.of(name), self.moment)).unwrap_or(true)
+            };
+            if all.iter().any(existed) {
+                all.retain(existed);
+            }
+        }
+        database::default_of(&all)
+    }
+
     /// The databases that existed at the moment.
     fn existing(&self, all: Vec<String>) -> anyhow::Result<Vec<String>> {
         let mut found = Vec::new();
         for name in all {
             match self.runtime.block_on(existed(&self.archive.of(&name), self.moment))? {
                 true => found.push(name),
-                false => eprintln!("{name} is left out: there was none at {}", self.moment),
+                false if self.moment == Moment::Newest => eprintln!("Skipped {name}: it was dropped."),
+                false => eprintln!("Skipped {name}: it did not exist at {}.", self.moment),
             }
         }
         Ok(found)
@@ -221,6 +261,13 @@ impl Site {
             }
         };
         bar.finish_and_clear();
+        if let Err(ArchiveError::Empty(_)) = restored
+            && let Ok(all) = runtime.block_on(archive.expected())
+            && !all.iter().any(|known| known == name)
+        {
+            let has = if all.is_empty() { "none".into() } else { database::listed(&all) };
+            bail!("no database \"{name}\" in the archive. It has: {has}.");
+        }
         Ok(restored?)
     }
 

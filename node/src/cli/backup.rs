@@ -1,16 +1,16 @@
-//! `quire backup` and `quire db export` write databases to files. A file has a temporary name until it is
+//! `quire backup` writes databases to files. A file has a temporary name until it is
 //! complete and synced.
 
 use super::client::{Client, text};
 use super::litter::Litter;
-use super::progress;
 use super::run::paths::{AppPath, follow};
-use crate::config::args::BackupArgs;
+use super::{confirm, database, progress, time};
+use crate::config::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use crate::core::files::{remove_if_there, sync_dir};
 use crate::db::replace::{open_partial, partial, replace};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use serde_json::{Value, json};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -24,30 +24,32 @@ pub(super) fn databases(client: &Client) -> anyhow::Result<Vec<Value>> {
 }
 
 pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
+    ensure!(args.tables.is_empty() || args.format == BackupFormat::Sql, "--table needs --format sql");
     let litter = Litter::watch()?;
     let client = Client::with(&args.client)?;
-    let mut done = Vec::new();
-    let mut is_stdout_free = true;
-    match (&args.file, &args.all) {
-        (Some(file), None) => {
-            let target = BackupTarget::new(file, args.force)?;
-            is_stdout_free = target.is_file();
-            target.is_partial(&litter);
-            done.push(one(&client, args, &args.db, file, &target)?);
-        }
+    let at = time::resolve_optional("--at", args.at.as_deref())?;
+    let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
+        (Some(file), None) => vec![(choose(&client, args.db.as_deref())?, file.clone())],
         (_, Some(dir)) => {
+            let names = database::names(&databases(&client)?);
+            // The names become local paths, so they are checked whatever the node sent.
+            names.iter().try_for_each(|name| crate::core::name::check(name))?;
             std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-            for database in databases(&client)? {
-                let name = database["name"].as_str().context("a database without a name")?;
-                // The name becomes a local path, so it is checked whatever the node sent.
-                crate::core::name::check(name)?;
-                let file = dir.join(file_name(args, name));
-                let target = BackupTarget::new(&file, args.force)?;
-                target.is_partial(&litter);
-                done.push(one(&client, args, name, &file, &target)?);
-            }
+            names.into_iter().map(|name| (name.clone(), dir.join(file_name(args, &name)))).collect()
         }
         (None, None) => bail!("name a file, or a directory with --all"),
+    };
+    if args.force {
+        confirm_overwrite(args.confirm, files.iter().map(|(_, file)| file))?;
+    }
+    let mut done = Vec::new();
+    let mut is_stdout_free = true;
+    for (name, file) in &files {
+        let target = BackupTarget::new(file, args.force)?;
+        is_stdout_free &= target.is_file();
+        target.is_partial(&litter);
+        let saved = download(&client, &path(args, name, at.as_deref()), name, !args.compress, &target)?;
+        done.push(json!({ "database": name, "file": file, "bytes": saved.bytes, "index": saved.index }));
     }
     let report = |text: String| if is_stdout_free { println!("{text}") } else { eprintln!("{text}") };
     if args.client.json {
@@ -61,8 +63,38 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Chooses the database. Reads of earlier versions created an empty `main`, which is rarely the one to save.
+fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
+    let name = database::choose(client, given)?;
+    if given.is_none() {
+        let all = database::visible_databases(client)?;
+        if all.len() > 1 && all.iter().any(|database| database["name"] == *name && database["pages"] == 1) {
+            let names = database::listed(&database::names(&all));
+            eprintln!(
+                "quire: warning: {name} is empty. Choose a database with --db: {}",
+                super::display::line(&names)
+            );
+        }
+    }
+    Ok(name)
+}
+
+/// Asks before existing files are overwritten.
+pub(super) fn confirm_overwrite<'a>(
+    args: ConfirmArgs,
+    files: impl Iterator<Item = &'a PathBuf>,
+) -> anyhow::Result<()> {
+    confirm::before_losing(args, || {
+        let existing = files.filter_map(|file| {
+            let size = indicatif::HumanBytes(file.metadata().ok().filter(Metadata::is_file)?.len());
+            Some(format!("This overwrites the file {} ({size}).\n", file.display()))
+        });
+        Some(existing.collect::<String>()).filter(|loss| !loss.is_empty())
+    })
+}
+
 fn file_name(args: &BackupArgs, name: &str) -> String {
-    let ending = if args.fmt == "sql" { "sql" } else { "db" };
+    let ending = if args.format == BackupFormat::Sql { "sql" } else { "db" };
     format!("{name}.{ending}{}", if args.compress { ".gz" } else { "" })
 }
 
@@ -125,25 +157,23 @@ impl BackupTarget {
     }
 }
 
-fn one(
-    client: &Client,
-    args: &BackupArgs,
-    name: &str,
-    file: &Path,
-    target: &BackupTarget,
-) -> anyhow::Result<Value> {
-    let mut path = format!("/db/backup?db={name}&fmt={}", args.fmt);
+/// The request for a backup.
+fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
+    let format = match args.format {
+        BackupFormat::Sqlite => "delete",
+        BackupFormat::SqliteWal => "binary",
+        BackupFormat::Sql => "sql",
+    };
+    let mut path = format!("/db/backup?db={name}&fmt={format}");
     for (flag, given) in [("vacuum", args.vacuum), ("compress", args.compress), ("noleader", args.noleader)] {
         if given {
             path += &format!("&{flag}");
         }
     }
-    if let Some(at) = &args.at {
+    if let Some(at) = at {
         path += &format!("&at={}", escape(at));
     }
-    path += &tables(&args.tables);
-    let done = download(client, &path, name, !args.compress, target)?;
-    Ok(json!({ "database": name, "file": file, "bytes": done.bytes, "index": done.index }))
+    path + &tables(&args.tables)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -158,7 +188,10 @@ pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body
     let response = client.download(path)?;
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
         // rqlite ignores unknown parameters, and would send the present state.
-        bail!("{} can't save past states; upgrade that node, or use quire restore --from", client.address());
+        bail!(
+            "{} can't save past states; upgrade that node, or use quire restore --archive",
+            client.address()
+        );
     }
     Ok(response)
 }
@@ -200,8 +233,13 @@ pub(super) fn escape(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// Makes a file, or empties it.
+/// Makes a text file, or empties it. Refuses a database, and the files of a node's databases.
 pub(super) fn create(file: &Path) -> anyhow::Result<File> {
+    let is_replicated = matches!(follow(file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }));
+    let is_sqlite =
+        || File::open(file).and_then(|mut file| super::restore::is_sqlite(&mut file)).unwrap_or(false);
+    let is_database = is_replicated || file.is_file() && is_sqlite();
+    ensure!(!is_database, "this is a database; name another file");
     File::create(file).map_err(|error| match file.parent() {
         Some(directory) if error.kind() == io::ErrorKind::NotFound => {
             anyhow!("there is no directory {}", directory.display())

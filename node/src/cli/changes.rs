@@ -49,7 +49,7 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
 /// Prints those between two moments.
 fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let from = args.from.as_deref();
-    let from = from.context("say from which moment on, such as --from -1h, or --follow those that come")?;
+    let from = from.context("give --from -1h or --follow")?;
     let client = Client::with(&args.client)?;
     let key: String = args.key.iter().map(|value| format!("&key={}", escape(value))).collect();
     let (from, to) = (escape(from), escape(to));

@@ -3,7 +3,7 @@
 use crate::api::server::certificates;
 use crate::config::args::ClientArgs;
 use crate::sql::json::base64;
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
@@ -31,6 +31,16 @@ pub const LOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// A node's answer, whose body has any size.
 pub type Response = ureq::http::Response<ureq::Body>;
+
+/// A node has answered with an error status.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct StatusError {
+    pub(super) status: u16,
+    /// The reason for programs, if the node gave one.
+    pub(super) code: Option<String>,
+    message: String,
+}
 
 /// A client of one node.
 #[derive(Clone, Debug)]
@@ -192,19 +202,19 @@ impl Client {
     fn read(&self, response: Result<Response, ureq::Error>) -> anyhow::Result<Value> {
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
-        ensure!(status != 401, wants_user(&self.base));
-        if status == 429 {
-            bail!(
-                "{} checks no password for now, as too many were wrong; try again in some seconds",
-                self.base
-            );
-        }
         if !status.is_success() {
-            let why = said(response);
-            let is_older = why == "there is no such path";
-            let hint =
-                if is_older { "; it is of an earlier version than this command: upgrade it" } else { "" };
-            bail!("{}: {why}{hint}", self.base);
+            let (base, (why, code)) = (&self.base, error_and_code(response));
+            let message = match status.as_u16() {
+                401 => wants_user(base),
+                429 => format!(
+                    "{base} checks no password for now, as too many were wrong; try again in some seconds"
+                ),
+                _ if why == "there is no such path" => {
+                    format!("{base}: {why}; it is of an earlier version than this command: upgrade it")
+                }
+                _ => format!("{base}: {why}"),
+            };
+            bail!(StatusError { status: status.as_u16(), code, message });
         }
         let text = response.body_mut().read_to_string().with_context(|| self.base.clone())?;
         serde_json::from_str(&text)
@@ -273,17 +283,22 @@ pub(super) fn wants_user(node: &str) -> String {
 
 /// The message of a refusal, from plain text or JSON.
 pub(super) fn said(response: Response) -> String {
+    error_and_code(response).0
+}
+
+fn error_and_code(response: Response) -> (String, Option<String>) {
     let status = response.status();
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(MAX_ERROR).read_to_end(&mut bytes);
     let text = String::from_utf8_lossy(&bytes).trim().to_owned();
     let json: Option<Value> = serde_json::from_str(&text).ok();
     let error = json.as_ref().and_then(|json| json["error"].as_str());
-    match error {
+    let error = match error {
         Some(error) => error.to_owned(),
         None if text.is_empty() => format!("HTTP {status}"),
         None => text,
-    }
+    };
+    (error, json.and_then(|json| Some(json["code"].as_str()?.to_owned())))
 }
 
 /// The message of an error, without its prefix.

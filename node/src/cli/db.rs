@@ -1,34 +1,40 @@
 //! `quire db`: lists, creates and drops databases, and moves their content in and out.
 
 use super::client::{Client, print, text};
-use super::{backup, import, past};
+use super::{backup, confirm, database, diff, import, past};
 use crate::config::args::Db;
 use anyhow::bail;
-use past::RestoreTarget;
 use serde_json::json;
 use std::process::ExitCode;
 
 pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
     match what {
-        Db::Create { name, page_size, client: args } => {
+        Db::Create { database, page_size, client: args } => {
+            let name = database.name();
             crate::core::name::check(name)?;
             let size = page_size.map(|size| format!("&page_size={size}")).unwrap_or_default();
             let created =
                 Client::with(args)?.post_json(&format!("/db/create?db={name}{size}"), &json!({}))?;
             let size = &created["page_size"];
-            print(args.json, &created, format_args!("{name} is created, with pages of {size} bytes"));
+            print(args.json, &created, format_args!("Created {name}, with pages of {size} bytes."));
         }
-        Db::Drop { name, force, client: args } => {
+        Db::Drop { database, force, confirm, client: args } => {
+            let name = database.name();
             crate::core::name::check(name)?;
             let client = Client::with(args)?;
-            let found = backup::databases(&client)?.into_iter().find(|db| db["name"] == name.as_str());
+            let found = backup::databases(&client)?.into_iter().find(|db| db["name"] == name);
             let Some(found) = found else { bail!("there is no database {name}: `quire db list` lists them") };
             if !force && found["pages"].as_u64() != Some(1) {
                 bail!("{name} is not empty: {} bytes; drop it with --force", found["bytes"]);
             }
+            if confirm::is_needed(*confirm)
+                && let Some(content) = database::content(&client, name)
+            {
+                confirm::ask(&format!("This deletes {content} on all nodes."), Some(name))?;
+            }
             let path = format!("/db/drop?db={name}&id={}", found["id"]);
             let dropped = client.post_json(&path, &json!({}))?;
-            print(args.json, &dropped, format_args!("{name} is dropped"));
+            print(args.json, &dropped, format_args!("Dropped {name}."));
         }
         Db::List { client: args } => {
             let databases = backup::databases(&Client::with(args)?)?;
@@ -45,18 +51,9 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
         }
         Db::Import(args) => return import::run(args),
         Db::Export(args) => return backup::run(args),
-        Db::Diff(args) => return past::diff(args),
-        Db::Fork { name, new, at, client } => {
-            return past::revert(name, at, &RestoreTarget::New(new), client);
-        }
-        Db::Revert { name, at, tables, force, client } => {
-            let target = if tables.is_empty() {
-                RestoreTarget::Database
-            } else {
-                RestoreTarget::Tables(tables, *force)
-            };
-            return past::revert(name, at, &target, client);
-        }
+        Db::Diff(args) => return diff::run(args),
+        Db::Fork(args) => return past::fork(args),
+        Db::Revert(args) => return past::revert(args),
     }
     Ok(ExitCode::SUCCESS)
 }

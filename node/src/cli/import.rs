@@ -2,13 +2,15 @@
 //! a text file, such as CSV, those of a table.
 
 use super::client::Client;
+use super::display::{count, line};
 use super::shell::import;
-use super::{backup, progress, restore, shell};
+use super::{backup, confirm, database, progress, restore, shell};
 use crate::backup::import::{
     Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
 };
 use crate::backup::input::Input;
 use crate::config::args::ImportArgs;
+use crate::sql::keywords::quoted;
 use anyhow::{Context as _, anyhow, bail};
 use encoding_rs::Encoding;
 use indicatif::ProgressBar;
@@ -21,13 +23,16 @@ const TABLES: [&str; 4] = ["csv", "tsv", "tab", "psv"];
 const OTHERS: [&str; 6] = ["db", "db3", "sql", "sqlite", "sqlite3", "dump"];
 
 pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
-    crate::core::name::check(&args.db)?;
     let encoding = args.encoding.as_deref().map(encoding).transpose().map_err(|why| anyhow!(why))?;
     let input = Input::open(&args.file)?;
     if is_table(args, &input, encoding)? {
         return table(args, &input, encoding);
     }
     let client = Client::with(&args.client)?;
+    let name = database::choose(&client, args.db.as_deref())?;
+    if args.force {
+        restore::confirm_replace(args.confirm, &client, [&name].into_iter())?;
+    }
     let source = match encoding {
         Some(encoding) => restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?,
         None if input.is_copy => restore::StableFile::copied(input)?,
@@ -38,7 +43,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
             restore::StableFile::open(&args.file)?
         }
     };
-    let done = restore::load(&client, source, &args.db, args.replace, "--replace")?;
+    let done = restore::load(&client, source, &name, args.force)?;
     restore::report(&[done], args.client.json);
     Ok(ExitCode::SUCCESS)
 }
@@ -80,18 +85,33 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
             (_, true) => Some(Commas::Thousands),
             _ => None,
         },
-        does_replace: args.replace,
+        does_replace: args.force,
         ..ImportOptions::default()
     };
     let failed = |error| anyhow!("{error}");
-    let mut session = shell::session(&args.client, &args.db)?;
     let client = Client::with(&args.client)?;
-    let is_there = backup::databases(&client)?.iter().any(|db| db["name"] == args.db.as_str());
+    let name = &database::choose(&client, args.db.as_deref())?;
+    let mut session = shell::session(&args.client, name)?;
+    let is_there = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
     let known =
         if is_there { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
     let plan = Plan::new(&|| session.may_go_on(), input, &options, &known)?;
+    if args.force && !known.is_empty() {
+        confirm::before_losing(args.confirm, || {
+            let sql = format!("SELECT count(*) FROM {}", quoted(&options.table));
+            let answer = client.post_json(&format!("/db/query?db={name}"), &json!([sql])).unwrap_or_default();
+            let rows = answer["results"][0]["values"][0][0]
+                .as_u64()
+                .map_or("all rows".into(), |rows| count(rows, "row"));
+            Some(format!(
+                "This deletes {rows} of table {} in {name}, and imports {}.",
+                line(&options.table),
+                count(plan.rows, "row")
+            ))
+        })?;
+    }
     if !is_there {
-        client.post_json(&format!("/db/create?db={}", args.db), &json!({}))?;
+        client.post_json(&format!("/db/create?db={name}"), &json!({}))?;
     }
     let style = progress::style("{prefix} [{bar:30}] {human_pos}/{human_len} rows {eta}");
     let bar = ProgressBar::new(plan.rows).with_style(style).with_prefix(options.table.clone());
@@ -100,22 +120,22 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let rows = match done {
         Ok(rows) => rows,
         Err(error) if is_there => bail!("{error}"),
-        Err(error) => bail!("{error}; the database {} was created for it and is empty", args.db),
+        Err(error) => bail!("{error}; the database {name} was created for it and is empty"),
     };
-    report(args, &plan, &options.table, rows);
+    report(args, name, &plan, &options.table, rows);
     for doubt in &plan.doubts {
         eprintln!("quire: {}", shell::visible(doubt));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(args: &ImportArgs, plan: &Plan<'_>, table: &str, rows: u64) {
+fn report(args: &ImportArgs, name: &str, plan: &Plan<'_>, table: &str, rows: u64) {
     let columns = plan.columns.iter().map(|(_, column)| column);
     if args.client.json {
         let columns: Vec<Value> =
             columns.map(|column| json!({ "name": column.name, "type": column.kind })).collect();
         let done =
-            json!({ "database": args.db, "kind": "table", "table": table, "rows": rows, "columns": columns });
+            json!({ "database": name, "kind": "table", "table": table, "rows": rows, "columns": columns });
         println!("{}", json!({ "loaded": [done] }));
         return;
     }
@@ -127,7 +147,6 @@ fn report(args: &ImportArgs, plan: &Plan<'_>, table: &str, rows: u64) {
     let column = |column: &ImportColumn| format!("{} {}{}", column.name, column.kind, with_commas(column));
     let columns: Vec<String> = columns.map(column).collect();
     let what = if plan.is_new { "the new table" } else { "table" };
-    let count = if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") };
-    let said = format!("{}: {count} into {what} {table} ({})", args.db, columns.join(", "));
+    let said = format!("{name}: {} into {what} {table} ({})", count(rows, "row"), columns.join(", "));
     println!("{}", shell::visible(&said));
 }

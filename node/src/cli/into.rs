@@ -1,4 +1,4 @@
-//! `quire restore --from URL --into` loads states from an archive into a cluster; with `--all`, those of a
+//! `quire restore --archive URL --into` loads states from an archive into a cluster; with `--all`, those of a
 //! whole lost cluster.
 //!
 //! It skips a database that has its state already, so an interrupted restore can be run again.
@@ -7,7 +7,7 @@ use super::archive::{Site, all_of, each};
 use super::backup::databases;
 use super::client::Client;
 use super::litter::Litter;
-use super::restore::{StableFile, load, report};
+use super::restore::{StableFile, confirm_replace, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::past::Past;
 use crate::config::args::RestoreArgs;
@@ -34,6 +34,9 @@ impl Site {
         litter: &Litter,
     ) -> anyhow::Result<ExitCode> {
         let client = Client::with(&args.client)?;
+        if args.force {
+            confirm_replace(args.confirm, &client, names.iter())?;
+        }
         let directory = tempfile::Builder::new().prefix("quire-").tempdir()?;
         litter.is(directory.path());
         let (done, failed) = each(names, |name| self.load(&client, args, name, directory.path()))?;
@@ -64,7 +67,7 @@ impl Site {
             }
             _ => why,
         })?;
-        let loaded = load(client, StableFile::open(&file)?, name, args.force, "--force");
+        let loaded = load(client, StableFile::open(&file)?, name, args.force);
         std::fs::remove_file(&file)?;
         loaded.map(Some)
     }

@@ -1,6 +1,7 @@
 //! `quire invite`: prints the command by which another machine joins, with all that it needs in one word.
 
 use super::client::{Client, list};
+use super::display::quoted;
 use crate::config::args::InviteArgs;
 use crate::config::invitation::Invitation;
 use crate::core::files;
@@ -83,12 +84,6 @@ fn beside(directory: &Path, here: SocketAddr, taken: &[String]) -> anyhow::Resul
     let new = (2..).map(numbered).find(|new| !new.exists()).context("no directory is free")?;
     let (http, raft) = (SocketAddr::new(here.ip(), port), SocketAddr::new(here.ip(), port + 1));
     Ok(format!("--data-dir {} --http-addr {http} --raft-addr {raft}", quoted(&new.display().to_string())))
-}
-
-/// Quotes a word for the shell.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
 }
 
 #[cfg(test)]

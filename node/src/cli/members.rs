@@ -1,6 +1,7 @@
 //! `quire leader`, `quire remove` and `quire rotate-key`: who leads, who is a member, and who may become one.
 
-use super::client::{Client, print, text};
+use super::client::{Client, members, print, text};
+use super::confirm;
 use crate::config::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use serde_json::json;
 use std::process::ExitCode;
@@ -23,13 +24,43 @@ pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
 /// Removes a member; fails unless it is gone.
 pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
     let id = &args.node;
-    Client::with(&args.client)?.delete_json("/remove", &json!({ "id": id }))?;
+    let client = Client::with(&args.client)?;
+    if confirm::is_needed(args.confirm) {
+        confirm_removal(&client, id)?;
+    }
+    client.delete_json("/remove", &json!({ "id": id }))?;
     print(
         args.client.json,
         &json!({ "removed": id }),
         format_args!("node {id} is not a member any more; stop it, and never use its id again"),
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Shows the members, and asks before one is removed.
+pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
+    let mut loss = String::from("Members now:\n");
+    // The user may lack the permission to list them.
+    let nodes = client.get("/nodes?nonvoters&ver=2&timeout=2s").map(|nodes| members(&nodes));
+    for node in nodes.as_deref().unwrap_or_default() {
+        let role = if node["leader"] == true {
+            "leader"
+        } else if node["voter"] == true {
+            "voter"
+        } else {
+            "read replica"
+        };
+        let state = if node["reachable"] == true { "up" } else { "unreachable" };
+        let name = node["name"].as_str().map(|name| format!(" ({name})")).unwrap_or_default();
+        loss += &format!("  node {}{name} at {}: {role}, {state}\n", text(&node["id"]), text(&node["addr"]));
+    }
+    if nodes.is_err() {
+        loss.clear();
+    }
+    loss += &format!(
+        "This removes node {id} permanently. It can rejoin only with a new id and an empty data directory."
+    );
+    confirm::ask(&loss, Some(id))
 }
 
 /// Rotates the cluster key; fails unless the old one is revoked on all members.

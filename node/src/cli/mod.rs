@@ -7,9 +7,14 @@ pub(crate) mod bench;
 mod changes;
 pub mod client;
 mod configure;
+mod confirm;
+mod database;
 pub(crate) mod db;
 pub(crate) mod demo;
+mod diff;
+mod display;
 pub(crate) mod extension;
+mod history;
 pub mod host;
 mod import;
 pub mod in_process;
@@ -20,6 +25,7 @@ mod libc;
 mod litter;
 pub mod local;
 mod log;
+mod manual;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod passwd;
@@ -31,10 +37,12 @@ pub(crate) mod run;
 mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
+mod time;
 pub(crate) mod tx;
+mod undo;
 pub mod verify;
 
-use crate::config::args::{Cli, CliCommand};
+use crate::config::args::{ChangesArgs, Cli, CliCommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -75,12 +83,25 @@ fn unless_cut_off(ended: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
     })
 }
 
+/// Fills in the default database and local times.
+fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
+    args.from = time::resolve_optional("--from", args.from.as_deref())?;
+    if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
+        *to = time::resolve("--to", to)?;
+    }
+    args.name = database::choose_on_any(&args.client, args.database.given())?;
+    Ok(args)
+}
+
 /// Runs a command.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let logging = || log::begin(&cli.log, cli.log_json);
     // The other commands have child processes to end first, or write to sockets that may be closed.
     let only_tells = |command: &CliCommand| {
-        use CliCommand::{Changes, Config, Db, Inspect, Invite, Leader, Remove, Status, Tx, Verify};
+        use CliCommand::{
+            Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx, Undo,
+            Verify,
+        };
         matches!(
             command,
             Status(_)
@@ -89,6 +110,9 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
                 | Inspect(_)
                 | Db(_)
                 | Changes(_)
+                | History(_)
+                | Undo(_)
+                | Completions { .. }
                 | Tx(_)
                 | Leader(_)
                 | Remove(_)
@@ -112,7 +136,11 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Config(args) => settings::run(&args),
         CliCommand::Verify(args) => verify::run(&args),
         CliCommand::Db(what) => db::run(&what),
-        CliCommand::Changes(args) => changes::run(&args),
+        CliCommand::Changes(args) => changes::run(&resolve_changes(args)?),
+        CliCommand::History(args) => history::run(&args),
+        CliCommand::Undo(args) => undo::run(&args),
+        CliCommand::Completions { shell } => manual::completions(shell),
+        CliCommand::Man { dir } => manual::man_pages(&dir),
         CliCommand::Shell(args) => shell::run(&args),
         CliCommand::Backup(args) => backup::run(&args),
         CliCommand::Restore(args) => restore::run(&args),

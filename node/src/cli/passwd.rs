@@ -2,7 +2,6 @@
 
 use crate::api::auth;
 use anyhow::{Context as _, ensure};
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use std::io::{BufRead, IsTerminal, stdin};
 use std::process::ExitCode;
 
@@ -18,15 +17,7 @@ pub(super) fn ask(prompt: &str) -> anyhow::Result<String> {
     let input = stdin();
     let mut line = String::new();
     if input.is_terminal() {
-        eprint!("{prompt}");
-        let seen = tcgetattr(&input)?;
-        let mut unseen = seen.clone();
-        unseen.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(&input, SetArg::TCSAFLUSH, &unseen)?;
-        let read = input.lock().read_line(&mut line);
-        tcsetattr(&input, SetArg::TCSANOW, &seen)?;
-        eprintln!();
-        read?;
+        line = super::confirm::read_line(prompt, false)?.context("cancelled")?;
     } else {
         input.lock().read_line(&mut line).context("can't read a password from standard input")?;
     }

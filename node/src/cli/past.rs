@@ -1,71 +1,104 @@
-//! `quire db diff`, `fork` and `revert` read past states of a database through a node that has an archive.
+//! `quire db revert` and `quire db fork` write a past state of a database, through a node that has an archive.
 
 use super::backup::{escape, tables};
 use super::client::{Client, LOAD_TIMEOUT, list, text};
+use super::diff::{self, PREVIEW_ROWS};
+use super::display::{Hint, count, line};
 use super::progress::at_work;
-use crate::config::args::{ClientArgs, DiffArgs};
-use anyhow::Context as _;
+use super::undo::explain_refusal;
+use super::{confirm, database, time};
+use crate::config::args::{ForkArgs, RevertArgs};
+use anyhow::ensure;
 use serde_json::Value;
 use std::process::ExitCode;
 
-/// What to restore.
-pub(super) enum RestoreTarget<'a> {
-    Database,
-    /// These tables. With `force`, even if foreign keys are violated then.
-    Tables(&'a [String], bool),
-    New(&'a str),
-}
-
-/// Puts a database back, or makes another one of a past state.
-pub(super) fn revert(
-    name: &str,
-    at: &str,
-    target: &RestoreTarget<'_>,
-    args: &ClientArgs,
-) -> anyhow::Result<ExitCode> {
-    crate::core::name::check(name)?;
-    let (route, parameters) = match target {
-        RestoreTarget::Database => ("revert", String::new()),
-        RestoreTarget::Tables(names, force) => {
-            ("revert/tables", tables(names) + if *force { "&force" } else { "" })
-        }
-        RestoreTarget::New(new) => {
-            crate::core::name::check(new)?;
-            ("revert", format!("&to={new}"))
-        }
+/// Returns a database or some of its tables to a point in time.
+pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
+    let mut at = time::resolve("--at", &args.at)?;
+    let client = Client::with(&args.client)?;
+    let name = &database::choose(&client, args.database.given())?;
+    let selection = tables(&args.tables);
+    // The routes that revert get no `preview`: older nodes would ignore it.
+    let changes_until = |to| diff::paired(&client, name, (&at, to), &selection, PREVIEW_ROWS);
+    let heading = |changes: &Value| {
+        format!("Reverting {name} to {} discards these changes:", time::local_of(&changes["from"]["time"]))
     };
-    let patience = LOAD_TIMEOUT.as_secs();
-    let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={patience}s", escape(at));
-    let client = leader(Client::with(args)?);
-    let bar = at_work(name, "read and committed by the node");
-    let done = client.post_long(&path);
-    bar.finish_and_clear();
-    let done = done?;
-    if args.json {
+    if args.dry_run {
+        let changes = changes_until("now")?;
+        let preview =
+            format_args!("{}\n{}Dry run: nothing was changed.", heading(&changes), diff::describe(&changes));
+        super::client::print(args.client.json, &changes, preview);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if confirm::is_needed(args.confirm) {
+        let (changes, preview) = match changes_until("now") {
+            Ok(changes) => {
+                let preview = diff::describe(&changes);
+                (changes, preview)
+            }
+            // A database that is dropped or corrupt has no present state to compare, and can still be reverted.
+            Err(why) => (changes_until(&at)?, format!("  all later ones, which can't be listed: {why:#}")),
+        };
+        confirm::ask(&format!("{}\n{preview}", heading(&changes)), None)?;
+        // A relative time has moved while the user was reading.
+        at = changes["from"]["index"].to_string();
+    }
+    let route = if args.tables.is_empty() { "revert" } else { "revert/tables" };
+    let force = if args.ignore_foreign_keys { "&force" } else { "" };
+    let done = write(client, name, route, &at, &format!("{selection}{force}")).map_err(explain_refusal)?;
+    if args.client.json {
         println!("{done}");
         return Ok(ExitCode::SUCCESS);
     }
-    let (entry, time) = (&done["at"]["index"], text(&done["at"]["time"]));
-    match target {
-        RestoreTarget::New(new) => println!("{new} is made of {name} as of entry {entry} ({time})"),
-        RestoreTarget::Database => {
-            println!("{name} is as of entry {entry} ({time}) again, by entry {}", done["index"])
-        }
-        RestoreTarget::Tables(..) => {
-            for table in list(&done["tables"]) {
-                let before = match table["before"].as_u64() {
-                    Some(before) => format!("it had {before}"),
-                    None => "it was gone".into(),
-                };
-                println!(
-                    "{} has {} rows, as of entry {entry} ({time}); {before}",
-                    text(&table["table"]),
-                    table["rows"]
-                );
-            }
-        }
+    let what = if args.tables.is_empty() {
+        name.clone()
+    } else {
+        format!("{} of {name}", count(args.tables.len() as u64, "table"))
+    };
+    println!("Reverted {what} to {}.", state(&done));
+    for table in list(&done["tables"]) {
+        let before = table["before"].as_u64().map_or("missing".into(), |rows| count(rows, "row"));
+        let rows = count(table["rows"].as_u64().unwrap_or_default(), "row");
+        println!("  {}: {rows} (before: {before})", line(text(&table["table"])));
+    }
+    list(&done["notes"]).for_each(|note| println!("Note: {}", line(text(note))));
+    if let Some(index) = done["index"].as_u64().filter(|index| Some(*index) > done["at"]["index"].as_u64()) {
+        let hint = Hint::new(&format!("db revert --at {}", index - 1), name, &args.client);
+        println!("To undo: {}", hint.with("--table", &args.tables));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Creates a database from a past state of another one.
+pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
+    let (source, new) = args.names();
+    crate::core::name::check(new)?;
+    let at = time::resolve("--at", &args.at)?;
+    let client = Client::with(&args.client)?;
+    let name = &database::choose(&client, source)?;
+    // The node would revert it.
+    ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name} --at TIME");
+    let done = write(client, name, "revert", &at, &format!("&to={new}"))?;
+    super::client::print(
+        args.client.json,
+        &done,
+        format_args!("Created {new} from {name} as of {}.", state(&done)),
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+fn state(done: &Value) -> String {
+    format!("{} (commit {})", time::local_of(&done["at"]["time"]), done["at"]["index"])
+}
+
+fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) -> anyhow::Result<Value> {
+    let timeout = LOAD_TIMEOUT.as_secs();
+    let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={timeout}s", escape(at));
+    let client = leader(client);
+    let bar = at_work(name, "committing the past state");
+    let done = client.post_long(&path);
+    bar.finish_and_clear();
+    done
 }
 
 /// The leader, if it has the archive and is reachable: it leaves out of the log the pages that the other
@@ -77,52 +110,4 @@ fn leader(node: Client) -> Client {
         leader.get("/status?key=store.archive").is_ok_and(|archive| archive["url"].is_string())
     };
     leader.filter(has_archive).unwrap_or(node)
-}
-
-/// Prints the rows that differ, and returns 1 if there are any, as `diff` does.
-pub(super) fn diff(args: &DiffArgs) -> anyhow::Result<ExitCode> {
-    let DiffArgs { name, limit, .. } = args;
-    crate::core::name::check(name)?;
-    let client = Client::with(&args.client)?;
-    let (from, to) = (escape(&args.from), escape(&args.to));
-    let patience = LOAD_TIMEOUT.as_secs();
-    let path = format!("/db/diff?db={name}&from={from}&to={to}&limit={limit}&timeout={patience}s");
-    let bar = at_work(name, "compared by the node");
-    let answer = client.post_long(&path);
-    bar.finish_and_clear();
-    let answer = answer?;
-    let found = answer["differences"].as_array().context("malformed answer from the node")?;
-    if args.client.json {
-        println!("{answer}");
-    } else {
-        found.iter().for_each(|difference| print(difference, *limit as usize));
-    }
-    Ok(ExitCode::from(u8::from(!found.is_empty())))
-}
-
-/// Prints a difference, with so many rows at most.
-fn print(difference: &Value, limit: usize) {
-    let value = |value: &Value| value.as_str().unwrap_or("NULL").to_owned();
-    let is_name = |key: &&str| difference[*key].is_string();
-    let kind = ["table", "index", "trigger", "view"].into_iter().find(is_name).unwrap_or("table");
-    println!("{kind} {}", text(&difference[kind]));
-    let Some(rows) = difference["rows"].as_array() else {
-        for (mark, side) in [('-', "was"), ('+', "is")] {
-            if let Some(sql) = difference[side].as_str() {
-                println!("{mark} {}", sql.replace('\n', "\n  "));
-            }
-        }
-        return;
-    };
-    for row in rows.iter().take(limit) {
-        let values: Vec<String> = list(row).map(value).collect();
-        let (mark, values) =
-            values.split_first().map_or(("", &[][..]), |(mark, values)| (mark.as_str(), values));
-        println!("{mark} {}", values.join(" | "));
-    }
-    if rows.len() > limit {
-        println!("… and more; --limit sets how many rows are shown");
-    } else if difference["more"] == true {
-        println!("… and more, which are too large to be compared as a whole");
-    }
 }

@@ -1,12 +1,13 @@
 //! `quire recover`: makes a stopped survivor the only voter of its cluster.
 
-use crate::config::args::RecoverArgs;
+use super::confirm;
+use crate::config::args::{ConfirmArgs, RecoverArgs};
 use crate::recover::Survivor;
 use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Prints the plan, and executes it with `--yes`. Fails if it wasn't executed.
+/// Prints the plan, and executes it with `--yes` or a confirmation. Fails if it wasn't executed, unless that is a dry run.
 pub fn run(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(recover(args))
@@ -18,7 +19,10 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.json {
         print(&plan, &survivor.cluster_id);
     }
-    let done = if args.yes_i_know_what_may_be_lost {
+    let asks = !args.dry_run && !args.json && confirm::is_needed(ConfirmArgs { yes: args.yes });
+    let is_confirmed =
+        || confirm::ask("A recovery can't be undone.", Some(&plan.node_id.to_string())).is_ok();
+    let done = if args.yes || asks && is_confirmed() {
         Some(survivor.recovery.run().await?)
     } else {
         survivor.recovery.cancel().await;
@@ -31,9 +35,9 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     } else if let Some(at) = done {
         println!("Done, as entry {at}. Start node {} as ever; it will lead by itself.", plan.node_id);
     } else {
-        println!("Nothing was changed. To do it, run this again with --yes-i-know-what-may-be-lost.");
+        println!("Nothing was changed. To recover, run this again with --yes.");
     }
-    Ok(if done.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if done.is_some() || args.dry_run { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {

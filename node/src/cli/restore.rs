@@ -2,12 +2,10 @@
 //! use through SQLite, and so send one consistent state that includes its WAL.
 
 use super::client::{Client, LOAD_TIMEOUT, text};
-use super::progress;
+use super::{confirm, database, progress};
 use crate::backup::input::Input;
-use crate::config::args::{Cli, RestoreArgs};
+use crate::config::args::{ConfirmArgs, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
-use clap::CommandFactory as _;
-use clap::parser::ValueSource;
 use quire_vfs::format::database::MAGIC;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
@@ -24,21 +22,24 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
-    if let Some(url) = &args.from
+    if let Some(url) = &args.archive
         && reads_archive(args)?
     {
         return super::archive::restore(args, url);
     }
     let client = Client::with(&args.client)?;
     let files = match (&args.file, &args.all) {
-        (Some(file), None) => vec![(file.clone(), args.db.clone())],
+        (Some(file), None) => vec![(file.clone(), database::choose(&client, args.db.as_deref())?)],
         (_, Some(dir)) if dir.as_os_str().is_empty() => bail!("--all needs the directory with the backups"),
         (_, Some(dir)) => files(dir)?,
         (None, None) => bail!("name a file, or a directory with --all"),
     };
+    if args.force {
+        confirm_replace(args.confirm, &client, files.iter().map(|(_, name)| name))?;
+    }
     let mut done = Vec::new();
     for (file, name) in &files {
-        done.push(load(&client, StableFile::open(file)?, name, args.force, "--force")?);
+        done.push(load(&client, StableFile::open(file)?, name, args.force)?);
     }
     report(&done, args.client.json);
     Ok(ExitCode::SUCCESS)
@@ -47,27 +48,38 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
 /// Whether a command that has an archive's URL is to read it. `QUIRE_ARCHIVE` alone must not turn the backup that is
 /// to be loaded into the file that is overwritten.
 fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
-    let matches = Cli::command().get_matches();
-    let is_given = matches
-        .subcommand()
-        .is_some_and(|(_, given)| given.value_source("from") == Some(ValueSource::CommandLine));
     let has_backups = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
     let input = args
         .file
         .as_ref()
         .filter(|file| file.exists() || *file == Path::new("-"))
         .or(args.all.as_ref().filter(has_backups));
-    let Some(input) = input.filter(|_| !is_given && args.at.is_none() && !args.into && !args.list) else {
+    let Some(input) =
+        input.filter(|_| args.is_archive_from_env && args.at.is_none() && !args.into && !args.list)
+    else {
         return Ok(true);
     };
     // Either direction would overwrite something, and earlier versions took this for the other one.
     ensure!(
         !args.force && input != Path::new("-"),
         "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \
-         add --from \"$QUIRE_ARCHIVE\". To load it into the cluster, begin the command with: env -u QUIRE_ARCHIVE",
+         add --archive \"$QUIRE_ARCHIVE\". To load it into the cluster, begin the command with: env -u QUIRE_ARCHIVE",
         input.display()
     );
     Ok(false)
+}
+
+/// Asks before databases that have content are replaced.
+pub(super) fn confirm_replace<'a>(
+    args: ConfirmArgs,
+    client: &Client,
+    names: impl Iterator<Item = &'a String>,
+) -> anyhow::Result<()> {
+    confirm::before_losing(args, || {
+        let contents = names.filter_map(|name| database::content(client, name));
+        Some(contents.map(|content| format!("This replaces {content}.\n")).collect::<String>())
+            .filter(|loss| !loss.is_empty())
+    })
 }
 
 pub(super) fn report(done: &[Value], as_json: bool) {
@@ -105,7 +117,6 @@ pub(super) fn load(
     mut source: StableFile,
     name: &str,
     replace: bool,
-    flag: &str,
 ) -> anyhow::Result<Value> {
     crate::core::name::check(name)?;
     let size = source.file.metadata()?.len();
@@ -118,7 +129,7 @@ pub(super) fn load(
     let loaded = client.upload(&path, &mut body, size);
     bar.finish_and_clear();
     loaded.map_err(|why| match why.to_string() {
-        said if said.ends_with("is not empty") => anyhow::anyhow!("{said}; replace what it has with {flag}"),
+        said if said.ends_with("is not empty") => anyhow::anyhow!("{said}; overwrite it with --force"),
         _ => why,
     })
 }

@@ -18,7 +18,11 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
             key.as_deref().map(check_key).transpose()?;
             client.get("/config")?
         }
-        ConfigAction::Set { key, value, .. } => {
+        ConfigAction::Set { key, value, confirm, .. } => {
+            super::confirm::before_losing(*confirm, || {
+                (key == "archive-keep-days")
+                    .then(|| format!("This deletes the archive's history older than {value} days."))
+            })?;
             let value = if key == "archive" { archive_url(value) } else { value.clone() };
             client.post_json("/config", &json!({ "key": key, "value": value }))?
         }

@@ -1,21 +1,37 @@
 //! The settings that a user may write on the command line, in the environment (`QUIRE_*`) and in a TOML file,
 //! as typed. [`crate::config`] checks them.
+//!
+//! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
+//! overwrite, `--yes` to skip a question, and `--dry-run`. Former spellings are hidden aliases.
 
 mod bench;
 mod client;
+mod common;
 mod data;
+mod help;
+mod history;
 mod node;
 mod run;
+#[cfg(test)]
+mod tests;
 
-use clap::{Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use help::with_times;
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 pub use bench::{
     BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat,
     BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
-pub use data::{BackupArgs, ChangesArgs, Db, DiffArgs, ImportArgs, Inspect, RestoreArgs};
+pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
+pub use data::{
+    BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ForkArgs, ImportArgs, Inspect, RestoreArgs,
+    RevertArgs,
+};
+pub use history::{ChangeKind, HistoryArgs, UndoArgs};
 pub use node::{NodeArgs, RecoverArgs};
 pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
 
@@ -39,6 +55,27 @@ pub struct Cli {
     pub log_json: bool,
 }
 
+impl Cli {
+    /// All commands and flags, with the overview that `quire --help` prints.
+    pub(crate) fn definition() -> Command {
+        help::with_overview(Cli::command())
+    }
+
+    /// Parses the command line, and records where values came from. Exits after `--help` or a usage error.
+    pub fn from_command_line() -> Cli {
+        let matches = Cli::definition().get_matches();
+        let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        match (&mut cli.command, matches.subcommand()) {
+            (CliCommand::Run(args), Some((_, given))) => args.raw = run::RawNodeArgs::new(given),
+            (CliCommand::Restore(args), Some((_, given))) => {
+                args.is_archive_from_env = given.value_source("archive") == Some(ValueSource::EnvVariable);
+            }
+            _ => {}
+        }
+        cli
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
     /// Run a node.
@@ -57,7 +94,7 @@ pub enum CliCommand {
     RotateKey(ClientArgs),
     /// Write the loadable SQLite extension to a file, and print its path.
     Extension(ExtensionArgs),
-    /// Kill the leader of a three-node cluster while an app writes, and verify that nothing is lost.
+    /// Kill the leader of three nodes while an app writes, and verify that nothing is lost.
     Demo(DemoArgs),
     /// Show a cluster's nodes and databases.
     Status(ClientArgs),
@@ -66,17 +103,32 @@ pub enum CliCommand {
     Config(ConfigAction),
     /// Check that all nodes hold the same databases.
     Verify(VerifyArgs),
-    /// Create, drop, list, import or export databases.
+    /// List, create, drop, import, compare, fork or revert databases.
     #[command(subcommand)]
     Db(Db),
-    /// Show which rows of a database each transaction has changed, and follow them.
+    /// List commits with their row counts, or show the rows of one.
+    #[command(
+        long_about = "List a database's commits, newest first, with the number of rows that each changed. With INDEX, show \
+        the rows of that commit. The cluster needs an archive.",
+        after_help = with_times("Examples:\n  quire history --kind delete --min-rows 100\n  \
+        quire history --table orders --key 42 --from yesterday\n  quire history 4711")
+    )]
+    History(HistoryArgs),
+    /// Undo one commit, and keep the later ones.
+    #[command(
+        long_about = "Undo one commit in a new transaction, and keep the later ones. Rows that have changed since are \
+        skipped and listed. At a terminal, it shows a preview and asks first. The cluster needs an archive.",
+        after_help = "Examples:\n  quire undo 4711\n  quire undo 4711 --table orders --key 42\n  quire undo 4711 --dry-run"
+    )]
+    Undo(UndoArgs),
+    /// Stream row changes as JSON, or send them to a webhook.
     #[command(
         long_about = "Show which rows of a database each transaction has changed, with the values before and after: no triggers, \
         and no change to the app. Each line is a transaction, as JSON; one that only names a log entry says that all was read up to \
         there. Those of the past need an archive (quire node --archive), those that come need quire node --changes.",
-        after_help = "Who changed this row, and when:\n  quire changes app --tables orders --key 42 --from -7d\n\n\
-        All rows, then each change as it comes:\n  quire changes app --snapshot\n\n\
-        A webhook, sent from one node at a time:\n  quire run --single=hook --restart -- quire changes app --to https://example.org/hook"
+        after_help = with_times("Who changed this row, and when:\n  quire changes --db app --table orders --key 42 --from -7d\n\n\
+        All rows, then each change as it comes:\n  quire changes --db app --snapshot\n\n\
+        A webhook, sent from one node at a time:\n  quire run --single=hook --restart -- quire changes --db app --to https://example.org/hook")
     )]
     Changes(ChangesArgs),
     /// Run SQL on any node, at a prompt or in a pipe.
@@ -86,24 +138,29 @@ pub enum CliCommand {
         lists them. BEGIN opens a transaction, which COMMIT ends. When a node dies, the shell goes on at another. Without \
         a terminal it reads statements from standard input, prints results without headings, columns separated by '|', \
         and fails if any statement did.",
-        after_help = "Examples:\n  quire shell 10.0.0.1:4001\n  quire shell 10.0.0.1:4001,10.0.0.2:4001 --db shop\n  \
-        quire shell 10.0.0.1:4001 'SELECT count(*) FROM orders'\n  quire shell --csv --headers <report.sql >report.csv"
+        after_help = with_times("Examples:\n  quire shell --db shop\n  quire shell 10.0.0.1:4001,10.0.0.2:4001 --db shop\n  \
+        quire shell 10.0.0.1:4001 'SELECT count(*) FROM orders'\n  quire shell --csv --headers <report.sql >report.csv")
     )]
     Shell(Box<ShellArgs>),
     /// Back up a database, or all, while apps read and write.
     #[command(
         long_about = "Back up a database, or with --all each of them, from any node, while apps read and write. The \
         backup contains everything that was committed before, and is consistent: the database as it was at one entry \
-        of the log. By default it is a SQLite file that can be opened anywhere, with a rollback journal; --fmt sql \
-        gives an SQL script. It is written under another name first, so that FILE is never half a backup."
+        of the log. By default it is a SQLite file that can be opened anywhere, with a rollback journal; --format sql \
+        gives an SQL script. It is written under another name first, so that FILE is never half a backup.",
+        after_help = with_times("Examples:\n  quire backup night.db\n  quire backup --all /backups --force\n  \
+        quire backup orders.sql --db shop --format sql --table orders --at -1h")
     )]
     Backup(BackupArgs),
-    /// Replace a database's content with a backup, a SQLite file or an SQL script.
+    /// Load a backup into the cluster, or restore from an archive.
     #[command(
         long_about = "Replace a database's content with a backup, any SQLite file or an SQL script, in one \
         transaction: apps that have it open see one switch, and if anything fails nothing is changed. A database \
         that does not exist is created. With --all, each FILE.db and FILE.sql of a directory, as quire backup --all \
-        leaves it, becomes the database of its name. A database that has content is replaced with --force only."
+        leaves it, becomes the database of its name. A database that has content is replaced with --force only.\n\n\
+        With --archive, it reads the archive and writes FILE instead, or with --into the cluster.",
+        after_help = with_times("Examples:\n  quire restore night.db --db app --force\n  \
+        quire restore --archive /var/archive --db app --at -1h copy.db\n  quire restore --archive s3://bucket/prefix --all --into")
     )]
     Restore(RestoreArgs),
     /// Show the contents of a node's files, whether it runs or not.
@@ -128,9 +185,9 @@ pub enum CliCommand {
     /// Make a stopped node the only voter, after a majority was lost for good.
     #[command(
         long_about = "When a majority of the voters is gone for good: make one survivor, which must be \
-        stopped, the only voter of its cluster. Without --yes-i-know-what-may-be-lost nothing is changed; it only \
-        says what would be done and what may be lost. Afterwards start the node, and let others join under new \
-        node ids with empty directories. Look at every survivor first, and recover the one with the greatest last \
+        stopped, the only voter of its cluster. It shows what may be lost, and asks; without a terminal it \
+        needs --yes. Afterwards start the node, and let others join under new \
+        node ids with empty directories. Check every survivor with --dry-run first, and recover the one with the greatest last \
         entry. Members that are up again by themselves, or can be repaired, need no recovery."
     )]
     Recover(RecoverArgs),
@@ -143,6 +200,20 @@ pub enum CliCommand {
         remembers the last 4096 transactions of each database, of those that it has read from its log since its start."
     )]
     Tx(TxArgs),
+    /// Print a completion script for a shell.
+    #[command(
+        after_help = "Example:\n  quire completions bash >~/.local/share/bash-completion/completions/quire"
+    )]
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages to a directory.
+    #[command(after_help = "Example:\n  quire man ~/.local/share/man/man1")]
+    Man {
+        /// The directory, created if it doesn't exist.
+        dir: PathBuf,
+    },
     /// Start the app of a `quire run`, which ends with that command.
     #[command(hide = true)]
     App {

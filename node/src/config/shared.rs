@@ -121,9 +121,17 @@ pub fn without_credentials(text: &str) -> String {
     }
 }
 
+/// Why a text is not the URL of an archive.
+pub fn url_problem(error: url::ParseError) -> String {
+    match error {
+        url::ParseError::RelativeUrlWithoutBase => format!("a directory must begin with / or ./; {URL_HELP}"),
+        error => format!("{error}; {URL_HELP}"),
+    }
+}
+
 pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str, ConfigError> {
     let refuse = |reason| ConfigError::Url { flag, url: text.to_owned(), reason };
-    let url = Url::parse(text).map_err(|error| refuse(format!("{error}; {URL_HELP}")))?;
+    let url = Url::parse(text).map_err(|error| refuse(url_problem(error)))?;
     match ObjectStoreScheme::parse(&url) {
         Ok((ObjectStoreScheme::Http | ObjectStoreScheme::Memory, _)) | Err(_) => {
             Err(refuse(URL_HELP.to_owned()))

@@ -510,7 +510,7 @@ fn a_database_that_can_not_be_read_costs_the_others_nothing() {
     assert_eq!(stock(&out, "SELECT count(*) FROM t").unwrap(), "2");
     let why =
         quire_fails(&["restore", "--from", &url, "--db", "bad", dir.path().join("bad.db").to_str().unwrap()]);
-    assert!(why.contains("no whole state of bad"), "{why}");
+    assert!(why.contains("no snapshot of database bad"), "{why}");
 }
 
 /// What had not been archived when the nodes ended was dated to their next start, and a clock that is ahead hid what came after it.

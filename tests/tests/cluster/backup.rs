@@ -212,7 +212,7 @@ fn an_import_replaces_a_database_only_on_request() {
     scene.open_file(&mut reader, &path, 15);
     assert_eq!(reader.number("SELECT count(*) FROM t"), 240);
     let why = quire_fails(&into);
-    assert!(why.contains("not empty") && why.contains("--replace"), "{why}");
+    assert!(why.contains("not empty") && why.contains("--force"), "{why}");
     quire_json(&[into.as_slice(), &["--replace"]].concat());
     scene.test.wait_applied("pages-65536");
     // The schema is as large, and another: a statement that was prepared must notice.

@@ -12,6 +12,7 @@ mod bench;
 mod changes;
 mod clashes;
 mod client_matrix;
+mod command_line;
 mod console;
 mod contents;
 mod crash_app;

@@ -204,7 +204,7 @@ fn dot_commands_read_and_write_files() {
     assert_eq!(std::fs::read_to_string(&out).unwrap(), "2\n");
 
     let ran = shell(address, &[&format!(".restore {backup}")], "");
-    assert!(ran.status == 1 && ran.error.contains("--replace"), "{ran:?}");
+    assert!(ran.status == 1 && ran.error.contains("--force"), "{ran:?}");
     let script = format!("BEGIN;\n.restore --replace {backup}\nROLLBACK;\n");
     let ran = shell(address, &[], &script);
     assert!(ran.status == 1 && ran.error.contains("a transaction is open"), "{ran:?}");
@@ -337,7 +337,7 @@ fn a_shell_on_another_server() {
         ("BEGIN;", "BEGIN: rqlite v8.36.5 has no transactions over several statements"),
         (".db shop", ".db: only Quire's nodes can do that, and this is rqlite v8.36.5"),
         (".dbs", "only Quire's nodes can do that"),
-        (".restore x.db", "say so with --replace"),
+        (".restore x.db", "say so with --force"),
         (".expvar", "404 page not found"),
     ] {
         let ran = shell(&address, &[], input);

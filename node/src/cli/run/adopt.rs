@@ -21,7 +21,7 @@
 //! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies one
 //! there, the next start imports it.
 
-use super::super::invite::quoted;
+use super::super::display::quoted;
 use super::look;
 use super::paths::{AppPath, IMPORTING, LinkTarget, follow, name_of};
 use super::source::{
@@ -252,7 +252,7 @@ impl Databases {
                 ImportSource::with(&file, |source| self.import(source, place, may_share, stop))?;
                 let kept = beside(&file, KEPT);
                 let kept = kept.display();
-                note!("{shown} leads to the database {name}, which has its content; the file is {kept} now");
+                note!("imported {shown} as \"{name}\". Original kept as {kept}.");
             }
             found => {
                 let database = place.database();

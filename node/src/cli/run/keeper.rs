@@ -8,18 +8,15 @@
 
 use super::manager;
 use crate::config::Config;
-use crate::config::args::{Cli, NodeArgs};
 use crate::node::access::Access;
 use crate::start;
 use anyhow::{Context as _, anyhow, bail};
-use clap::parser::ValueSource;
-use clap::{Args as _, CommandFactory as _};
 use nix::fcntl::Flock;
 use nix::sys::signal::kill;
 use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -98,13 +95,15 @@ pub(super) struct Keeper {
     pause: Duration,
     /// How long the node may take to stop.
     patience: Duration,
+    /// The node's settings, as environment variables.
+    settings: Vec<(OsString, OsString)>,
 }
 
 impl Keeper {
-    pub(super) fn new(config: &Config, restarts: bool) -> Keeper {
+    pub(super) fn new(config: &Config, restarts: bool, settings: Vec<(OsString, OsString)>) -> Keeper {
         let dir = config.data_dir.clone();
         let patience = STOP + config.archive_stop;
-        Keeper { dir, claim: None, node: Node::Foreign, restarts, pause: FIRST_PAUSE, patience }
+        Keeper { dir, claim: None, node: Node::Foreign, restarts, pause: FIRST_PAUSE, patience, settings }
     }
 
     /// Finds the node of the data directory, or starts one, and waits until it serves. Without a leader, that is when apps can
@@ -199,7 +198,8 @@ impl Keeper {
     fn spawn(&mut self) -> anyhow::Result<()> {
         let (name, states) = manager::listen("node")?;
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("quire").arg("node").envs(settings()).env("NOTIFY_SOCKET", format!("@{name}"));
+        command.arg0("quire").arg("node").env("QUIRE_LOG", FILTER).envs(self.settings.clone());
+        command.env("NOTIFY_SOCKET", format!("@{name}"));
         command.env(super::super::node::PARENT, std::process::id().to_string());
         // In a group of its own, so that Ctrl-C at the terminal doesn't end it before the app.
         command.stdin(Stdio::null()).process_group(0);
@@ -293,33 +293,4 @@ impl Keeper {
             let _ = child.kill().await;
         }
     }
-}
-
-/// The node's flags on the command line, except for its directory.
-pub(super) fn node_flags() -> Vec<String> {
-    let matches = Cli::command().get_matches();
-    let Some((_, given)) = matches.subcommand() else { return Vec::new() };
-    let node = NodeArgs::augment_args(clap::Command::new("node"));
-    let is_given =
-        |arg: &&clap::Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
-    let flags = node.get_arguments().filter(is_given).filter_map(clap::Arg::get_long);
-    flags.filter(|flag| !["data-dir", "config"].contains(flag)).map(|flag| format!("--{flag}")).collect()
-}
-
-/// The node's settings as environment variables, since all users can read the flags of a process.
-fn settings() -> Vec<(OsString, OsString)> {
-    let matches = Cli::command().get_matches();
-    let Some((_, given)) = matches.subcommand() else { return Vec::new() };
-    let node = NodeArgs::augment_args(clap::Command::new("node"));
-    let value = |arg: &clap::Arg| {
-        let values: Vec<&OsStr> = given.get_raw(arg.get_id().as_str())?.collect();
-        Some((arg.get_env()?.to_owned(), values.join(OsStr::new(","))))
-    };
-    let mut all: Vec<_> = node.get_arguments().filter_map(value).collect();
-    if given.value_source("log") == Some(ValueSource::DefaultValue) {
-        all.push(("QUIRE_LOG".into(), FILTER.into()));
-    } else if let Some(filter) = given.get_raw("log").and_then(|mut values| values.next()) {
-        all.push(("QUIRE_LOG".into(), filter.to_owned()));
-    }
-    all
 }

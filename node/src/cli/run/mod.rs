@@ -113,7 +113,7 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
 
 async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
     let mut signals = Signals::new()?;
-    let mut keeper = Keeper::new(config, args.restart);
+    let mut keeper = Keeper::new(config, args.restart, args.raw.env.clone());
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
     let way = |program| match (&args.dir, args.supervise) {
         (Some(_), _) => hooks::supervised("--dir", true),
@@ -179,7 +179,7 @@ async fn prepare(
     keeper: &mut Keeper,
 ) -> anyhow::Result<Option<Arc<AppDirectory>>> {
     keeper.start(args.undo).await?;
-    let flags = keeper::node_flags();
+    let flags = &args.raw.flags;
     if keeper.pid().is_none() && !flags.is_empty() {
         note!(
             "a node already runs in {}, so these flags have no effect: {}. `quire config` shows and changes the \

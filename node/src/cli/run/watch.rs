@@ -2,7 +2,7 @@
 //! another file there: by a restore that ends in a rename, or in the place of a database that was taken for damaged. The
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
-use super::super::invite::quoted;
+use super::super::display::quoted;
 use super::look::users;
 use super::paths::{AppPath, follow};
 use crate::db::side_file::side_path;

@@ -82,7 +82,7 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Cluster, ["leader"], "[transfer [NODE_ID]]", 2, "Show the leader, or have it hand over the lead", dot_cluster::leader;
     Statements, ["level", "consistency"], "[LEVEL]", 1, "Choose how new reads are: none, weak, linearizable, strong, auto", level;
     Results, ["mode"], "[MODE [TABLE]]", 2,
-        "Choose how results look, such as box, csv, json, line or insert", mode;
+        "Choose how results look, such as box, csv, spreadsheet, json or line", mode;
     Cluster, ["nodes"], "", 0, "List the nodes of the cluster", dot_cluster::nodes;
     Results, ["nullvalue"], "TEXT", 1, "Print this for NULL", |shell, args| {
         shell.look.null = args.first().cloned().unwrap_or_default();
@@ -96,7 +96,7 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Files, ["read"], "FILE", 1, "Run the statements and commands of a file", dot_files::read;
     Cluster, ["ready"], "", 0, "Show whether the node serves", dot_cluster::ready;
     Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster for good", dot_cluster::remove;
-    Files, ["restore"], "[--replace] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
+    Files, ["restore"], "[--force] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
     Look, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
     Results, ["separator"], "TEXT", 1, "Print this between the columns of a list", |shell, args| {
         shell.look.separator = args.first().cloned().unwrap_or_default();
@@ -256,7 +256,7 @@ fn show(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
         ("at", shell.session.past().unwrap_or("now").to_owned()),
         ("bail", flag(shell.has_bail)),
         ("changes", flag(shell.has_changes)),
-        ("db", shell.session.database().to_owned()),
+        ("db", shell.session.chosen_database().unwrap_or("(the default)").to_owned()),
         ("headers", shell.look.headers.map_or_else(|| "as the mode has it".into(), flag)),
         ("level", shell.session.level.clone()),
         ("mode", shell.look.mode.name().to_owned()),

@@ -24,6 +24,7 @@ pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> R
     printer.columns(columns.iter().map(|name| (*name).to_owned()).collect())?;
     for object in objects {
         let cell = |name: &&str| match &object[*name] {
+            Value::Null if mode.is_table() => Cell::Text(look.null.clone()),
             // `true` and `false`, not 1 and 0.
             Value::Bool(value) if look.mode != Mode::Json => Cell::Text(value.to_string()),
             value => Cell::parse(&value.to_string()),
@@ -84,8 +85,10 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(id) = args.first() else { return misused() };
     shell.session.outside_transaction(".remove")?;
-    shell.confirm(&format!("Node {id} leaves the cluster for good, and can't return under this id."), id)?;
     let client = shell.session.nodes.client_that_answers()?;
+    if shell.may_ask() {
+        crate::cli::members::confirm_removal(&client, id)?;
+    }
     client.delete_json("/remove", &json!({ "id": id }))?;
     Ok(shell.output.line(&format!("node {id} is removed"))?)
 }

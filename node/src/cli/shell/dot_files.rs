@@ -6,11 +6,12 @@ use super::nodes::Server;
 use super::output::ShellOutput;
 use super::{Flow, Shell};
 use crate::cli::backup::{self, BackupTarget};
-use crate::cli::restore;
+use crate::cli::{confirm, database, restore};
 use serde_json::Value;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 /// Most levels of `.read` within files.
 const MAX_DEPTH: usize = 16;
@@ -38,7 +39,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     shell.output.flush()?;
     let state = shell.session.state()?;
     let client = shell.session.nodes.client_that_answers()?;
-    let name = shell.session.database().to_owned();
+    let name = shell.session.database()?;
     let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
     let done = done.map_err(|error| interrupted(shell, error))?;
     if target.is_file() {
@@ -72,7 +73,9 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
 }
 
 pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (does_replace, rest) = flag(args, "--replace");
+    let (is_forced, rest) = flag(args, "--force");
+    let (has_former_flag, rest) = flag(&rest, "--replace");
+    let does_replace = is_forced || has_former_flag;
     let [file] = rest.as_slice() else { return misused() };
     shell.session.present(".restore")?;
     shell.session.outside_transaction(".restore")?;
@@ -80,16 +83,19 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
         && !does_replace
     {
         return Err(ShellError::said(format!(
-            "{server} replaces what the database has; say so with --replace"
+            "{server} replaces what the database has; say so with --force"
         )));
     }
-    let name = shell.session.database().to_owned();
-    if does_replace {
-        shell.confirm(&format!("All that {name} has is replaced by {file}."), &name)?;
-    }
+    let name = shell.session.database()?;
     let client = shell.session.nodes.client_that_answers()?;
+    if does_replace
+        && shell.may_ask()
+        && let Some(content) = database::content(&client, &name)
+    {
+        confirm::ask(&format!("This replaces {content} with {file}."), Some(&name))?;
+    }
     let source = restore::StableFile::open(Path::new(file))?;
-    let loaded = restore::load(&client, source, &name, does_replace, "--replace");
+    let loaded = restore::load(&client, source, &name, does_replace);
     shell.names = None;
     let loaded = loaded.map_err(|error| interrupted(shell, error))?;
     // rqlite reports an error of the script in the results.
@@ -107,15 +113,15 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 
 pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     let [name] = args else { return misused() };
-    if shell.depth >= MAX_DEPTH {
+    if shell.scripts.len() >= MAX_DEPTH {
         return Err(ShellError::said(format!(
             "{name}: files are read within each other {MAX_DEPTH} deep at most"
         )));
     }
     let file = File::open(name).map_err(|error| ShellError::said(format!("{name}: {error}")))?;
-    shell.depth += 1;
+    shell.scripts.push(name.into());
     let flow = shell.input(&mut BufReader::new(file), Some(name));
-    shell.depth -= 1;
+    shell.scripts.pop();
     Ok(flow)
 }
 
@@ -123,7 +129,18 @@ pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     shell.output.flush()?;
     shell.output = match args.first().map(String::as_str) {
         None | Some("stdout" | "-") => ShellOutput::stdout(),
+        Some(file) if is_input(shell, Path::new(file)) => {
+            return Err(ShellError::said(format!("{file} is being read; name another file")));
+        }
         Some(file) => ShellOutput::file(Path::new(file))?,
     };
     Ok(())
+}
+
+/// Whether the shell reads its statements from this file.
+fn is_input(shell: &Shell, file: &Path) -> bool {
+    let id =
+        |path: &Path| path.metadata().ok().filter(Metadata::is_file).map(|file| (file.dev(), file.ino()));
+    let mut inputs = shell.scripts.iter().map(PathBuf::as_path).chain([Path::new("/dev/stdin")]);
+    id(file).is_some_and(|file| inputs.any(|input| id(input) == Some(file)))
 }

@@ -97,7 +97,7 @@ pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 
 pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     match args.first() {
-        None => shell.output.line(shell.session.database())?,
+        None => shell.output.line(&shell.session.database()?)?,
         Some(name) => {
             shell.session.switch(name)?;
             shell.names = None;
@@ -109,7 +109,7 @@ pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
 pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     if shell.session.past().is_some() {
         return Err(ShellError::said(
-            ".dbs: a node knows the databases of now only; quire restore --from URL --list shows all that the archive has",
+            ".dbs: a node knows the databases of now only; quire restore --archive URL --list shows all that the archive has",
         ));
     }
     shell.session.quire(".dbs")?;

@@ -29,7 +29,7 @@ mod table;
 
 use super::CLOSED_OUTPUT;
 use super::client::{self, Client};
-use super::passwd;
+use super::{passwd, time};
 use crate::config::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
 use complete::Names;
@@ -47,6 +47,8 @@ use session::{LEVELS, ShellSession};
 use statement::{StatementKind, kind};
 use std::cell::RefCell;
 use std::io::{BufRead, IsTerminal, stdin};
+use std::net::ToSocketAddrs as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Instant;
@@ -80,14 +82,14 @@ struct Shell {
     /// What completion knows of the database, until that changes.
     names: Option<Names>,
     /// Files that are being read, within each other.
-    depth: usize,
+    scripts: Vec<PathBuf>,
 }
 
 pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
-    let (address, sql) = targets(args);
+    let (address, database, sql) = targets(args);
     let is_interactive = sql.is_empty() && stdin().is_terminal();
     let interrupt = if is_interactive { Interrupt::catch()? } else { Default::default() };
-    let mut shell = Shell::new(args, &address, is_interactive, interrupt)?;
+    let mut shell = Shell::new(args, address, database, is_interactive, interrupt)?;
     let flow = if is_interactive {
         shell.greet()?;
         let shell = Rc::new(RefCell::new(shell));
@@ -107,21 +109,28 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(shell.close(flow)))
 }
 
-/// The address, and the statements to run.
-fn targets(args: &ShellArgs) -> (String, Vec<&String>) {
+/// The address, the database if one is named, and the statements to run.
+fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
-    let sql: Vec<&String> = args.sql.iter().collect();
+    // A host of that name wins, as it always has.
+    let is_database = |word: &str| {
+        let is_name =
+            crate::core::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();
+        is_name && args.db.is_none() && (word, 0).to_socket_addrs().is_err()
+    };
+    let (database, sql) = (args.db.as_deref(), args.sql.iter().collect());
     match &args.address {
-        Some(first) if is_sql(first) => (args.node.clone(), [vec![first], sql].concat()),
-        Some(address) => (address.clone(), sql),
-        None => (args.node.clone(), sql),
+        Some(first) if is_sql(first) => (&args.http_addr, database, [vec![first], sql].concat()),
+        Some(first) if is_database(first) => (&args.http_addr, Some(first), sql),
+        Some(address) => (address, database, sql),
+        None => (&args.http_addr, database, sql),
     }
 }
 
 /// A session for a command that is no shell. Ctrl-C ends what it does; to be called before there are other threads.
 pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<ShellSession> {
     let nodes = Nodes::new(Client::with(args)?, &[], Interrupt::catch()?);
-    Ok(ShellSession::new(nodes, database, "weak", None))
+    Ok(ShellSession::new(nodes, Some(database), "weak", None))
 }
 
 /// The user with a password.
@@ -190,10 +199,11 @@ impl Shell {
     fn new(
         args: &ShellArgs,
         address: &str,
+        database: Option<&str>,
         is_interactive: bool,
         interrupt: std::sync::Arc<Interrupt>,
     ) -> anyhow::Result<Shell> {
-        crate::core::name::check(&args.db)?;
+        database.map(crate::core::name::check).transpose()?;
         let mut addresses = address.split(',').map(str::trim).filter(|address| !address.is_empty());
         let first = addresses.next().context("no address is given")?;
         let asks = ClientArgs {
@@ -215,9 +225,12 @@ impl Shell {
         };
         let level = args.level.as_deref().unwrap_or("weak");
         ensure!(LEVELS.contains(&level), "--level {level}: give one of {}", LEVELS.join(", "));
-        let past = args.at.as_deref().map(ShellMoment::new).transpose()?;
+        let past = time::resolve_optional("--at", args.at.as_deref())?
+            .as_deref()
+            .map(ShellMoment::new)
+            .transpose()?;
         Ok(Shell {
-            session: ShellSession::new(nodes, &args.db, level, past),
+            session: ShellSession::new(nodes, database, level, past),
             look: Style {
                 mode,
                 headers: args.headers.then_some(true),
@@ -232,7 +245,7 @@ impl Shell {
             has_changes: is_interactive,
             has_failed: false,
             names: None,
-            depth: 0,
+            scripts: Vec::new(),
         })
     }
 
@@ -245,7 +258,11 @@ impl Shell {
         let address = self.session.nodes.client().address().to_owned();
         let version = env!("CARGO_PKG_VERSION");
         self.output.line(&format!("Quire shell {version} at {address}, {server}. Type .help for help."))?;
-        Ok(self.output.flush()?)
+        self.output.flush()?;
+        if let Err(why) = self.session.database() {
+            eprintln!("quire: {}", visible(&why.to_string()));
+        }
+        Ok(())
     }
 
     /// The command for a line that belongs to another shell.
@@ -256,7 +273,8 @@ impl Shell {
     /// The prompt; within a statement, with what the text has to have before a semicolon ends it.
     fn prompt(&self, awaits: Option<&str>) -> String {
         let past = self.session.past().map(|past| format!("@{past}")).unwrap_or_default();
-        let prompt = format!("quire:{}{past}{}> ", self.session.database(), self.session.mark());
+        let database = self.session.chosen_database().map(|name| format!(":{name}")).unwrap_or_default();
+        let prompt = format!("quire{database}{past}{}> ", self.session.mark());
         match awaits {
             Some(awaits) => format!("{:>width$}", format!("{awaits}...> "), width = prompt.len()),
             None => prompt,
@@ -296,16 +314,9 @@ impl Shell {
         done.unwrap_or_else(|error| self.failed(&error, piece.line, input))
     }
 
-    /// Asks the user to type a word before an irreversible command.
-    fn confirm(&mut self, what: &str, word: &str) -> Result<(), ShellError> {
-        if !self.is_interactive || self.depth > 0 {
-            return Ok(());
-        }
-        self.output.write(&format!("{what} Type {word} to go on: "))?;
-        self.output.flush()?;
-        let mut typed = String::new();
-        stdin().read_line(&mut typed).map_err(|error| ShellError::said(error.to_string()))?;
-        if typed.trim() == word { Ok(()) } else { Err(ShellError::said("nothing was done")) }
+    /// Whether a destructive command asks first: it was typed at the prompt.
+    fn may_ask(&self) -> bool {
+        self.is_interactive && self.scripts.is_empty()
     }
 
     fn failed(&mut self, error: &ShellError, line: u64, input: Option<&str>) -> Flow {

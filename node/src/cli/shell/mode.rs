@@ -16,6 +16,8 @@ pub(super) const USUAL_SEPARATOR: &str = "|";
 pub(super) enum Mode {
     List,
     Csv,
+    /// CSV in which a spreadsheet reads text as text.
+    Spreadsheet,
     Tabs,
     Json,
     Line,
@@ -27,7 +29,7 @@ pub(super) enum Mode {
     Quote,
 }
 
-pub(super) const MODES: [(&str, Mode); 11] = [
+pub(super) const MODES: [(&str, Mode); 12] = [
     ("box", Mode::Box),
     ("column", Mode::Column),
     ("csv", Mode::Csv),
@@ -37,6 +39,7 @@ pub(super) const MODES: [(&str, Mode); 11] = [
     ("list", Mode::List),
     ("markdown", Mode::Markdown),
     ("quote", Mode::Quote),
+    ("spreadsheet", Mode::Spreadsheet),
     ("table", Mode::Table),
     ("tabs", Mode::Tabs),
 ];
@@ -62,6 +65,11 @@ impl Mode {
 
     /// Whether headings are printed unless somebody decides.
     fn has_headers(self) -> bool {
+        self.is_table() || self == Mode::Spreadsheet
+    }
+
+    /// Whether it aligns columns.
+    pub(super) fn is_table(self) -> bool {
         matches!(self, Mode::Column | Mode::Table | Mode::Box | Mode::Markdown)
     }
 }
@@ -96,6 +104,9 @@ impl<'a> Printer<'a> {
 
     /// Ends the result, which may be incomplete because of an error.
     pub(super) fn end(self, is_complete: bool) -> io::Result<()> {
+        if is_complete && self.rows == 0 && !self.names.is_empty() && self.is_for_people() {
+            return self.output.line("(no rows)");
+        }
         if let Some(mut table) = self.table {
             return table.end(self.output);
         }
@@ -108,6 +119,16 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
+    /// Whether a person reads the result, rather than a program that relies on its form.
+    fn is_for_people(&self) -> bool {
+        self.output.is_terminal() && (self.look.mode.is_table() || self.look.mode == Mode::Line)
+    }
+
+    /// The text for NULL, which people must be able to tell from the empty text.
+    fn null(&self) -> &'a str {
+        if self.look.null.is_empty() && self.is_for_people() { "NULL" } else { &self.look.null }
+    }
+
     fn values(&self, row: &[Cell], separator: &str, form: impl Fn(&Cell) -> String) -> String {
         row.iter().map(form).collect::<Vec<_>>().join(separator)
     }
@@ -118,9 +139,12 @@ impl Rows for Printer<'_> {
         self.names = names;
         let headers = self.look.headers.unwrap_or_else(|| self.look.mode.has_headers());
         let mode = self.look.mode;
-        if matches!(mode, Mode::Column | Mode::Table | Mode::Box | Mode::Markdown) {
+        if mode == Mode::Spreadsheet {
+            self.output.mark_encoding()?;
+        }
+        if mode.is_table() {
             let room = self.look.room.filter(|_| mode == Mode::Table && self.output.is_terminal());
-            self.table = Some(TextTable::new(mode, &self.names, headers, &self.look.null, room));
+            self.table = Some(TextTable::new(mode, &self.names, headers, self.null(), room));
         }
         if !headers {
             return Ok(());
@@ -130,6 +154,10 @@ impl Rows for Printer<'_> {
             Mode::Tabs => self.output.line(&self.names.join("\t")),
             Mode::Csv => {
                 let names: Vec<String> = self.names.iter().map(|name| csv(name, "")).collect();
+                self.output.line(&names.join(","))
+            }
+            Mode::Spreadsheet => {
+                let names: Vec<String> = self.names.iter().map(|name| spreadsheet_text(name)).collect();
                 self.output.line(&names.join(","))
             }
             Mode::Quote => {
@@ -145,14 +173,25 @@ impl Rows for Printer<'_> {
         if let Some(table) = &mut self.table {
             return table.row(row, self.output);
         }
-        let null = &self.look.null;
+        let null = self.null();
         let line = match self.look.mode {
             Mode::List => self.values(&row, &self.look.separator, |cell| cell.text(null)),
             Mode::Tabs => self.values(&row, "\t", |cell| cell.text(null)),
             Mode::Csv => self.values(&row, ",", |cell| match cell {
-                Cell::Null => null.clone(),
+                Cell::Null => null.to_owned(),
                 Cell::Blob(bytes) => hex(bytes),
                 other => csv(&other.text(null), null),
+            }),
+            Mode::Spreadsheet => self.values(&row, ",", |cell| match cell {
+                Cell::Null if null.is_empty() => String::new(),
+                // Spreadsheets round integers to 15 digits.
+                Cell::Number(digits)
+                    if digits.parse::<i64>().is_ok_and(|n| n.unsigned_abs() >= 10u64.pow(15)) =>
+                {
+                    spreadsheet_text(digits)
+                }
+                number if number.is_number() => number.text(null),
+                other => spreadsheet_text(&other.text(null)),
             }),
             Mode::Quote => self.values(&row, ",", Cell::literal),
             Mode::Insert => {
@@ -200,6 +239,22 @@ fn csv(text: &str, null: &str) -> String {
         || text.starts_with(' ')
         || text.ends_with(' ');
     if must { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
+}
+
+/// A quoted field. Quotes don't keep a spreadsheet from evaluating it, so text that it may read as a formula, a
+/// number, a date or a boolean begins with an apostrophe.
+fn spreadsheet_text(text: &str) -> String {
+    let bare = text.trim_matches(|c: char| c.is_whitespace() || c.is_control() || c == '\u{feff}');
+    let is_formula = bare.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+        || text.starts_with(['\t', '\r', '\'']);
+    let is_value = bare.contains(|c: char| c.is_ascii_digit())
+        && bare.chars().all(|c| c.is_ascii_digit() || " .,:/+-eE%()$€£".contains(c));
+    let is_boolean = ["true", "false"].iter().any(|word| bare.eq_ignore_ascii_case(word));
+    format!(
+        "\"{}{}\"",
+        if is_formula || is_value || is_boolean { "'" } else { "" },
+        text.replace('"', "\"\"")
+    )
 }
 
 #[cfg(test)]

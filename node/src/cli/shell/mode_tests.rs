@@ -165,3 +165,18 @@ fn modes_by_name() {
     assert_eq!(Mode::named("COL"), Some(Mode::Column));
     assert_eq!((Mode::named("l"), Mode::named(""), Mode::named("none")), (None, None, None));
 }
+
+#[test]
+fn a_spreadsheet_gets_text_as_text() {
+    let answer = r#"{"results":[{"columns":["=a","b"],"values":[["=1+1","@SUM(A1:A2)"],[" -x","007"],[-5,9007199254740993],
+        ["é \"1\"",null],["2026-05-01","TRUE"]]}]}"#;
+    let expected = r#""'=a","b"
+"'=1+1","'@SUM(A1:A2)"
+"' -x","'007"
+-5,"'9007199254740993"
+"é ""1""",
+"'2026-05-01","'TRUE"
+"#;
+    assert_eq!(printed(&look(Mode::Spreadsheet), answer), format!("\u{feff}{expected}"));
+    assert!(printed(&look(Mode::Csv), answer).starts_with("=1+1,@SUM(A1:A2)\n"));
+}

@@ -10,11 +10,13 @@ use std::path::Path;
 pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
     is_terminal: bool,
+    /// Nothing has been written yet.
+    is_empty: bool,
 }
 
 impl ShellOutput {
     fn to(to: impl Write + IsTerminal + 'static) -> ShellOutput {
-        ShellOutput { is_terminal: to.is_terminal(), to: BufWriter::new(Box::new(to)) }
+        ShellOutput { is_terminal: to.is_terminal(), is_empty: true, to: BufWriter::new(Box::new(to)) }
     }
 
     pub(super) fn stdout() -> ShellOutput {
@@ -30,7 +32,13 @@ impl ShellOutput {
         self.is_terminal
     }
 
+    /// Begins a file with a byte-order mark, by which spreadsheets recognize UTF-8.
+    pub(super) fn mark_encoding(&mut self) -> io::Result<()> {
+        if self.is_empty && !self.is_terminal { self.write("\u{feff}") } else { Ok(()) }
+    }
+
     pub(super) fn write(&mut self, text: &str) -> io::Result<()> {
+        self.is_empty = false;
         let text = if self.is_terminal { visible(text) } else { Cow::Borrowed(text) };
         self.to.write_all(text.as_bytes())
     }

@@ -12,7 +12,8 @@ use super::past::ShellMoment;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
-use crate::cli::client::Client;
+use crate::cli::client::{Client, wants_user};
+use crate::cli::database::{self, MAIN};
 use serde_json::{Value, json};
 use std::time::Duration;
 use ureq::{Body, http::Response};
@@ -41,6 +42,8 @@ enum Transaction {
 pub(in crate::cli) struct ShellSession {
     pub(super) nodes: Nodes,
     database: String,
+    /// The default is chosen on first use, as commands about the cluster need none.
+    is_chosen: bool,
     pub(super) level: String,
     /// Which past state is read.
     past: Option<ShellMoment>,
@@ -52,10 +55,16 @@ pub(in crate::cli) struct ShellSession {
 }
 
 impl ShellSession {
-    pub(super) fn new(nodes: Nodes, database: &str, level: &str, past: Option<ShellMoment>) -> ShellSession {
+    pub(super) fn new(
+        nodes: Nodes,
+        database: Option<&str>,
+        level: &str,
+        past: Option<ShellMoment>,
+    ) -> ShellSession {
         ShellSession {
             nodes,
-            database: database.to_owned(),
+            database: database.unwrap_or(MAIN).to_owned(),
+            is_chosen: database.is_some(),
             level: level.to_owned(),
             past,
             timeout: Duration::from_secs(30),
@@ -64,8 +73,38 @@ impl ShellSession {
         }
     }
 
-    pub(super) fn database(&self) -> &str {
-        &self.database
+    /// The database, unless it is yet to be chosen.
+    pub(super) fn chosen_database(&self) -> Option<&str> {
+        self.is_chosen.then_some(&self.database)
+    }
+
+    /// The database; if none was named, the cluster's default.
+    pub(super) fn database(&mut self) -> Result<String, ShellError> {
+        if !self.is_chosen {
+            let chosen = database::default_of(&self.database_names()?);
+            self.database = chosen.map_err(|why| ShellError::said(format!("{why} or .db NAME")))?;
+            self.is_chosen = true;
+        }
+        Ok(self.database.clone())
+    }
+
+    /// The cluster's databases; none if the user may not list them, or the server is rqlite.
+    fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
+        let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, patience: GRACE };
+        let mut response = match self.nodes.ask(request) {
+            Err(ShellError::Said(why)) if why == wants_user(self.nodes.client().address()) => {
+                return Ok(Vec::new());
+            }
+            response => response?,
+        };
+        if matches!(self.nodes.server, Server::Other(_)) || matches!(response.status().as_u16(), 403 | 404) {
+            return Ok(Vec::new());
+        }
+        if !response.status().is_success() {
+            return Err(ShellError::Said(said(response)));
+        }
+        let list: Value = response.body_mut().read_json().map_err(|error| ShellError::Said(told(&error)))?;
+        Ok(list["databases"].as_array().map(|all| database::names(all)).unwrap_or_default())
     }
 
     /// The transaction's mark in the prompt.
@@ -82,7 +121,7 @@ impl ShellSession {
         crate::core::name::check(name).map_err(|why| ShellError::said(why.to_string()))?;
         self.outside_transaction(".db")?;
         self.quire(".db")?;
-        self.database = name.to_owned();
+        (self.database, self.is_chosen) = (name.to_owned(), true);
         Ok(())
     }
 
@@ -133,7 +172,7 @@ impl ShellSession {
     ) -> Result<ReplySummary, ShellError> {
         let kind = kind(sql);
         if kind != StatementKind::Empty {
-            self.find_past()?;
+            self.resolve()?;
         }
         match (kind, &self.transaction) {
             (StatementKind::Empty, _) => return Ok(ReplySummary::default()),
@@ -161,7 +200,7 @@ impl ShellSession {
                 self.within(&client, &path, &body, kind)?
             }
             _ => {
-                if self.database != "main" {
+                if self.database != MAIN {
                     self.quire(&format!("database {}", self.database))?;
                 }
                 let parameters = format!("{}&level={}", self.output(), self.level);
@@ -192,12 +231,13 @@ impl ShellSession {
 
     /// The parameters that name the database, and its state if that is a past one.
     pub(super) fn state(&mut self) -> Result<String, ShellError> {
-        self.find_past()?;
+        self.resolve()?;
         Ok(format!("db={}{}", self.database, self.at()))
     }
 
-    /// Has a node resolve a relative moment to an entry, which then stays the same.
-    fn find_past(&mut self) -> Result<(), ShellError> {
+    /// Chooses the database, and has a node resolve a relative time to an entry. Both then stay the same.
+    fn resolve(&mut self) -> Result<(), ShellError> {
+        self.database()?;
         if self.past.as_ref().is_none_or(|past| !past.is_open(&self.database)) {
             return Ok(());
         }
@@ -320,7 +360,7 @@ impl ShellSession {
                 "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
             )));
         }
-        let path = format!("/tx?db={}&{TRANSACTION}", self.database);
+        let path = format!("/tx?db={}&{TRANSACTION}", self.database()?);
         // An unused transaction has changed nothing.
         let ask =
             NodeRequest { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };

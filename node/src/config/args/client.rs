@@ -1,5 +1,6 @@
 //! Flags of the commands that ask a running node.
 
+use super::ConfirmArgs;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -33,25 +34,20 @@ impl ClientArgs {
 /// Flags of `quire shell`.
 #[derive(Clone, Debug, Args)]
 pub struct ShellArgs {
-    /// HTTP address of a node, or of several, separated by commas; https://HOST:PORT if they use HTTPS.
+    /// HTTP address of a node, or of several, separated by commas; https://HOST:PORT if they use HTTPS. A
+    /// word that is not a known host names a database.
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
     /// Run these statements or dot commands, and end. Without ADDRESS, the first one must contain a space or
     /// begin with a dot.
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
-    /// As ADDRESS.
-    #[arg(
-        long,
-        visible_alias = "http-addr",
-        env = "QUIRE_HTTP_ADDR",
-        default_value = DEFAULT,
-        value_name = "URL"
-    )]
-    pub node: String,
-    /// The database.
-    #[arg(long, default_value = "main", value_name = "NAME")]
-    pub db: String,
+    /// The same as ADDRESS.
+    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", default_value = DEFAULT, value_name = "HOST:PORT")]
+    pub http_addr: String,
+    /// The database [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
     /// The user, if the node has users. Without a password, the shell takes that of QUIRE_PASSWORD, or asks
     /// for it.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
@@ -59,7 +55,7 @@ pub struct ShellArgs {
     /// The CA that vouches for the node's HTTPS, in PEM.
     #[arg(long, env = "QUIRE_CACERT", value_name = "FILE")]
     pub cacert: Option<PathBuf>,
-    /// Format of results: list, csv, tabs, json, line, column, table, box, markdown, insert or quote
+    /// Format of results: list, csv, spreadsheet, tabs, json, line, column, table, box, markdown, insert or quote
     /// [default: table at a terminal, else list].
     #[arg(long, value_name = "MODE")]
     pub mode: Option<String>,
@@ -78,9 +74,8 @@ pub struct ShellArgs {
     /// Read consistency: none, weak, linearizable, strong or auto [default: weak].
     #[arg(long, value_name = "LEVEL")]
     pub level: Option<String>,
-    /// Read the database as of this moment: the index of a log entry, a time, or -10m for ten minutes ago.
-    /// The node needs an archive.
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    /// Read the database as it was at this time. The cluster needs an archive.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: Option<String>,
     /// End at the first error.
     #[arg(long)]
@@ -93,6 +88,8 @@ pub struct RemoveArgs {
     /// The member's id or name.
     #[arg(value_name = "NODE")]
     pub node: String,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     #[command(flatten)]
     pub client: ClientArgs,
 }
@@ -143,6 +140,8 @@ pub enum ConfigAction {
         key: String,
         /// Its value.
         value: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
         #[command(flatten)]
         client: ClientArgs,
     },

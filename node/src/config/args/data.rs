@@ -1,34 +1,37 @@
 //! Flags of the commands that write or read databases as files.
 
-use super::ClientArgs;
+use super::help::with_times;
+use super::{ClientArgs, ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Db {
     /// Create an empty database on all nodes.
     Create {
-        /// Its name.
-        name: String,
+        #[command(flatten)]
+        database: RequiredDatabaseArgs,
         /// Page size, a power of two from 512 to 65536 [default: 4096].
         #[arg(long, value_name = "BYTES")]
         page_size: Option<u32>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Drop a database on all nodes, with all that it has.
+    /// Drop a database on all nodes.
     #[command(
         long_about = "Drop a database on all nodes, with all that it has. Apps that have it open are refused when they \
         write, and read on what they have until they close it. One of the same name that is created later is another \
         database."
     )]
     Drop {
-        /// Its name.
-        name: String,
+        #[command(flatten)]
+        database: RequiredDatabaseArgs,
         /// Drop it even if it is not empty.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -49,67 +52,94 @@ pub enum Db {
         if anything fails nothing is changed."
     )]
     Import(ImportArgs),
-    /// Write a database to a SQLite file, as quire backup does.
+    /// The former spelling of quire backup.
+    #[command(hide = true)]
     Export(BackupArgs),
-    /// Show the rows that differ between two moments of a database.
+    /// Show the rows that differ between two points in time.
     #[command(
-        long_about = "Show the rows that differ between two moments of a database, with - in front of those that only the \
-        first one has, and + in front of those of the second one. The exit status is 1 if there are any. The node needs an \
-        archive (quire node --archive)."
+        long_about = "Show the rows that differ between two points in time: - marks those that only the first state has, \
+        and + those of the second. The exit status is 1 if there are any. The cluster needs an archive.",
+        after_help = with_times("Example:\n  quire db diff --from -10m --table orders")
     )]
     Diff(DiffArgs),
     /// Create a database from a past state of another one.
-    Fork {
-        /// The database.
-        name: String,
-        /// The new database.
-        new: String,
-        /// The state: the index of a log entry, a time, or -10m for ten minutes ago.
-        #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
-        at: String,
-        #[command(flatten)]
-        client: ClientArgs,
-    },
-    /// Return a database to a past state, by one new transaction.
+    #[command(after_help = with_times("Example:\n  quire db fork app-test --db app --at yesterday"))]
+    Fork(ForkArgs),
+    /// Return a database or some tables to a point in time.
     #[command(
-        long_about = "Put a database back to a past state, by one new transaction: apps that have it open see one switch, and \
-        what they wrote since then stays in the archive. The node needs an archive (quire node --archive)."
+        long_about = "Return a database or some tables to a point in time, in one new transaction. Later changes are \
+        discarded, but stay in the archive; quire undo reverses one commit and keeps them. The cluster needs an archive.",
+        after_help = with_times("Examples:\n  quire db revert --at -10m\n  quire db revert --db app --table orders --at 11:04")
     )]
-    Revert {
-        /// The database.
-        name: String,
-        /// The state: the index of a log entry, a time, or -10m for ten minutes ago.
-        #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
-        at: String,
-        /// Return only this table, with its indexes and triggers; may be given several times. All other
-        /// tables stay unchanged.
-        #[arg(long = "table", value_name = "TABLE")]
-        tables: Vec<String>,
-        /// Return the tables even if that breaks foreign keys of others.
-        #[arg(long, requires = "tables")]
-        force: bool,
-        #[command(flatten)]
-        client: ClientArgs,
-    },
+    Revert(RevertArgs),
+}
+
+/// Flags of `quire db fork`.
+#[derive(Clone, Debug, Args)]
+pub struct ForkArgs {
+    /// The new database.
+    #[arg(value_name = "NEW")]
+    first: String,
+    /// Formerly, the source came first and the new database second.
+    #[arg(hide = true, conflicts_with = "db")]
+    second: Option<String>,
+    /// The database to copy [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    db: Option<String>,
+    /// The point in time to copy.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub at: String,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
+impl ForkArgs {
+    /// The source, if it is named, and the new database.
+    pub(crate) fn names(&self) -> (Option<&str>, &str) {
+        match &self.second {
+            Some(new) => (Some(&self.first), new),
+            None => (self.db.as_deref(), &self.first),
+        }
+    }
+}
+
+/// Flags of `quire db revert`.
+#[derive(Clone, Debug, Args)]
+pub struct RevertArgs {
+    #[command(flatten)]
+    pub database: DatabaseArgs,
+    /// The point in time to return to.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub at: String,
+    /// Only this table, with its indexes and triggers; may be repeated.
+    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    pub tables: Vec<String>,
+    /// Revert the tables even if that breaks foreign keys.
+    #[arg(long, alias = "force", requires = "tables")]
+    pub ignore_foreign_keys: bool,
+    /// Show what would be discarded, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 /// Flags of `quire db diff`.
 #[derive(Clone, Debug, Args)]
 pub struct DiffArgs {
-    /// The database.
-    pub name: String,
-    /// The first moment: the index of a log entry, a time, or -10m for ten minutes ago.
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    #[command(flatten)]
+    pub database: DatabaseArgs,
+    /// The first point in time.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub from: String,
-    /// The second one [default: now].
-    #[arg(
-        long,
-        value_name = "MOMENT",
-        allow_hyphen_values = true,
-        default_value = "-0s",
-        hide_default_value = true
-    )]
+    /// The second one.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, default_value = "now")]
     pub to: String,
+    /// Only this table; may be repeated.
+    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    pub tables: Vec<String>,
     /// Show at most this many rows of each table.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub limit: u32,
@@ -120,13 +150,16 @@ pub struct DiffArgs {
 /// Flags of `quire changes`.
 #[derive(Clone, Debug, Args)]
 pub struct ChangesArgs {
-    /// The database.
+    #[command(flatten)]
+    pub database: DatabaseArgs,
+    /// The chosen database, once the default is resolved.
+    #[arg(skip)]
     pub name: String,
-    /// Show changes after this moment: the index of a log entry, a time, or -7d for seven days ago.
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    /// Show changes after this time.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub from: Option<String>,
-    /// Show changes up to this moment [default: now]. Or send new ones to a webhook, given by its URL.
-    #[arg(long, value_name = "MOMENT|URL", allow_hyphen_values = true)]
+    /// Show changes up to this time [default: now]. Or send new ones to a webhook, given by its URL.
+    #[arg(long, value_name = "TIME|URL", allow_hyphen_values = true)]
     pub to: Option<String>,
     /// Continue with new changes as they happen.
     #[arg(long, short)]
@@ -134,8 +167,8 @@ pub struct ChangesArgs {
     /// Begin with all present rows, and continue with new changes.
     #[arg(long, conflicts_with = "from")]
     pub snapshot: bool,
-    /// Only these tables.
-    #[arg(long, value_delimiter = ',', value_name = "TABLE")]
+    /// Only this table; may be repeated.
+    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Show only changes of the row with this primary key; given once for each column of the key.
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true, conflicts_with_all = ["follow", "snapshot"])]
@@ -159,14 +192,16 @@ impl ChangesArgs {
 pub struct ImportArgs {
     /// The file; - for standard input.
     pub file: PathBuf,
-    /// The database, created if it doesn't exist.
-    #[arg(long, default_value = "main", value_name = "NAME")]
-    pub db: String,
-    /// Replace the database's content, or with a file of rows, those of the table.
-    #[arg(long)]
-    pub replace: bool,
+    /// The database, created if it doesn't exist [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
+    /// Overwrite the database's content; with a file of rows, the table's rows.
+    #[arg(long, alias = "replace")]
+    pub force: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// The table for the rows, created if it doesn't exist [default: the file's name].
-    #[arg(long, value_name = "NAME", help_heading = "Rows of a text file")]
+    #[arg(long, value_name = "TABLE", help_heading = "Rows of a text file")]
     pub table: Option<String>,
     /// The separator of columns, such as ; or tab [default: detected].
     #[arg(long, value_name = "CHARACTER", help_heading = "Rows of a text file")]
@@ -194,7 +229,7 @@ pub struct ImportArgs {
     pub client: ClientArgs,
 }
 
-/// Flags of `quire backup` and `quire db export`.
+/// Flags of `quire backup`.
 #[derive(Clone, Debug, Args)]
 pub struct BackupArgs {
     /// The file to write; - for standard output.
@@ -203,43 +238,57 @@ pub struct BackupArgs {
     /// Back up all databases to files NAME.db (or .sql) in this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "db")]
     pub all: Option<PathBuf>,
-    /// The database.
-    #[arg(long, default_value = "main", value_name = "NAME")]
-    pub db: String,
-    /// delete: a SQLite file with a rollback journal; binary: the same in WAL mode, identical to the node's
-    /// file; sql: a script like that of SQLite's .dump.
-    #[arg(long, default_value = "delete", value_parser = ["delete", "binary", "sql"], value_name = "FORM")]
-    pub fmt: String,
-    /// Only these tables; with --fmt sql.
-    #[arg(long, value_delimiter = ',', value_name = "TABLE")]
+    /// The database [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
+    /// The kind of file to write.
+    #[arg(long, alias = "fmt", value_enum, default_value_t)]
+    pub format: BackupFormat,
+    /// Only this table; may be repeated. Needs --format sql.
+    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Compact the file, as VACUUM does; the node needs room for a copy.
     #[arg(long)]
     pub vacuum: bool,
-    /// The past state to save, from the node's archive: the index of a log entry, a time, or -10m for ten
-    /// minutes ago [default: the newest state].
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    /// Save the state at this time, from the archive [default: now].
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: Option<String>,
     /// Compress by gzip.
     #[arg(long)]
     pub compress: bool,
     /// Save this node's own state, even without a leader.
-    #[arg(long)]
+    #[arg(long = "no-leader", alias = "noleader")]
     pub noleader: bool,
     /// Overwrite files that exist.
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    #[command(flatten)]
     pub client: ClientArgs,
+}
+
+/// The kind of file that `quire backup` writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum BackupFormat {
+    /// A SQLite file that opens anywhere.
+    #[default]
+    #[value(alias = "delete")]
+    Sqlite,
+    /// A SQLite file in WAL mode, identical to the node's.
+    #[value(alias = "binary")]
+    SqliteWal,
+    /// An SQL script, like that of SQLite's .dump.
+    Sql,
 }
 
 /// Flags of `quire restore`.
 #[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup; with --from, the file to write.
+    /// The backup; with --archive, the file to write.
     #[arg(required_unless_present_any = ["all", "list", "into"], conflicts_with = "all")]
     pub file: Option<PathBuf>,
-    /// Restore each FILE.db and FILE.sql (also .gz) of this directory; with --from, write all databases to it.
+    /// Restore each FILE.db and FILE.sql (also .gz) of this directory; with --archive, write all databases to it.
     #[arg(
         long,
         value_name = "DIR",
@@ -249,30 +298,35 @@ pub struct RestoreArgs {
         value_parser = OsStringValueParser::new().map(PathBuf::from)
     )]
     pub all: Option<PathBuf>,
-    /// Restore from this archive, which quire node --archive has written, to a file.
-    #[arg(long, env = "QUIRE_ARCHIVE", value_name = "URL", help_heading = "From an archive")]
-    pub from: Option<String>,
-    /// The state to restore: the index of a log entry, a time, @SECONDS since 1970, or -10m for ten minutes ago [default: the newest].
+    /// Restore from this archive: /DIR, or a URL such as s3://BUCKET/PREFIX.
+    #[arg(long, alias = "from", env = "QUIRE_ARCHIVE", value_name = "URL", help_heading = "From an archive")]
+    pub archive: Option<String>,
+    /// Whether only the environment names the archive.
+    #[arg(skip)]
+    pub is_archive_from_env: bool,
+    /// Restore the state at this time [default: the newest].
     #[arg(
         long,
-        value_name = "MOMENT",
+        value_name = "TIME",
         allow_hyphen_values = true,
-        requires = "from",
+        requires = "archive",
         help_heading = "From an archive"
     )]
     pub at: Option<String>,
     /// Restore into the cluster instead of a file.
-    #[arg(long, requires = "from", conflicts_with = "file", help_heading = "From an archive")]
+    #[arg(long, requires = "archive", conflicts_with = "file", help_heading = "From an archive")]
     pub into: bool,
     /// List the databases and states in the archive.
-    #[arg(long, requires = "from", conflicts_with_all = ["file", "at", "into"], help_heading = "From an archive")]
+    #[arg(long, requires = "archive", conflicts_with_all = ["file", "at", "into"], help_heading = "From an archive")]
     pub list: bool,
-    /// The database, created if it doesn't exist.
-    #[arg(long, default_value = "main", value_name = "NAME")]
-    pub db: String,
-    /// Replace the database's content.
+    /// The database, created if it doesn't exist [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
+    /// Overwrite the database's content, or the file that is written.
     #[arg(long)]
     pub force: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     #[command(flatten)]
     pub client: ClientArgs,
 }

@@ -217,9 +217,12 @@ pub struct RecoverArgs {
     /// The survivor's node id. If given, it must match the directory's.
     #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
     pub node_id: Option<u64>,
-    /// Do it.
-    #[arg(long)]
-    pub yes_i_know_what_may_be_lost: bool,
+    /// Recover without asking. Required without a terminal.
+    #[arg(long, short, alias = "yes-i-know-what-may-be-lost")]
+    pub yes: bool,
+    /// Show what may be lost, and change nothing.
+    #[arg(long, conflicts_with = "yes")]
+    pub dry_run: bool,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,

@@ -1,8 +1,9 @@
 //! Flags of `quire run`, `quire invite` and `quire extension`.
 
 use super::{ClientArgs, NodeArgs};
-use clap::{ArgGroup, Args, ValueEnum};
-use std::ffi::OsString;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgGroup, ArgMatches, Args, Command, ValueEnum};
+use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -77,6 +78,36 @@ pub struct RunArgs {
     pub app: Vec<OsString>,
     #[command(flatten, next_help_heading = "Flags of the node, as of quire node")]
     pub node: NodeArgs,
+    #[arg(skip)]
+    pub raw: RawNodeArgs,
+}
+
+/// The node's settings as they were given, for the node that `quire run` starts.
+#[derive(Clone, Debug, Default)]
+pub struct RawNodeArgs {
+    /// The node's flags on the command line, except for its directory.
+    pub flags: Vec<String>,
+    /// The settings as environment variables, since all users can read the flags of a process.
+    pub env: Vec<(OsString, OsString)>,
+}
+
+impl RawNodeArgs {
+    pub(super) fn new(matches: &ArgMatches) -> RawNodeArgs {
+        let node = NodeArgs::augment_args(Command::new("node"));
+        let is_typed =
+            |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let flags = node.get_arguments().filter(is_typed).filter_map(Arg::get_long);
+        let flags = flags.filter(|flag| !["data-dir", "config"].contains(flag));
+        let variable = |arg: &Arg| {
+            let values: Vec<&OsStr> = matches.get_raw(arg.get_id().as_str())?.collect();
+            Some((arg.get_env()?.to_owned(), values.join(OsStr::new(","))))
+        };
+        let mut env: Vec<_> = node.get_arguments().filter_map(variable).collect();
+        if matches.value_source("log") != Some(ValueSource::DefaultValue) {
+            env.extend(matches.get_one::<String>("log").map(|filter| ("QUIRE_LOG".into(), filter.into())));
+        }
+        RawNodeArgs { flags: flags.map(|flag| format!("--{flag}")).collect(), env }
+    }
 }
 
 /// How `--listen` passes a client's address to the app.

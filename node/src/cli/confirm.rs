@@ -1,0 +1,61 @@
+//! Questions at a terminal. A destructive command shows what will be lost and asks, unless it has `--yes`, or its
+//! standard input or error is not a terminal: scripts are never asked.
+
+use super::shell::visible;
+use crate::config::args::ConfirmArgs;
+use anyhow::ensure;
+use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices as Key, tcgetattr, tcsetattr};
+use std::io::{self, BufRead as _, IsTerminal as _, stderr, stdin};
+
+/// The error after any other answer than yes.
+const CANCELLED: &str = "cancelled; nothing was changed";
+
+/// Whether a command is to ask.
+pub(super) fn is_needed(args: ConfirmArgs) -> bool {
+    !args.yes && stdin().is_terminal() && stderr().is_terminal()
+}
+
+/// Asks whether to continue, if that is needed and `loss` finds something that would be lost.
+pub(super) fn before_losing(args: ConfirmArgs, loss: impl FnOnce() -> Option<String>) -> anyhow::Result<()> {
+    is_needed(args).then(loss).flatten().map_or(Ok(()), |loss| ask(&loss, None))
+}
+
+/// Shows a loss, and fails unless the user accepts it. For what can't be undone, the user types a `word`
+/// instead of `y`.
+pub(super) fn ask(loss: &str, word: Option<&str>) -> anyhow::Result<()> {
+    eprintln!("{}", visible(loss.trim_end()));
+    let prompt = word.map_or("Continue? [y/N] ".into(), |word| format!("Type {word} to continue: "));
+    let answer = read_line(&visible(&prompt), true)?.unwrap_or_default();
+    let is_yes = match word {
+        Some(word) => answer.trim() == word && !word.is_empty(),
+        None => matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"),
+    };
+    ensure!(is_yes, CANCELLED);
+    Ok(())
+}
+
+/// Reads a line from the terminal; `None` after Ctrl-C or Ctrl-D. What was typed before the prompt is discarded.
+///
+/// Commands that clean up or cancel requests block SIGINT, so Ctrl-C ends the line instead of sending it.
+pub(super) fn read_line(prompt: &str, echo: bool) -> io::Result<Option<String>> {
+    let input = stdin();
+    let original = tcgetattr(&input)?;
+    let mut asking = original.clone();
+    asking.local_flags.remove(LocalFlags::ISIG);
+    asking.local_flags.insert(LocalFlags::ICANON);
+    asking.local_flags.set(LocalFlags::ECHO, echo);
+    asking.control_chars[Key::VEOL as usize] = original.control_chars[Key::VINTR as usize];
+    tcsetattr(&input, SetArg::TCSAFLUSH, &asking)?;
+    eprint!("{prompt}");
+    let mut locked = input.lock();
+    // In canonical mode, one read returns one line.
+    let line = locked.fill_buf().map(<[u8]>::to_vec);
+    tcsetattr(&input, SetArg::TCSANOW, &original)?;
+    let line = line?;
+    locked.consume(line.len());
+    let line = line.strip_suffix(b"\n").map(|line| String::from_utf8(line.to_vec()));
+    if line.is_none() || !echo {
+        eprintln!();
+    }
+    line.transpose().map_err(io::Error::other)
+}

@@ -1,0 +1,76 @@
+//! Chooses the database of a command that names none: `main` if it exists, or else the only one.
+
+use super::backup::databases;
+use super::client::{Client, StatusError, list, text};
+use super::display::line;
+use crate::config::args::ClientArgs;
+use anyhow::{anyhow, bail};
+use serde_json::{Value, json};
+
+/// The database of HTTP requests that name none, and so of a cluster that has no other.
+pub(super) const MAIN: &str = "main";
+/// Most names in an error message.
+const MAX_LISTED: usize = 20;
+
+/// The database that is named, or the cluster's default.
+pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
+    let name = match given {
+        Some(name) => name.to_owned(),
+        None => default_of(&names(&visible_databases(client)?))?,
+    };
+    crate::core::name::check(&name)?;
+    Ok(name)
+}
+
+/// The same for a command that takes several addresses; the first node that answers decides.
+pub(super) fn choose_on_any(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
+    let mut chosen = Err(anyhow!("no address is given"));
+    for address in args.http_addr.split(',') {
+        let args = ClientArgs { http_addr: address.trim().to_owned(), ..args.clone() };
+        chosen = chosen.or_else(|_| choose(&Client::with(&args)?, given));
+    }
+    chosen
+}
+
+/// The cluster's databases; none if the user may not list them, or the server is rqlite.
+pub(super) fn visible_databases(client: &Client) -> anyhow::Result<Vec<Value>> {
+    databases(client).or_else(|error| match error.downcast_ref() {
+        Some(StatusError { status: 401 | 403 | 404, .. }) => Ok(Vec::new()),
+        _ => Err(error),
+    })
+}
+
+/// The names in a response of `/db/list`.
+pub(super) fn names(databases: &[Value]) -> Vec<String> {
+    databases.iter().map(|database| text(&database["name"]).to_owned()).collect()
+}
+
+/// The default among these databases.
+pub(super) fn default_of(names: &[String]) -> anyhow::Result<String> {
+    match names {
+        [only] => Ok(only.clone()),
+        _ if names.is_empty() || names.iter().any(|name| name == MAIN) => Ok(MAIN.into()),
+        _ => bail!("there are several databases: {}. Choose one with --db NAME", listed(names)),
+    }
+}
+
+/// Names for a message.
+pub(super) fn listed(names: &[String]) -> String {
+    match names.split_at_checked(MAX_LISTED) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// What overwriting or dropping a database loses; `None` if it is known to be missing or empty.
+pub(super) fn content(client: &Client, name: &str) -> Option<String> {
+    let Ok(all) = databases(client) else { return Some(format!("the content of database {name}")) };
+    let found = all.iter().find(|database| database["name"] == name && database["pages"] != 1)?;
+    let size = indicatif::HumanBytes(found["bytes"].as_u64().unwrap_or_default());
+    let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY 1";
+    let tables =
+        client.post_json(&format!("/db/query?db={name}&level=none"), &json!([sql])).unwrap_or_default();
+    let tables: Vec<_> = list(&tables["results"][0]["values"]).map(|row| line(text(&row[0]))).collect();
+    let tables = if tables.is_empty() { String::new() } else { format!("; tables: {}", listed(&tables)) };
+    Some(format!("the content of database {name} ({size}{tables})"))
+}

@@ -1,0 +1,190 @@
+//! Shows the rows that differ between two points in time: `quire db diff`, one commit in `quire history`, and the
+//! previews of `quire undo` and `quire db revert`.
+
+use super::backup::{escape, tables};
+use super::client::{Client, LOAD_TIMEOUT, list, text};
+use super::display::{count, line};
+use super::progress::at_work;
+use super::{database, time};
+use crate::config::args::DiffArgs;
+use anyhow::{Context as _, ensure};
+use indicatif::HumanCount;
+use serde::Deserialize;
+use serde_json::Value;
+use std::process::ExitCode;
+
+/// Rows of each table in a preview.
+pub(super) const PREVIEW_ROWS: u32 = 5;
+/// Longer values are cut, in characters.
+const MAX_VALUE: usize = 60;
+
+/// Prints the rows that differ, and returns 1 if there are any, as `diff` does.
+pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
+    let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
+    let client = Client::with(&args.client)?;
+    let name = database::choose(&client, args.database.given())?;
+    let mut answer = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
+    let found = answer["differences"].as_array_mut().context("malformed answer from the node")?;
+    let is_wanted =
+        |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
+    found.retain(|difference| {
+        args.tables.is_empty() || args.tables.iter().any(|table| is_wanted(difference, table))
+    });
+    let differs = !found.is_empty();
+    if args.client.json {
+        println!("{answer}");
+    } else {
+        found.iter().for_each(|difference| print(difference, args.limit as usize));
+    }
+    Ok(ExitCode::from(u8::from(differs)))
+}
+
+fn request(client: &Client, name: &str, (from, to): (&str, &str), parameters: &str) -> anyhow::Result<Value> {
+    let (from, to, timeout) = (escape(from), escape(to), LOAD_TIMEOUT.as_secs());
+    let bar = at_work(name, "comparing");
+    let answer =
+        client.post_long(&format!("/db/diff?db={name}&from={from}&to={to}{parameters}&timeout={timeout}s"));
+    bar.finish_and_clear();
+    answer
+}
+
+/// The kind and name of the object that differs.
+fn object(difference: &Value) -> (&'static str, String) {
+    let is_name = |key: &&str| difference[*key].is_string();
+    let kind = ["table", "index", "trigger", "view"].into_iter().find(is_name).unwrap_or("table");
+    (kind, line(text(&difference[kind])))
+}
+
+/// Prints a difference, with so many rows at most.
+fn print(difference: &Value, limit: usize) {
+    let (kind, name) = object(difference);
+    println!("{kind} {name}");
+    let print = |text: String| println!("{}", super::shell::visible(&text));
+    let Some(rows) = difference["rows"].as_array() else {
+        for (mark, side) in [('-', "was"), ('+', "is")] {
+            if let Some(sql) = difference[side].as_str() {
+                print(format!("{mark} {}", sql.replace('\n', "\n  ")));
+            }
+        }
+        return;
+    };
+    for row in rows.iter().take(limit) {
+        let values: Vec<&str> = list(row).map(|value| value.as_str().unwrap_or("NULL")).collect();
+        let (mark, values) = values.split_first().unwrap_or((&"", &[]));
+        print(format!("{mark} {}", values.join(" | ")));
+    }
+    if rows.len() > limit {
+        println!("… and more; --limit sets how many rows are shown");
+    } else if difference["more"] == true {
+        println!("… and more, which are too large to be compared as a whole");
+    }
+}
+
+/// The parameters that select tables and a row.
+pub(super) fn selection(names: &[String], key: &[String]) -> String {
+    key.iter().fold(tables(names), |query, value| query + "&key=" + &escape(value))
+}
+
+/// The changes between two points in time, each row once: the response of `/db/diff?paired`.
+pub(super) fn paired(
+    client: &Client,
+    name: &str,
+    range: (&str, &str),
+    selection: &str,
+    limit: u32,
+) -> anyhow::Result<Value> {
+    let answer = request(client, name, range, &format!("&paired&limit={limit}{selection}"))?;
+    ensure!(
+        answer["from"]["index"].is_u64(),
+        "{} is too old to show these changes; upgrade it",
+        client.address()
+    );
+    Ok(answer)
+}
+
+/// The same for one commit. All databases share the log, so an index may well be that of another one.
+pub(super) fn commit(
+    client: &Client,
+    name: &str,
+    index: u64,
+    selection: &str,
+    limit: u32,
+) -> anyhow::Result<Value> {
+    let before = index.saturating_sub(1).to_string();
+    let answer = paired(client, name, (&before, &index.to_string()), selection, limit)?;
+    ensure!(
+        answer["to"]["index"] == index,
+        "{index} is not a commit of {name}; `quire history --db {name}` lists them"
+    );
+    Ok(answer)
+}
+
+/// How many rows of a table have changed.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RowCounts {
+    pub(super) inserted: u64,
+    pub(super) updated: u64,
+    pub(super) deleted: u64,
+}
+
+impl RowCounts {
+    pub(super) fn of(table: &Value) -> RowCounts {
+        RowCounts::deserialize(table).unwrap_or_default()
+    }
+
+    /// `table altered, 2 updated, 40 deleted`.
+    pub(super) fn describe(&self, schema: Option<&str>) -> String {
+        let counts = [(self.inserted, "inserted"), (self.updated, "updated"), (self.deleted, "deleted")];
+        let counts = counts.into_iter().filter(|(rows, _)| *rows > 0);
+        let counts = counts.map(|(rows, verb)| format!("{} {verb}", HumanCount(rows)));
+        schema
+            .map(|verb| format!("table {}", line(verb)))
+            .into_iter()
+            .chain(counts)
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+}
+
+/// The result of [`paired`] for people: each table with its counts and its first rows.
+pub(super) fn describe(answer: &Value) -> String {
+    let verb = |sql: &Value| match (sql["was"].is_null(), sql["is"].is_null()) {
+        (true, _) => "created",
+        (_, true) => "dropped",
+        _ => "altered",
+    };
+    let mut out = String::new();
+    for difference in list(&answer["differences"]) {
+        let (kind, name) = object(difference);
+        let Some(rows) = difference["rows"].as_array() else {
+            out += &format!("  {kind} {name} {}\n", verb(difference));
+            continue;
+        };
+        let counts = RowCounts::of(difference);
+        out += &format!("  {name}: {}\n", counts.describe(difference.get("sql").map(verb)));
+        if !rows.is_empty() {
+            out += &format!("      {}\n", values(&difference["columns"]));
+        }
+        for row in rows {
+            for (mark, side) in
+                [('-', "was"), ('+', "is")].into_iter().filter(|(_, side)| !row[*side].is_null())
+            {
+                out += &format!("    {mark} {}\n", values(&row[side]));
+            }
+        }
+        let more = (counts.inserted + counts.updated + counts.deleted).saturating_sub(rows.len() as u64);
+        if more > 0 {
+            out += &format!("      … and {}\n", count(more, "more row"));
+        }
+    }
+    if out.is_empty() { "  no changes\n".into() } else { out }
+}
+
+fn values(row: &Value) -> String {
+    let value = |value: &Value| {
+        let value = value.as_str().unwrap_or("NULL");
+        value.char_indices().nth(MAX_VALUE).map_or_else(|| line(value), |(end, _)| line(&value[..end]) + "…")
+    };
+    list(row).map(value).collect::<Vec<_>>().join(" | ")
+}

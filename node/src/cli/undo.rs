@@ -1,0 +1,122 @@
+//! `quire undo`: reverses one commit in a new transaction, after a preview.
+
+use super::client::{Client, LOAD_TIMEOUT, StatusError, list, print, text};
+use super::diff::{self, PREVIEW_ROWS};
+use super::display::{Hint, count, line};
+use super::progress::at_work;
+use super::{confirm, database, time};
+use crate::config::args::UndoArgs;
+use anyhow::{anyhow, ensure};
+use serde_json::Value;
+use std::process::ExitCode;
+
+pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
+    let UndoArgs { index, rows, .. } = args;
+    let client = Client::with(&args.client)?;
+    let name = &database::choose(&client, rows.db.as_deref())?;
+    let selection = diff::selection(&rows.tables, &rows.key);
+    let commit = diff::commit(&client, name, *index, &selection, PREVIEW_ROWS)?;
+    ensure!(
+        selection.is_empty() || list(&commit["differences"]).next().is_some(),
+        "commit {index} changed no rows that match --table and --key; see: {}",
+        Hint::new(&format!("history {index}"), name, &args.client)
+    );
+    let undo = |preview: &str| {
+        let force = if args.ignore_foreign_keys { "&force" } else { "" };
+        let (from, timeout) = (index - 1, LOAD_TIMEOUT.as_secs());
+        let path = format!(
+            "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{preview}&timeout={timeout}s"
+        );
+        let bar = at_work(name, if preview.is_empty() { "undoing" } else { "preparing the preview" });
+        let answer = client.post_long(&path);
+        bar.finish_and_clear();
+        answer.map_err(explain_refusal)
+    };
+    if args.dry_run || confirm::is_needed(args.confirm) {
+        let plan = undo("&preview")?;
+        let (when, changes) = (time::local_of(&commit["to"]["time"]), diff::describe(&commit));
+        let preview = format!(
+            "Commit {index} of {name}, {when}:\n{changes}Undoing it would change:\n{}",
+            outcome(&plan)
+        );
+        if args.dry_run {
+            print(args.client.json, &plan, format_args!("{preview}Dry run: nothing was changed."));
+            return Ok(ExitCode::SUCCESS);
+        }
+        confirm::ask(&preview, None)?;
+    }
+    let done = undo("")?;
+    if args.client.json {
+        println!("{done}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let total = |key: &str| list(&done["tables"]).filter_map(|table| table[key].as_u64()).sum::<u64>();
+    let heading = match (total("rows"), total("kept")) {
+        (_, 0) => "Undid",
+        (0, _) => "Skipped all rows of",
+        _ => "Partly undid",
+    };
+    print!("{heading} commit {index} of {name}:\n{}", outcome(&done));
+    // Without a change, the index is that of somebody else's commit.
+    if let Some(new) = done["index"].as_u64().filter(|new| new > index && total("rows") > 0) {
+        println!("To undo this: {}", Hint::new(&format!("undo {new}"), name, &args.client));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Replaces the node's advice about HTTP parameters by this command line's.
+pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<StatusError>().and_then(|refusal| refusal.code.as_deref()) {
+        Some("foreign_key") => anyhow!("{error}\nTo accept broken foreign keys, add --ignore-foreign-keys."),
+        Some("altered") => anyhow!(
+            "{error}\nTo return the whole table to a point in time, use: quire db revert --table TABLE --at TIME"
+        ),
+        _ => error,
+    }
+}
+
+/// The rows of each table, every skipped row, and the node's notes.
+fn outcome(answer: &Value) -> String {
+    let mut out = String::new();
+    for table in list(&answer["tables"]) {
+        let [rows, kept] = ["rows", "kept"].map(|key| table[key].as_u64().unwrap_or_default());
+        let skipped = if kept > 0 { format!(", {} skipped", count(kept, "row")) } else { String::new() };
+        out += &format!("  {}: {} reverted{skipped}\n", line(text(&table["table"])), count(rows, "row"));
+        // Older nodes give no reasons.
+        let named: Vec<(&Value, &str)> = match table["skipped"].as_array() {
+            Some(rows) => rows.iter().map(|row| (&row["key"], text(&row["reason"]))).collect(),
+            None => list(&table["kept_keys"]).map(|key| (key, "it has changed since")).collect(),
+        };
+        for (key, reason) in &named {
+            let key = key.as_array().map_or("a row".into(), |key| {
+                format!("key {}", key.iter().map(text).collect::<Vec<_>>().join(", "))
+            });
+            out += &format!("    skipped {}: {}\n", line(&key), line(reason));
+        }
+        if kept > named.len() as u64 {
+            out += &format!("    … and {}\n", count(kept - named.len() as u64, "more skipped row"));
+        }
+    }
+    if out.is_empty() {
+        out += "  no rows\n";
+    }
+    list(&answer["notes"]).fold(out, |out, note| out + &format!("Note: {}\n", line(text(note))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn skipped_rows_and_notes_are_listed_for_nodes_of_any_version() {
+        let old = json!({ "tables": [{ "table": "t", "rows": 1, "kept": 2, "kept_keys": [["7", "a"]] }] });
+        let expected = "  t: 1 row reverted, 2 rows skipped\n    skipped key 7, a: it has changed since\n    … and 1 more skipped row\n";
+        assert_eq!(outcome(&old), expected);
+        let skipped = json!([{ "key": ["\u{1b}[2J"], "reason": "its key\nis in use" }, { "key": null, "reason": "gone" }]);
+        let table = json!({ "table": "t", "rows": 0, "kept": 2, "kept_keys": [], "skipped": skipped });
+        let text = outcome(&json!({ "tables": [table], "notes": ["index i is recreated"] }));
+        let end = "    skipped key ^[[2J: its key^Jis in use\n    skipped a row: gone\nNote: index i is recreated\n";
+        assert!(text.ends_with(end), "{text}");
+    }
+}

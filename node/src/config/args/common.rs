@@ -1,0 +1,46 @@
+//! Flags that several commands share, so that each is spelled one way.
+
+use clap::Args;
+
+/// `--db NAME`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct DatabaseArgs {
+    /// The database [default: the only one, or else main].
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
+    /// The former spelling of --db.
+    #[arg(hide = true, conflicts_with = "db")]
+    pub name: Option<String>,
+}
+
+impl DatabaseArgs {
+    /// The database that the user has named.
+    pub(crate) fn given(&self) -> Option<&str> {
+        self.db.as_deref().or(self.name.as_deref())
+    }
+}
+
+/// The database of `db create` and `db drop`, which have no default.
+#[derive(Clone, Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct RequiredDatabaseArgs {
+    /// The database.
+    name: Option<String>,
+    /// The same as NAME.
+    #[arg(long, value_name = "NAME")]
+    db: Option<String>,
+}
+
+impl RequiredDatabaseArgs {
+    pub(crate) fn name(&self) -> &str {
+        self.name.as_deref().or(self.db.as_deref()).unwrap_or_default()
+    }
+}
+
+/// `--yes`.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct ConfirmArgs {
+    /// Don't ask for confirmation at a terminal.
+    #[arg(long, short)]
+    pub yes: bool,
+}

@@ -1,0 +1,126 @@
+use super::*;
+
+/// Calls `check` with each visible command that has no subcommands, and its path.
+fn walk(command: &Command, path: &str, check: &mut impl FnMut(&str, &Command)) {
+    if !command.has_subcommands() || !command.is_subcommand_required_set() {
+        check(path.trim(), command);
+    }
+    for child in command.get_subcommands().filter(|child| !child.is_hide_set()) {
+        walk(child, &format!("{path} {}", child.get_name()), check);
+    }
+}
+
+fn parse(line: &str) -> String {
+    let cli = Cli::try_parse_from(std::iter::once("quire").chain(line.split(' ')));
+    format!("{:?}", cli.unwrap_or_else(|error| panic!("{line}: {error}")).command)
+}
+
+#[test]
+fn all_commands_share_one_grammar() {
+    Cli::definition().debug_assert();
+    let mut with_database = Vec::new();
+    walk(&Cli::command(), "", &mut |path, command| {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            let value = arg.get_value_names().map_or("", |names| names[0].as_str());
+            let place = format!("quire {path}: {}", arg.get_id());
+            assert!(arg.get_visible_aliases().is_none(), "{place}");
+            let Some(flag) = arg.get_long() else {
+                assert!(value != "NAME" || ["db create", "db drop"].contains(&path), "{place}");
+                continue;
+            };
+            let former = ["database", "tables", "since", "until", "replace", "overwrite", "fmt", "preview"];
+            assert!(!former.contains(&flag) && value != "MOMENT", "{place}");
+            match (path, flag) {
+                // The app's own file, and the node that is to lead.
+                ("run", "db") | ("leader", "to") => {}
+                (_, "db") => {
+                    assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{place}");
+                    with_database.push(path.to_owned());
+                }
+                (_, "table") => assert_eq!(value, "TABLE", "{place}"),
+                (_, "at" | "from" | "to") => {
+                    assert!(value.starts_with("TIME") && arg.is_allow_hyphen_values_set(), "{place}");
+                    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                    assert!(help.contains("TIME is one of"), "{place}");
+                }
+                (_, "force") => assert!(command.get_arguments().any(|arg| arg.get_id() == "yes"), "{place}"),
+                _ => assert!(value != "TIME" && value != "TABLE", "{place}"),
+            }
+            // The environment says where and who, but never what to destroy.
+            let is_decision = ["db", "table", "at", "force", "yes", "into"].contains(&flag);
+            assert!(!is_decision || arg.get_env().is_none(), "{place}");
+        }
+    });
+    let expected = "db create, db drop, db import, db diff, db fork, db revert, history, undo, changes, shell, backup, \
+                    restore, tx";
+    assert_eq!(with_database.join(", "), expected);
+}
+
+#[test]
+fn released_spellings_still_parse() {
+    for (released, present) in [
+        ("db import f --replace", "db import f --force"),
+        ("backup f --fmt delete --noleader", "backup f --format sqlite --no-leader"),
+        ("backup f --fmt binary", "backup f --format sqlite-wal"),
+        ("backup f --fmt sql --tables a,b", "backup f --format sql --table a --table b"),
+        ("restore --from /a --at -1h f", "restore --archive /a --at -1h f"),
+        ("restore --from /a --all --into", "restore --archive /a --all --into"),
+        ("db revert a --at 7 --table t --force", "db revert a --at 7 --table t --ignore-foreign-keys"),
+        ("changes a --from -1h --tables t,u", "changes a --from -1h --table t --table u"),
+        ("shell --node h:1", "shell --http-addr h:1"),
+        ("recover --data-dir d --yes-i-know-what-may-be-lost", "recover --data-dir d --yes"),
+    ] {
+        assert_eq!(parse(released), parse(present));
+    }
+    assert_eq!(
+        parse("db export f --db a"),
+        format!("Db({})", parse("backup f --db a").replacen("Backup", "Export", 1))
+    );
+}
+
+#[test]
+fn a_database_is_named_by_flag_or_as_released() {
+    let names = |line: &str| match Cli::try_parse_from(line.split(' ')).ok()?.command {
+        CliCommand::Db(Db::Create { database, .. } | Db::Drop { database, .. }) => {
+            Some(database.name().to_owned())
+        }
+        CliCommand::Db(Db::Diff(DiffArgs { database, .. }) | Db::Revert(RevertArgs { database, .. }))
+        | CliCommand::Changes(ChangesArgs { database, .. }) => database.given().map(str::to_owned),
+        CliCommand::Db(Db::Fork(args)) => {
+            args.names().0.filter(|_| args.names().1 == "new").map(str::to_owned)
+        }
+        _ => None,
+    };
+    for form in [
+        "db create @",
+        "db drop @",
+        "db diff @ --from 1",
+        "db revert @ --at 1",
+        "db fork @ new --at 1",
+        "changes @",
+    ] {
+        let with = |database: &str| names(&format!("quire {}", form.replace('@', database)));
+        assert_eq!(
+            (with("app").as_deref(), with("--db app").as_deref()),
+            (Some("app"), Some("app")),
+            "{form}"
+        );
+        assert_eq!(with("app --db other"), None, "{form}");
+    }
+    assert_eq!(names("quire db drop"), None);
+}
+
+#[test]
+fn help_lists_each_command_once_by_task() {
+    let listed: Vec<&str> = help::TASKS.iter().flat_map(|(_, paths)| paths.iter().copied()).collect();
+    walk(&Cli::command(), "", &mut |path, _| {
+        let covers = |entry: &&&str| path == **entry || path.starts_with(&format!("{entry} "));
+        assert_eq!(listed.iter().filter(covers).count(), 1, "{path}");
+    });
+    let help = Cli::definition().render_help().to_string();
+    assert!(
+        help.contains("Fix a mistake:\n  history      List commits") && help.contains("Examples:"),
+        "{help}"
+    );
+    assert!(!help.lines().any(|line| line.ends_with("  ")), "a command is missing: {help}");
+}

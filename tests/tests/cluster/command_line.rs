@@ -1,0 +1,354 @@
+//! The command line on a bad day: it works on the right database, keeps its input, asks before it destroys, and finds
+//! and undoes a commit.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use quire_tests::cluster::TestCluster;
+use quire_tests::http::{get, post};
+use quire_tests::programs;
+use quire_tests::terminal::Terminal;
+use serde_json::{Value, json};
+use std::process::{Command, Stdio};
+
+const QUESTION: &str = "Continue? [y/N] ";
+const CTRL_C: &str = "\x03";
+
+/// A node with an archive, and a user in a directory two hours east of UTC.
+struct User {
+    test: TestCluster,
+    archive: tempfile::TempDir,
+}
+
+impl User {
+    fn new() -> User {
+        let archive = tempfile::tempdir().unwrap();
+        User { test: TestCluster::start(1, &[&format!("--archive {}", archive.path().display())]), archive }
+    }
+
+    /// With the database `app`, whose table `t` has 300 rows.
+    fn with_app() -> User {
+        let user = User::new();
+        user.ok("db create app");
+        user.write("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+        user.write("WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 300) INSERT INTO t SELECT n, 'v' FROM c");
+        user
+    }
+
+    fn address(&self) -> &str {
+        &self.test.node(1).http
+    }
+
+    /// Commits a statement to `app`, and returns its index.
+    fn write(&self, sql: &str) -> u64 {
+        let answer = post(self.address(), "/db/execute?db=app&raft_index", &json!([sql]).to_string());
+        assert!(answer.is_done(), "{sql}: {answer:?}");
+        answer.json()["raft_index"].as_u64().unwrap()
+    }
+
+    fn rows(&self) -> String {
+        self.ok("shell --db app 'SELECT count(*) FROM t'").trim().to_owned()
+    }
+
+    fn databases(&self) -> Vec<String> {
+        let list = get(self.address(), "/db/list").json();
+        list["databases"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|db| db["name"].as_str().unwrap().to_owned())
+            .collect()
+    }
+
+    /// `quire` with arguments as they are typed in a shell. `$ARCHIVE` is the archive.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new("bash");
+        command
+            .args(["-c", &format!("exec \"$0\" {line}")])
+            .arg(&programs().quire)
+            .current_dir(self.test.dir.path());
+        command.env("QUIRE_HTTP_ADDR", self.address()).env("ARCHIVE", self.archive.path()).env("TZ", "XYZ-2");
+        command.env("QUIRE_HISTORY", "").env("TERM", "dumb").env_remove("NO_COLOR").stdin(Stdio::null());
+        command
+    }
+
+    fn ok(&self, line: &str) -> String {
+        let (succeeded, text) = run(self.command(line));
+        assert!(succeeded, "{line}: {text}");
+        text
+    }
+
+    fn fails(&self, line: &str) -> String {
+        let (succeeded, text) = run(self.command(line));
+        assert!(!succeeded, "{line}: {text}");
+        text
+    }
+
+    fn commits(&self, flags: &str) -> Vec<u64> {
+        let history: Value = serde_json::from_str(&self.ok(&format!("history --json {flags}"))).unwrap();
+        history["commits"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|commit| commit["index"].as_u64().unwrap())
+            .collect()
+    }
+
+    fn file(&self, name: &str) -> Vec<u8> {
+        std::fs::read(self.test.dir.path().join(name)).unwrap()
+    }
+}
+
+/// Whether a command succeeds, and all that it prints.
+fn run(mut command: Command) -> (bool, String) {
+    let output = command.output().unwrap();
+    (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
+}
+
+/// The arguments of the command that the output suggests after a label.
+fn hint<'a>(text: &'a str, label: &str) -> &'a str {
+    let line =
+        text.lines().find_map(|line| line.strip_prefix(label)).unwrap_or_else(|| panic!("{label}: {text}"));
+    line.trim().strip_prefix("quire ").unwrap()
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in:\n{text}");
+}
+
+#[test]
+fn reads_create_no_database() {
+    let user = User::new();
+    assert_eq!(user.ok("shell 'SELECT 1' .tables"), "1\n");
+    for route in ["/db/query", "/db/request", "/db/query?level=strong", "/db/query?level=none"] {
+        let results = &post(user.address(), route, r#"["SELECT 1", "SELECT * FROM t"]"#).json()["results"];
+        assert_eq!(
+            (&results[0]["values"], &results[1]["error"]),
+            (&json!([[1]]), &json!("no such table: t"))
+        );
+    }
+    let refused = post(user.address(), "/db/query", r#"["CREATE TABLE t(n)"]"#).json();
+    assert!(refused["results"][0]["error"].is_string(), "{refused}");
+    user.fails("backup night.db");
+    assert!(user.databases().is_empty());
+    // Only SQLite can tell that this one writes.
+    user.ok("shell '/* new */ CREATE TABLE t(n)' 'SELECT * FROM t'");
+    assert_eq!(user.databases(), ["main"]);
+}
+
+#[test]
+fn the_only_database_is_the_default() {
+    let user = User::with_app();
+    assert_eq!(user.ok("shell 'SELECT count(*) FROM t' .db"), "300\napp\n");
+    assert_has(&user.ok("backup night.db"), "app: ");
+    assert_has(&user.ok("restore night.db --force"), "app: ");
+    assert_has(&user.ok("restore --archive $ARCHIVE copy.db"), "app: ");
+    assert_has(&user.ok("db import - --table u <<<$'a,b\\n1,2'"), "app: 1 row");
+    assert_has(&user.ok("changes --from 1 --table u"), "INSERT");
+    assert_has(
+        &user.fails("restore --archive $ARCHIVE --db main x.db"),
+        "no database \"main\" in the archive. It has: app.",
+    );
+    assert_has(&user.fails("changes"), "give --from -1h or --follow");
+    // The node takes a fork onto itself for a revert.
+    assert_has(&user.fails("db fork app --at 1"), "needs another name");
+    assert_eq!(user.databases(), ["app"]);
+
+    assert_has(&user.ok("db fork other --at now"), "Created other from app");
+    for line in [
+        "backup b.db",
+        "restore night.db --force",
+        "db import night.db",
+        "shell 'SELECT 1'",
+        "history",
+        "undo 5",
+        "db revert --at 5",
+        "db diff --from 5",
+        "changes --from 5",
+        "restore --archive $ARCHIVE x.db",
+    ] {
+        assert_has(&user.fails(line), "several databases: app, other. Choose one with --db");
+    }
+    assert_has(&user.ok("shell .dbs '.db other' 'SELECT count(*) FROM t'"), "\n300\n");
+    // Too long for a host's name, so no resolver is asked.
+    let name = "a".repeat(64);
+    user.ok(&format!("db create {name}"));
+    assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
+
+    user.ok("db create main");
+    assert_has(&user.ok("backup main.db"), "warning: main is empty");
+    user.ok("db drop other --force");
+    assert_has(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
+}
+
+#[test]
+fn no_command_overwrites_its_input() {
+    let user = User::with_app();
+    user.ok("backup night.db");
+    let backup = user.file("night.db");
+    user.write("DELETE FROM t");
+    let mut restore = user.command("restore night.db --db app --force");
+    restore.env("QUIRE_ARCHIVE", user.archive.path());
+    let (succeeded, text) = run(restore);
+    assert!(!succeeded && text.contains("could be the input or the output"), "{text}");
+
+    std::os::unix::fs::symlink(user.test.node(1).database("app"), user.test.dir.path().join("app.db"))
+        .unwrap();
+    for file in ["night.db", "app.db"] {
+        assert_has(&user.fails(&format!("shell '.output {file}'")), "this is a database");
+    }
+    assert_eq!((user.file("night.db"), user.rows()), (backup, "0".into()));
+    std::fs::write(user.test.dir.path().join("s.sql"), ".output s.sql\n").unwrap();
+    for line in ["shell <s.sql", "shell '.read s.sql'"] {
+        assert_has(&user.fails(line), "s.sql is being read");
+    }
+    assert_eq!(user.file("s.sql"), b".output s.sql\n");
+    assert_has(&user.fails("restore --archive $ARCHIVE $ARCHIVE/quire.json --force"), "is in the archive");
+    assert_has(&user.fails("restore --archive backups --list"), "a directory must begin with / or ./");
+}
+
+#[test]
+fn destructive_commands_ask_at_a_terminal() {
+    let mut user = User::with_app();
+    user.ok("backup night.db");
+    let backup = user.file("night.db");
+    std::fs::write(user.test.dir.path().join("t.csv"), "id,v\n1,x\n").unwrap();
+    let deletion = user.write("DELETE FROM t WHERE id > 100");
+    let revert = format!("db revert --at {}", deletion - 1);
+    for (line, prompt, loss) in [
+        (&*revert, QUESTION, "t: 200 deleted"),
+        (&format!("undo {deletion}"), QUESTION, "t: 200 rows reverted"),
+        ("db drop app --force", "Type app to continue: ", "tables: t"),
+        ("restore night.db --force", QUESTION, "replaces the content of database app"),
+        ("restore --archive $ARCHIVE --into --force", QUESTION, "replaces the content of database app"),
+        ("restore --archive $ARCHIVE night.db --force", QUESTION, "overwrites the file night.db"),
+        ("backup night.db --force", QUESTION, "overwrites the file night.db"),
+        ("db import night.db --force", QUESTION, "replaces the content of database app"),
+        ("db import t.csv --force", QUESTION, "deletes 100 rows of table t"),
+        ("remove 1", "Type 1 to continue: ", "leader, up"),
+        ("config set archive-keep-days 1", QUESTION, "older than 1 days"),
+    ] {
+        for answer in ["\n", CTRL_C] {
+            let mut terminal = Terminal::start(user.command(line));
+            assert_has(&terminal.answer(prompt, answer), loss);
+            let (succeeded, text) = terminal.finish();
+            assert!(!succeeded && text.contains("cancelled; nothing was changed"), "{line}: {text}");
+        }
+    }
+    assert_has(&user.ok(&format!("{revert} --dry-run")), "t: 200 deleted");
+    assert_eq!((user.rows(), user.file("night.db")), ("100".into(), backup));
+
+    let mut terminal = Terminal::start(user.command(&revert));
+    terminal.answer(QUESTION, "y\n");
+    let (succeeded, text) = terminal.finish();
+    assert!(succeeded && text.contains("Reverted app to ") && user.rows() == "300", "{text}");
+    let (succeeded, text) =
+        Terminal::start(user.command(&format!("{} --yes", hint(&text, "To undo:")))).finish();
+    assert!(succeeded && user.rows() == "100", "{text}");
+
+    user.test.stop(1);
+    let recover = format!("recover --data-dir {}", user.test.node(1).dir.display());
+    for (answer, is_done) in [("y\n", false), ("1\n", true)] {
+        let mut terminal = Terminal::start(user.command(&recover));
+        assert_has(&terminal.answer("Type 1 to continue: ", answer), "What may be lost");
+        assert_eq!(terminal.finish().0, is_done);
+    }
+}
+
+#[test]
+fn a_deletion_is_found_and_undone_by_following_the_hints() {
+    let user = User::with_app();
+    let deletion = user.write("DELETE FROM t WHERE id > 100");
+    // More commits than a page of the history has.
+    for id in 1000..2100 {
+        user.write(&format!("INSERT INTO t VALUES ({id}, 'later')"));
+    }
+    user.write("INSERT INTO t VALUES (300, 'reused')");
+    let newest = user.ok("history");
+    assert_eq!(newest.matches("+02:00  t: 1 inserted").count(), 20, "{newest}");
+    let found = user.ok(hint(&newest, "Large deletions:"));
+    assert_has(&found, "t: 200 deleted  <- large deletion");
+    assert_has(&user.ok(hint(&found, "Show its rows:")), "    - 101 | 'v'\n");
+    let undo = hint(&found, "Undo a commit:");
+    assert_has(undo, &format!("undo {deletion} "));
+    assert_has(&user.ok(&format!("{undo} --dry-run")), "skipped key 300: ");
+    assert_eq!(user.rows(), "1201");
+    let done = user.ok(undo);
+    assert_has(&done, "t: 199 rows reverted, 1 row skipped\n    skipped key 300: ");
+    assert_eq!(user.rows(), "1400");
+    user.ok(hint(&done, "To undo this:"));
+    assert_eq!(user.rows(), "1201");
+}
+
+#[test]
+fn history_is_filtered_by_table_row_time_and_kind() {
+    let user = User::with_app();
+    let odd = "\"x'; echo $HOME\x1b[2J\"";
+    let created = user.write(&format!("CREATE TABLE {odd}(k TEXT PRIMARY KEY)"));
+    let inserted = user.write(&format!("INSERT INTO {odd} VALUES ('-a b')"));
+    let updated = user.write("UPDATE t SET v = 'w' WHERE id <= 2");
+    let deleted = user.write("DELETE FROM t WHERE id = 2");
+    assert_eq!(user.commits("--limit 2"), [deleted, updated]);
+    assert_eq!(user.commits(&format!("--from {created} --to {updated}")), [updated, inserted]);
+    assert_eq!(user.commits("--kind update,delete --min-rows 2"), [updated]);
+    assert_eq!(user.commits("--kind schema")[0], created);
+    assert_eq!(user.commits(&format!("--table T --key 1 --from {created}")), [updated]);
+    assert_has(&user.ok(hint(&user.ok("history -n 2"), "Older commits:")), "1 inserted");
+    assert_has(&user.ok("history --table tt"), "Tables with changes: t, x");
+
+    let found = user.ok("history --table $'x\\'; echo $HOME\\e[2J' --key '-a b'");
+    assert!(!found.contains('\x1b'), "{found:?}");
+    assert_has(&user.ok(hint(&found, "Undo a commit:")), "^[[2J: 1 row reverted");
+    assert_has(&user.fails(&format!("undo {updated} --key 77")), "changed no rows that match");
+    user.ok("db create other");
+    let foreign = post(user.address(), "/db/execute?db=other&raft_index", r#"["CREATE TABLE o(n)"]"#).json();
+    assert_has(&user.fails(&format!("undo {} --db app", foreign["raft_index"])), "is not a commit of app");
+    let dropped = user.write("DROP TABLE t");
+    user.write("CREATE TABLE last(n)");
+    assert_eq!(user.commits("--db app --table t --limit 1"), [dropped]);
+}
+
+#[test]
+fn history_without_an_archive_says_how_to_get_one() {
+    let user = User { test: TestCluster::start(1, &[]), archive: tempfile::tempdir().unwrap() };
+    for line in ["history", "undo 5"] {
+        assert_has(&user.fails(line), "quire config set archive URL");
+    }
+}
+
+#[test]
+fn local_times_are_resolved_by_the_client() {
+    let user = User::with_app();
+    let said = |zone: &str, time: &str| {
+        let mut command = user.command(&format!("history --from '{time}'"));
+        command.env("TZ", zone);
+        run(command).1
+    };
+    assert_has(&said("XYZ-2", "11:04"), " 11:04:00 +02:00\n");
+    assert_has(&said("XYZ-2", "11:04 UTC"), " 11:04:00 UTC\n");
+    let yesterday = said("XYZ-2", "yesterday");
+    assert!(yesterday.contains(" 00:00:00 +02:00\n") && yesterday.contains("300 inserted"), "{yesterday}");
+    assert_has(&said("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
+    let chicago = "CST6CDT,M3.2.0,M11.1.0";
+    assert_has(&said("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
+    assert_has(&said(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
+    assert_has(&said(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
+    assert_has(&said(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
+    assert_has(&said(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
+    assert_has(&said("UTC", "soon"), "such as 11:04 or yesterday");
+}
+
+#[test]
+fn completions_and_man_pages_have_the_visible_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    for shell in ["bash", "zsh", "fish"] {
+        let script = String::from_utf8(quire_tests::admin::quire(&["completions", shell]).stdout).unwrap();
+        assert!(
+            script.contains("min-rows") && !script.contains("former spelling of quire backup"),
+            "{shell}: {script}"
+        );
+    }
+    assert!(quire_tests::admin::quire(&["man", dir.path().to_str().unwrap()]).status.success());
+    let page = std::fs::read_to_string(dir.path().join("quire-db-revert.1")).unwrap();
+    assert_has(&page, r"\-\-dry\-run");
+    assert!(dir.path().join("quire.1").exists() && !dir.path().join("quire-host.1").exists());
+}
