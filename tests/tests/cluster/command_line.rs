@@ -216,7 +216,7 @@ fn destructive_commands_ask_at_a_terminal() {
     let revert = format!("db revert --at {}", deletion - 1);
     for (line, prompt, loss) in [
         (&*revert, QUESTION, "t: 200 deleted"),
-        (&format!("undo {deletion}"), QUESTION, "t: 200 rows reverted"),
+        (&*format!("undo {deletion}"), QUESTION, "t: 200 rows reverted"),
         ("db drop app --force", "Type app to continue: ", "tables: t"),
         ("restore night.db --force", QUESTION, "replaces the content of database app"),
         ("restore --archive $ARCHIVE --into --force", QUESTION, "replaces the content of database app"),
