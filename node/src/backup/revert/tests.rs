@@ -3,7 +3,7 @@
 mod model;
 
 use super::*;
-use crate::core::rows::{self, Change, Comparison, Go, Pages, Pair, Parents, Side, Value};
+use crate::core::rows::{Change, Comparison, Go, Pages, Pair, Parents, Side, Value};
 use crate::db::schema;
 use bytes::Bytes;
 use rusqlite::Connection;
@@ -75,7 +75,7 @@ impl History {
             comparison.rows(&pair, &mut Parents::default(), collect).unwrap();
             (pair, changes)
         };
-        rows::pairs(&before, &after).into_iter().map(table).collect()
+        comparison.pairs(&before, &after).unwrap().into_iter().map(table).collect()
     }
 
     /// Does what `RevertJob` does on a node.
