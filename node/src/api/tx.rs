@@ -2,7 +2,7 @@
 //!
 //! | path | method | |
 //! |---|---|---|
-//! | `/tx` | POST | begins one: `{"id":"…"}`; `db`, `timeout=30s` for all of it, `idle=5s` between requests |
+//! | `/tx` | POST | begins one: `{"id":"…"}`; `db`, `timeout=30s` for all of it, `idle=5s` between requests, `foreign_keys` to enforce them |
 //! | `/tx/ID/execute`, `query`, `request` | POST | as `/db/…`, within it |
 //! | `/tx/ID/commit`, `/tx/ID/rollback` | POST | ends it |
 //!

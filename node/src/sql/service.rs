@@ -335,10 +335,14 @@ impl Service {
         query: &str,
         idle: Duration,
     ) -> Result<String, Result<Reply, WriteError>> {
-        let options = Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad(why)))?;
+        let params = Params::parse(query);
+        let options = Options::new(&params).map_err(|why| Ok(Reply::bad(why)))?;
         let until = Instant::now() + options.timeout;
         let database = open(node, &options.database, until).await.map_err(Ok)?;
-        self.transactions.begin(database, self.place.clone(), Timeouts { until, idle }).await.map_err(Err)
+        // SQLite ignores `PRAGMA foreign_keys` once the transaction has begun.
+        let mut settings = self.place.clone();
+        settings.foreign_keys |= params.flag("foreign_keys");
+        self.transactions.begin(database, settings, Timeouts { until, idle }).await.map_err(Err)
     }
 
     /// Runs statements within one; the outer error is for an invalid request.

@@ -18,6 +18,30 @@ fn on_by_flag() {
     foreign_keys_are_set_or_refused(true);
 }
 
+#[test]
+fn enforced_for_one_transaction() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let setup = json!([
+        "CREATE TABLE p(x PRIMARY KEY)",
+        "CREATE TABLE c(x REFERENCES p ON DELETE CASCADE)",
+        "INSERT INTO p VALUES(1), (2)",
+        "INSERT INTO c VALUES(1), (2)",
+    ]);
+    ok(at, "/db/execute", &setup.to_string());
+    let transact = |path: &str, sql: &str| {
+        let id = json_of(&ok(at, path, ""))["id"].as_str().unwrap().to_owned();
+        let response = json_of(&ok(at, &format!("/tx/{id}/execute"), &json!([sql]).to_string()));
+        ok(at, &format!("/tx/{id}/commit"), "");
+        response["results"][0]["error"].clone()
+    };
+    assert_eq!(transact("/tx?foreign_keys", "INSERT INTO c VALUES(9)"), "FOREIGN KEY constraint failed");
+    assert_eq!(transact("/tx?foreign_keys", "DELETE FROM p WHERE x = 1"), Value::Null);
+    assert_eq!(transact("/tx", "DELETE FROM p WHERE x = 2"), Value::Null);
+    let children = json_of(&ok(at, "/db/query", r#"["SELECT x FROM c"]"#));
+    assert_eq!(children["results"][0]["values"], json!([[2]]), "only the first delete cascades");
+}
+
 fn foreign_keys_are_set_or_refused(enforced: bool) {
     let flags: &[&str] = if enforced { &["--foreign-keys"] } else { &[] };
     let server = Server::start(flags);
