@@ -37,10 +37,10 @@ macro_rules! files {
 
 files! {
     "answer.js" "api.js" "apps.js" "browse.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
-    "definition.js" "dialog.js" "differences.js" "dom.js" "editor.js" "edits.js" "failover.js" "feed.js" "filters.js"
-    "grid.js" "history.js" "icon.svg" "main.js" "members.js" "past.js" "plan.js" "query.js" "result.js"
-    "save.js" "schema.js" "split.js" "sql.js" "store.js" "style.css" "table.js" "tree.js" "typing.js"
-    "undo.js" "value.js" "watch.js"
+    "definition.js" "delete.js" "dialog.js" "differences.js" "dom.js" "editor.js" "edits.js" "failover.js" "feed.js"
+    "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "past.js" "plan.js" "query.js"
+    "references.js" "restore.js" "result.js" "save.js" "schema.js" "search.js" "split.js" "spreadsheet.js" "sql.js"
+    "store.js" "style.css" "table.js" "tree.js" "typing.js" "undo.js" "value.js" "watch.js"
 }
 
 /// Whether a request is the console's, and has a name and a password.

@@ -54,6 +54,9 @@ export class Failure extends Error {
     this.status = 0;
     /** The entry after which there are changes, if older ones were asked for. @type {number | null} */
     this.oldest = null;
+    /** Why an undo was refused, and in which table. */
+    this.code = '';
+    this.table = '';
   }
 }
 
@@ -191,36 +194,47 @@ export class Api {
   }
 
   /**
-   * Runs statements that each have to change a row: all, or none of them.
+   * Runs statements in one transaction, with foreign keys enforced. Each must change a row, or none takes effect.
    * @param {string} database
    * @param {import('./browse.js').Statement[]} statements
-   * @returns {Promise<bigint>} the log entry that has them
+   * @param {(query: import('./references.js').Query) => Promise<void>} [verify] runs first, and throws to roll back
+   * @returns {Promise<{ index: bigint, rowid: bigint }>} the log entry, and the rowid of the last insert
    */
-  async transaction(database, statements) {
-    const { id } = await this.json(`/tx?${new URLSearchParams({ db: database, timeout: '5m' })}`, { method: 'POST' });
-    const missed = (/** @type {Summary} */ summary) => {
+  async transaction(database, statements, verify) {
+    const options = new URLSearchParams({ db: database, timeout: '5m', idle: '20s', foreign_keys: '' });
+    const { id } = await this.json(`/tx?${options}`, { method: 'POST' });
+    const send = async (/** @type {import('./browse.js').Statement[]} */ all, /** @type {Taker} */ taker) => {
+      const body = `[${all.map(({ sql, params }) => `[${[JSON.stringify(sql), ...params.map(json)].join(',')}]`).join(',')}]`;
+      const request = { method: 'POST', headers: { 'Content-Type': 'application/json' }, body };
+      check(await read(await this.ask(`/tx/${id}/request?exact&blob_array`, request), taker));
+    };
+    let rowid = 0n;
+    const end = (/** @type {Summary} */ summary) => {
       check(summary);
+      rowid = summary.last_insert_id ?? 0n;
       if (!summary.rows_affected)
         throw new Failure(
-          'Nothing was saved: somebody else has changed one of these values meanwhile. Reload the table, and save again.',
+          'Nothing was saved: another client changed one of these rows, or the table ignored the change. Reload the table and try again.',
           'other',
         );
     };
-    const body = `[${statements.map(({ sql, params }) => `[${[JSON.stringify(sql), ...params.map(json)].join(',')}]`).join(',')}]`;
     try {
-      const response = await this.ask(`/tx/${id}/execute?exact`, {
-        method: 'POST',
-        headers: { 'Content-Type': 'application/json' },
-        body,
+      await verify?.(async (sql, params) => {
+        /** @type {Value[][]} */
+        const rows = [];
+        await send([{ sql, params }], { columns: () => {}, row: (row) => rows.push(row), end: check });
+        return rows;
       });
-      check(await read(response, { columns: () => {}, row: () => {}, end: missed }));
+      await send(statements, { columns: () => {}, row: () => {}, end });
     } catch (why) {
-      // If that fails, the node does it by itself.
+      // If this fails too, the node rolls back after the idle timeout.
       await this.ask(`/tx/${id}/rollback`, { method: 'POST' }).catch(() => {});
-      throw why;
+      throw explainForeignKey(why);
     }
-    const { raft_index: index } = await this.json(`/tx/${id}/commit`, { method: 'POST' });
-    return BigInt(index ?? 0);
+    const { raft_index: index } = await this.json(`/tx/${id}/commit`, { method: 'POST' }).catch((why) => {
+      throw explainForeignKey(why);
+    });
+    return { index: BigInt(index ?? 0), rowid };
   }
 
   /**
@@ -256,6 +270,18 @@ export class Api {
 function exactly(_, value, context) {
   const isRounded = typeof value === 'number' && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source ?? '');
   return isRounded ? BigInt(context?.source ?? 0) : value;
+}
+
+/**
+ * Adds the way out to SQLite's message, which names neither the key nor the row.
+ * @param {unknown} why
+ */
+function explainForeignKey(why) {
+  if (!reason(why).includes('FOREIGN KEY constraint failed')) return why;
+  return new Failure(
+    'Nothing was changed: a foreign key constraint failed. Refer only to rows that exist, and change referencing rows first.',
+    'other',
+  );
 }
 
 /** @param {Summary} summary */
@@ -340,16 +366,18 @@ export async function refusal(path, status, text, retry = null) {
   if (status === 429)
     return new Failure(`Too many wrong passwords. The node answers again in ${retry ?? 1} s.`, 'denied');
   let message = text.trim();
-  let oldest = null;
+  let fields = null;
   try {
     const parsed = JSON.parse(message);
-    oldest = parsed.oldest ?? null;
+    fields = parsed;
     message = parsed.error ?? parsed.results?.find((/** @type {Summary} */ result) => result.error)?.error ?? message;
   } catch {
     /* A text says it as it is. */
   }
   const failure = failed(message || `The node answered ${status} to ${path.replace(/\?.*/, '')}.`);
-  failure.oldest = oldest;
+  failure.oldest = fields?.oldest ?? null;
+  failure.code = fields?.code ?? '';
+  failure.table = fields?.table ?? '';
   failure.status = status;
   return failure;
 }

@@ -2,7 +2,7 @@
 // be changed. Names are quoted, values are parameters.
 
 import { identifier } from './sql.js';
-import { guess } from './value.js';
+import { guess, plain } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
 /** @typedef {import('./schema.js').Relation} Relation */
@@ -14,11 +14,13 @@ import { guess } from './value.js';
 /** @type {Record<string, string>} */
 export const OPERATORS = {
   contains: 'contains',
-  '=': 'is',
-  '<>': 'is not',
+  is: 'is',
+  isnot: 'is not',
+  '=': 'is exactly',
+  '<>': 'is not exactly',
   '<': 'is less than',
   '<=': 'is at most',
-  '>': 'is more than',
+  '>': 'is greater than',
   '>=': 'is at least',
   null: 'is NULL',
   notnull: 'is not NULL',
@@ -80,6 +82,36 @@ export function typed(column, text) {
 }
 
 /**
+ * A warning if SQLite would store a value in a numeric column as another type; otherwise empty.
+ * @param {Column | undefined} column
+ * @param {Value} value
+ */
+export function typeWarning(column, value) {
+  const type = column?.type ?? '';
+  const isInteger = /int/i.test(type);
+  if (!column || value === null || !(isInteger || /real|floa|doub|numeric|decimal/i.test(type))) return '';
+  const stored = typeof value === 'string' ? guess(value.trim()) : value;
+  if (typeof stored === 'bigint' || (typeof stored === 'number' && (!isInteger || Number.isInteger(stored)))) return '';
+  const what = stored instanceof Uint8Array ? 'a BLOB' : `“${plain(stored).slice(0, 40)}”`;
+  return `${column.name} is ${type.toUpperCase()}, but ${what} is not ${isInteger ? 'an integer' : 'a number'}.`;
+}
+
+/**
+ * A GLOB pattern that matches a text in any case. LIKE and NOCASE fold only ASCII letters.
+ * @param {string} text
+ */
+function caseless(text) {
+  const parts = [...text].map((char) => {
+    const upper = char.toUpperCase();
+    // Sigma has two lowercase forms. A form of several characters, such as SS for ß, doesn't fit in a class.
+    const forms = [char, char.toLowerCase(), upper, upper.toLowerCase(), ...(upper === 'Σ' ? ['ς'] : [])];
+    const distinct = [...new Set(forms.filter((form) => [...form].length === 1))];
+    return distinct.length > 1 || '*?['.includes(char) ? `[${distinct.join('')}]` : char;
+  });
+  return parts.join('');
+}
+
+/**
  * The condition of a filter. Its parameters are `?1` and `?2`.
  * @param {Relation} relation
  * @param {Filter} filter
@@ -89,6 +121,10 @@ function condition(relation, { column, operator, value }) {
   const columns = relation.columns.filter(({ name }) => column === '' || name === column);
   // The user is yet to type one.
   if (value === '' && takesValue(operator)) return { sql: '', params: [] };
+  // Numbers, and texts without case, compare exactly and can use an index.
+  const hasCase = value.toLowerCase() !== value.toUpperCase() && typeof guess(value) === 'string';
+  if (!hasCase && (operator === 'is' || operator === 'isnot'))
+    return condition(relation, { column, operator: operator === 'is' ? '=' : '<>', value });
   const one = (/** @type {Column} */ of) => {
     const name = identifier(of.name);
     switch (operator) {
@@ -99,7 +135,10 @@ function condition(relation, { column, operator, value }) {
       case 'empty':
         return `${name} = ''`;
       case 'contains':
-        return `CAST(${name} AS TEXT) LIKE ?1 ESCAPE '\\'`;
+      case 'is':
+        return `CAST(${name} AS TEXT) GLOB ?1`;
+      case 'isnot':
+        return `CAST(${name} AS TEXT) NOT GLOB ?1`;
       // 5 and '5' are two values where a column has no type.
       case '=':
         return keepsText(of) ? `${name} = ?1` : `(${name} = ?1 OR ${name} = ?2)`;
@@ -109,9 +148,10 @@ function condition(relation, { column, operator, value }) {
         return `${name} ${operator} ${keepsText(of) ? '?1' : '?2'}`;
     }
   };
-  const sql = columns.map(one).join(operator === '<>' || operator === 'notnull' ? ' AND ' : ' OR ');
+  const sql = columns.map(one).join(['<>', 'isnot', 'notnull'].includes(operator) ? ' AND ' : ' OR ');
   if (!takesValue(operator)) return { sql, params: [] };
-  if (operator === 'contains') return { sql, params: [`%${value.replace(/[\\%_]/g, '\\$&')}%`] };
+  if (operator === 'contains') return { sql, params: [`*${caseless(value)}*`] };
+  if (operator === 'is' || operator === 'isnot') return { sql, params: [caseless(value)] };
   return { sql, params: sql.includes('?2') ? [value, guess(value)] : [value] };
 }
 
@@ -206,14 +246,25 @@ export function update(relation, edits, keys) {
 }
 
 /**
- * Deletes rows, all or none.
+ * The condition that selects rows. Its parameters are numbered, so a statement can repeat it.
  * @param {Relation} relation
- * @param {Value[][]} rows what identifies each
+ * @param {Value[][]} rows the identity of each
+ * @returns {Statement}
+ */
+export function matchRows(relation, rows) {
+  const tuples = rows.map((row, at) => `(${row.map((_, column) => `?${at * row.length + column + 1}`).join(', ')})`);
+  return { sql: `(${identity(relation).join(', ')}) IN (VALUES ${tuples.join(', ')})`, params: rows.flat() };
+}
+
+/**
+ * Deletes rows.
+ * @param {Relation} relation
+ * @param {Value[][]} rows the identity of each
  * @returns {Statement}
  */
 export function remove(relation, rows) {
-  const which = rows.map(() => `(${only(relation)})`).join(' OR ');
-  return { sql: `DELETE FROM ${identifier(relation.name)} WHERE ${which}`, params: rows.flat() };
+  const { sql, params } = matchRows(relation, rows);
+  return { sql: `DELETE FROM ${identifier(relation.name)} WHERE ${sql}`, params };
 }
 
 /**

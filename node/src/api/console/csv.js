@@ -3,15 +3,18 @@
 import { reason } from './api.js';
 import { page } from './browse.js';
 import { fill, h } from './dom.js';
-import { notify, openDialog } from './dialog.js';
-import { saveRows } from './save.js';
+import { nameField, notify, openDialog } from './dialog.js';
+import { exportRows } from './save.js';
 import { canUndo, commitOf, undo } from './undo.js';
 import { count } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./schema.js').Relation} Relation */
 /** @typedef {import('./value.js').Value} Value */
-/** What a node says of a file. @typedef {{ rows: number, index: number, columns: { name: string, commas: string | null }[], doubts: string[] }} Found */
+/**
+ * What the node detects in a file.
+ * @typedef {{ rows: number, index: number, new: boolean, columns: { name: string, type: string, commas: string | null }[], doubts: string[] }} Found
+ */
 
 /** More rows don't go through the page. */
 const MOST = 1_000_000;
@@ -85,14 +88,14 @@ const FLAGS = {
  * @param {import('./browse.js').Filter[]} filters
  * @param {{ column: number, isDown: boolean } | null} order
  */
-export async function exportTable(app, relation, filters, order) {
+export function exportTable(app, relation, filters, order) {
   const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MOST);
-  notify(`Reading ${relation.name}…`);
-  try {
+  const names = relation.columns.map(({ name }) => name);
+  exportRows(relation.name, names, async (signal) => {
     /** @type {Value[][]} */
     const rows = [];
     let error = '';
-    const work = { database: app.database, sql, params, timeout: PATIENCE };
+    const work = { database: app.database, sql, params, timeout: PATIENCE, signal };
     const summary = await app.api.run(work, {
       columns: () => {},
       row: (row) => rows.push(row),
@@ -101,16 +104,31 @@ export async function exportTable(app, relation, filters, order) {
       },
     });
     if (error || summary.error) throw new Error(error || summary.error);
-    if (rows.length === MOST) notify('The file has the first million rows; quire shell --csv writes all.', 'error');
-    await saveRows(
-      'csv',
-      relation.columns.map(({ name }) => name),
-      rows,
-      relation.name,
-    );
-  } catch (why) {
-    notify(why instanceof Error ? why.message : String(why), 'error');
-  }
+    if (rows.length === MOST) notify('Exported only the first million rows. Use quire shell --csv to export all.', 'error');
+    return rows;
+  });
+}
+
+/** How an SQL script begins. A heading such as `update` is followed by a separator instead. */
+const SCRIPT =
+  /^(\.[a-z]|(begin|commit|vacuum|analyze)\s*(;\s*($|\n|\w+\s+\w)|\s\w)|(alter|create|delete|drop|insert|pragma|replace|savepoint|select|update|with) *[ \r\n]\s*[^\s,;|])/i;
+
+/**
+ * Whether a file holds rows, as opposed to a SQLite database or an SQL script.
+ * @param {File} file
+ */
+export async function hasRows(file) {
+  const name = file.name.replace(/\.gz$/i, '');
+  if (/\.(csv|tsv|tab|psv)$/i.test(name)) return true;
+  const [first, second] = new Uint8Array(await file.slice(0, 2).arrayBuffer());
+  const stream = first === 0x1f && second === 0x8b ? file.stream().pipeThrough(new DecompressionStream('gzip')) : file.stream();
+  const reader = stream.pipeThrough(new TextDecoderStream()).getReader();
+  const { value: head = '' } = await reader.read().catch(() => ({ value: '' }));
+  reader.cancel().catch(() => {});
+  const text = head.replace(/^(\s|--.*|\/\*[^]*?(\*\/|$))*/, '');
+  if (text === '' || text.startsWith('SQLite format 3') || SCRIPT.test(text)) return false;
+  // The node explains what is wrong with a corrupt database or a misspelled script.
+  return !/\.(sql|dump|db3?|sqlite3?)$/i.test(name) || /^[^\n(]*([,\t]|;\w)/.test(text);
 }
 
 /** The node's words for these are flags of `quire db import`. @param {string} text */
@@ -122,21 +140,23 @@ function labelled(text) {
 }
 
 /**
- * Adds the rows of a file, all or none. The node reads it, and finds out how it is written.
+ * Imports a text file in one transaction, into an existing table or a new one. The node detects the format.
  * @param {App} app
- * @param {Relation} relation
+ * @param {{ table?: string, files?: FileList }} [preset] an existing table, or a file that was already chosen
  */
-export function importRows(app, relation) {
-  const { database } = app;
+export function importRows(app, preset = {}) {
   let reading = new AbortController();
   const said = h('div', { class: 'differences', role: 'status' });
   const file = h('input', { type: 'file', accept: '.csv,.tsv,.txt,.gz', 'aria-label': 'File', required: true });
+  const database = nameField(app.database);
+  const table = h('input', { value: preset.table ?? '', required: true, autocomplete: 'off', spellcheck: 'false' });
+  const exists = () => app.databases.some(({ name }) => name === database.value);
   const ways = WAYS.map(({ name, label, choices }) => {
     const options = choices.map(([value, text]) => h('option', { value }, text));
     return { name, label, select: h('select', {}, ...options) };
   });
   const send = async (/** @type {string} */ flag, /** @type {AbortSignal} */ signal) => {
-    const query = new URLSearchParams({ db: database, table: relation.name });
+    const query = new URLSearchParams({ db: database.value, table: table.value });
     for (const { name, select } of ways) if (select.value !== '') query.set(name, select.value);
     const request = { method: 'POST', body: file.files?.[0] ?? null, signal };
     try {
@@ -155,15 +175,24 @@ export function importRows(app, relation) {
     reading.abort();
     reading = new AbortController();
     const { signal } = reading;
-    if (!file.files?.[0]) return;
+    if (!file.files?.[0] || table.value === '') return;
+    if (!exists()) {
+      fill(said, h('p', {}, `Database ${database.value} and table ${table.value} will be created.`));
+      return;
+    }
     fill(said, h('p', { class: 'faint' }, 'Reading the file…'));
     try {
       /** @type {Found} */
       const found = await send('&preview', signal);
-      const columns = found.columns.map(({ name, commas }) => (commas ? `${name} (${commas} commas)` : name));
+      const columns = found.columns.map(
+        ({ name, type, commas }) => `${name}${found.new ? ` ${type}` : ''}${commas ? ` (${commas} commas)` : ''}`,
+      );
+      const outcome = found.new
+        ? `Table ${table.value} will be created with ${count(found.rows, 'row')}`
+        : `${count(found.rows, 'row')} will be added to ${table.value}`;
       fill(
         said,
-        h('p', {}, `${count(found.rows, 'row')} will be added to ${relation.name}: ${columns.join(', ')}.`),
+        h('p', {}, `${outcome}: ${columns.join(', ')}.`),
         ...found.doubts.map((doubt) => h('p', { class: 'busy' }, labelled(doubt))),
       );
       more.open ||= found.doubts.length > 0;
@@ -173,13 +202,24 @@ export function importRows(app, relation) {
       more.open = true;
     }
   };
-  file.addEventListener('change', look);
-  more.addEventListener('change', look);
+  let suggested = '';
+  const chosen = () => {
+    if (preset.table === undefined && table.value === suggested) {
+      suggested = (file.files?.[0]?.name ?? '').replace(/(\.\w{1,4})?(\.gz)?$/i, '');
+      table.value = suggested;
+    }
+    look();
+  };
+  file.addEventListener('change', chosen);
+  for (const control of [more, database, table]) control.addEventListener('change', look);
+  const field = (/** @type {string} */ label, /** @type {HTMLElement} */ input) =>
+    h('label', { class: 'field' }, h('span', {}, label), input);
   const dialog = openDialog(
-    `Import into ${relation.name}`,
+    preset.table === undefined ? 'Import CSV as a table' : `Import into ${preset.table}`,
     [
-      h('p', {}, 'A text file with rows, such as CSV. Its first line may name the columns.'),
-      h('label', { class: 'field' }, h('span', {}, 'File'), file),
+      h('p', {}, 'Choose a CSV or other delimited text file. Its first line may hold the column names.'),
+      field('File', file),
+      ...(preset.table === undefined ? [field('Database', database), field('Table', table)] : []),
       said,
       more,
     ],
@@ -187,15 +227,25 @@ export function importRows(app, relation) {
       text: 'Import',
       run: async (say, signal) => {
         reading.abort();
-        say('Adding the rows…');
+        say('Importing…');
+        if (!exists()) {
+          await app.api.ask(`/db/create?${new URLSearchParams({ db: database.value })}`, { method: 'POST' });
+          await app.readDatabases();
+        }
         /** @type {Found} */
         const { rows, index } = await send('', signal);
-        const commit = commitOf(database, BigInt(index));
+        const commit = commitOf(database.value, BigInt(index));
         const undoing = commit && canUndo(app) ? { text: 'Undo…', run: () => undo(app, commit) } : undefined;
-        notify(`${count(rows, 'row is', 'rows are')} in ${relation.name}.`, 'info', undoing);
-        await app.reload();
+        notify(`Imported ${count(rows, 'row')} into ${table.value}.`, 'info', undoing);
+        await app.setDatabase(database.value);
+        const imported = app.schema?.relations.find(({ name }) => name.toLowerCase() === table.value.toLowerCase());
+        if (preset.table === undefined && imported) app.openTable(imported.name);
       },
     },
   );
   dialog.addEventListener('close', () => reading.abort());
+  if (preset.files) {
+    file.files = preset.files;
+    chosen();
+  }
 }

@@ -1,6 +1,7 @@
 // The view of all databases: create, import, back up, restore, drop.
 
 import { Failure, MARK, reason, refusal } from './api.js';
+import { hasRows, importRows } from './csv.js';
 import { button, fill, h, icon } from './dom.js';
 import { nameField, notify, openDialog } from './dialog.js';
 import { save } from './save.js';
@@ -151,7 +152,7 @@ export class DatabasesView {
       type: 'file',
       required: true,
       'aria-label': 'File',
-      onchange: () => {
+      onchange: async () => {
         const chosen = file.files?.[0];
         // The file's name, as far as it can be a database's.
         if (chosen && !into)
@@ -160,6 +161,10 @@ export class DatabasesView {
             .replace(/[^\w.-]+/g, '_')
             .replace(/^[.-]+|\.(?=\.)/g, '')
             .slice(0, 64);
+        if (!into && chosen && file.files && (await hasRows(chosen))) {
+          importRows(this.app, { files: file.files });
+          dialog.close();
+        }
       },
     });
     const name = nameField(into?.name ?? '');
@@ -171,10 +176,15 @@ export class DatabasesView {
       h('option', { value: 'replace' }, 'replace all that is in it'),
       h('option', { value: '' }, 'run the script on what is in it'),
     );
-    openDialog(
+    const dialog = openDialog(
       into ? `Restore ${into.name}` : 'Import a database',
       [
-        h('p', {}, 'A SQLite file or an SQL script, also with gzip. It is loaded as a whole, or not at all.'),
+        h(
+          'p',
+          {},
+          'Choose a SQLite file or an SQL script, optionally gzipped. It is loaded in one transaction.',
+          !into && ' A CSV file becomes a table.',
+        ),
         h('label', { class: 'field' }, h('span', {}, 'File'), file),
         h('label', { class: 'field' }, h('span', {}, 'Database'), name),
         h('label', { class: 'field' }, h('span', {}, 'What to do'), mode),
@@ -186,6 +196,8 @@ export class DatabasesView {
         run: async (say, signal) => {
           const chosen = file.files?.[0];
           if (!chosen) throw new Error('Choose a file first.');
+          if (await hasRows(chosen))
+            throw new Error(`${chosen.name} is not a SQLite file or an SQL script. To load CSV, use “New table from a CSV file”.`);
           if (mode.value === '' && (await isSqlite(chosen)))
             throw new Error('This is a SQLite file, which can only replace a database. Choose so, or another file.');
           const query = new URLSearchParams({ db: name.value });

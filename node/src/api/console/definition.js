@@ -4,6 +4,7 @@ import { Failure } from './api.js';
 import { button, fill, h } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { coloured } from './editor.js';
+import { referencesTo } from './references.js';
 import { identifier } from './sql.js';
 import { canUndo, commitOf, undo } from './undo.js';
 
@@ -165,8 +166,14 @@ function renameTable(app, { name }) {
  * @param {App} app
  * @param {Relation} relation
  */
-function dropTable(app, { name }) {
-  const content = [h('p', {}, 'The table and all of its rows, indexes and triggers will be deleted.')];
+function dropTable(app, relation) {
+  const { name } = relation;
+  const children = new Set(referencesTo(app.schema, relation).map(({ child }) => child.name));
+  children.delete(name);
+  const content = [
+    h('p', {}, 'The table and all of its rows, indexes and triggers will be deleted.'),
+    children.size > 0 && h('p', { class: 'busy' }, `These tables have foreign keys to it: ${[...children].join(', ')}.`),
+  ];
   const sql = () => `DROP TABLE ${identifier(name)}`;
   ask(app, { title: `Drop ${name}?`, content, action: 'Drop', isDangerous: true, sql }, () => {
     location.hash = '#query';

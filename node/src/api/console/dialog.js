@@ -14,6 +14,8 @@ import { button, fill, h } from './dom.js';
  * @property {string} [confirm] what has to be typed first
  */
 
+let dialogs = 0;
+
 /**
  * Opens a dialog. Escape closes it, and cancels what it does.
  * @param {string} title
@@ -24,12 +26,13 @@ import { button, fill, h } from './dom.js';
 export function openDialog(title, content, action) {
   const message = h('p', { class: 'message', role: 'status' });
   const cancelled = new AbortController();
-  const id = `dialog-${Date.now()}`;
+  dialogs += 1;
+  const id = `dialog-${dialogs}`;
   const close = button(null, action ? 'Cancel' : 'Close', () => dialog.close());
   const typed = h('input', { autocomplete: 'off', spellcheck: 'false', oninput: () => allow() });
   const submit = h('button', { type: 'submit', class: action?.isDangerous ? 'danger' : 'primary' }, action?.text ?? '');
   const allow = () => {
-    submit.disabled = !!action?.confirm && typed.value !== action.confirm;
+    submit.disabled = 'blocked' in dialog.dataset || (!!action?.confirm && typed.value !== action.confirm);
   };
   const run = async (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();
@@ -70,6 +73,16 @@ export function openDialog(title, content, action) {
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
+}
+
+/**
+ * Enables or disables the main button of a dialog whose action depends on a preview.
+ * @param {HTMLDialogElement} dialog
+ * @param {boolean} isReady
+ */
+export function setReady(dialog, isReady) {
+  dialog.toggleAttribute('data-blocked', !isReady);
+  dialog.querySelector('[type=submit]')?.toggleAttribute('disabled', !isReady);
 }
 
 /**

@@ -25,9 +25,9 @@ import { count, kindOf, literal } from './value.js';
 /** How what happened to rows is called. @typedef {{ deleted: string, changed: string, added: string }} Words */
 
 /** @type {Words} */
-const DONE = { deleted: 'deleted', changed: 'changed', added: 'added' };
+const DONE = { deleted: 'deleted', changed: 'updated', added: 'inserted' };
 /** Of what undoing does. @type {Words} */
-export const UNDONE = { deleted: 'removed', changed: 'changed', added: 'back' };
+export const UNDONE = { deleted: 'removed', changed: 'reverted', added: 'restored' };
 
 /** @param {{ was?: string | null, is?: string | null }} sql */
 function became({ was, is }) {
@@ -36,7 +36,7 @@ function became({ was, is }) {
 }
 
 /**
- * `12 deleted, 1 changed`
+ * `12 deleted, 1 updated`
  * @param {{ inserted: number, updated: number, deleted: number, schema?: string, sql?: { was: string | null, is: string | null } }} counts
  * @param {Words} [words]
  */
@@ -58,8 +58,9 @@ export function inWords({ inserted, updated, deleted, schema, sql }, words = DON
  */
 export function turned(difference, without) {
   const { inserted, updated, deleted, rows, sql } = difference;
+  if (difference.table === undefined) return { ...difference, was: difference.is, is: difference.was };
   const isLeft = (/** @type {ChangedRow} */ { key }) => !without.some((one) => one.join('\n') === key?.join('\n'));
-  const left = (rows ?? []).filter(isLeft).map(({ key, was, is }) => ({ key, was: is, is: was }));
+  const left = rows.filter(isLeft).map(({ key, was, is }) => ({ key, was: is, is: was }));
   const found = { ...difference, inserted: deleted, deleted: inserted, rows: left };
   if (sql) found.sql = { was: sql.is, is: sql.was };
   // Otherwise there are more rows than these, and only all together are counted.
@@ -142,7 +143,7 @@ function changedRow({ key, was, is }, onundo, words) {
     return h('td', {}, value('span', is ? after : before));
   });
   const undo =
-    onundo && key ? button('undo', `Undo ${kind} row ${key.join(', ')}`, () => onundo(key), { bare: true }) : null;
+    onundo && key ? button('undo', `Undo ${words[kind]} row ${key.join(', ')}`, () => onundo(key), { bare: true }) : null;
   return h('tr', { class: `was-${kind}` }, h('th', { scope: 'row' }, undo, h('span', {}, words[kind])), ...cells);
 }
 

@@ -1,14 +1,18 @@
 // Changes of a table's cells that are yet to be saved. They go all in one transaction, or none of them does.
 
-import { update } from './browse.js';
-import { h } from './dom.js';
-import { openDialog } from './dialog.js';
+import { reason } from './api.js';
+import { typeWarning, update } from './browse.js';
+import { fill, h } from './dom.js';
+import { openDialog, setReady } from './dialog.js';
 import { shown } from './grid.js';
+import { effectList, requireSameEffects, updateEffects } from './references.js';
 import { compare, count, json, kindOf } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
 /** @typedef {import('./schema.js').Relation} Relation */
-/** A cell: what identifies its row, its column, its value as it was read and as it is to be. @typedef {{ keys: Value[], column: string, before: Value, after: Value }} Edit */
+/** An edited cell. `keys` identify its row, and `label` names it for the user. @typedef {{ keys: Value[], label: string, column: string, before: Value, after: Value }} Edit */
+
+const MAX_WARNINGS = 5;
 
 export class Edits {
   /** @param {Relation} relation */
@@ -86,21 +90,43 @@ export class Edits {
     return this.rows.map((edits) => update(this.relation, edits, /** @type {Edit} */ (edits[0]).keys));
   }
 
+  /** Warnings for values that don't have their column's type. */
+  get warnings() {
+    const all = [...this.all.values()].map(({ column, after }) =>
+      typeWarning(
+        this.relation.columns.find((one) => one.name === column),
+        after,
+      ),
+    );
+    return [...new Set(all)].filter(Boolean);
+  }
+
   /**
-   * Shows all changes, and saves them if the user says so.
-   * @param {(statements: import('./browse.js').Statement[]) => Promise<unknown>} store
+   * Shows all changes and the rows that refer to them, and saves on confirmation.
+   * @param {import('./main.js').App} app
+   * @param {(index: bigint) => Promise<unknown>} onsaved
    */
-  review(store) {
-    const keys = (/** @type {Value[]} */ of) => of.map((key) => shown(key)).join(', ');
+  async review(app, onsaved) {
+    const { api, database } = app;
+    const related = h('div', { class: 'differences', role: 'status' });
+    /** @type {import('./references.js').Effect[]} */
+    let effects = [];
+    const find = (/** @type {import('./references.js').Query} */ query) =>
+      updateEffects(query, app.schema, this.relation, [...this.all.values()]);
+    const save = async () => {
+      const verify = async (/** @type {import('./references.js').Query} */ query) =>
+        requireSameEffects(effects, await find(query));
+      await onsaved((await api.transaction(database, this.statements, verify)).index);
+    };
     const value = (/** @type {'del' | 'ins'} */ tag, /** @type {Value} */ of) =>
       h('td', {}, h(tag, { class: `is-${kindOf(of)}` }, shown(of)));
     const rows = this.rows
       .flat()
-      .map(({ keys: row, column, before, after }) =>
+      .map(({ label, column, before, after }) =>
         h(
           'tr',
           {},
-          h('th', { scope: 'row' }, keys(row)),
+          h('th', { scope: 'row' }, label),
           h('td', {}, column),
           value('del', before),
           value('ins', after),
@@ -116,10 +142,22 @@ export class Edits {
           { class: 'wide limited', tabindex: 0, role: 'region', 'aria-label': 'Changes' },
           h('table', { class: 'changed' }, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...rows)),
         ),
+        ...this.warnings.slice(0, MAX_WARNINGS).map((text) => h('p', { class: 'busy' }, text)),
+        related,
       ],
-      { text: 'Save', run: () => store(this.statements) },
+      { text: 'Save', run: save },
     );
     dialog.classList.add('broad');
+    setReady(dialog, false);
+    try {
+      effects = await find((sql, params) => api.rows(database, sql, params));
+    } catch (why) {
+      fill(related, h('p', { class: 'error' }, reason(why)));
+      return;
+    }
+    fill(related, effectList(effects));
+    // Other edits or a trigger may resolve a blocking reference, so SQLite decides.
+    setReady(dialog, true);
     /** @type {HTMLElement | null} */ (dialog.querySelector('[type=submit]'))?.focus();
   }
 }

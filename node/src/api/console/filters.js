@@ -31,7 +31,7 @@ export class Filters {
   }
 
   add() {
-    this.set([...this.all, { column: this.columns[0] ?? '', operator: '=', value: '' }]);
+    this.set([...this.all, { column: this.columns[0] ?? '', operator: 'is', value: '' }]);
     /** @type {HTMLElement | null} */ (this.element.querySelector('.filter:last-child select'))?.focus();
   }
 

@@ -3,6 +3,7 @@
 // which a cell is changed.
 
 import { fill, h, icon } from './dom.js';
+import { clipboardText, tabSeparated } from './spreadsheet.js';
 import { Typing } from './typing.js';
 import { hex, kindOf, plain, size } from './value.js';
 
@@ -51,6 +52,8 @@ const CHARACTER = 7.7;
 const LONGEST = 300;
 /** More cells are not copied at once. */
 const MOST_COPIED = 2_000_000;
+/** The clipboard type for cells without the apostrophes that spreadsheets need. */
+const EXACT_CELLS = 'application/x-quire-cells';
 
 let grids = 0;
 
@@ -416,7 +419,7 @@ export class Grid {
    */
   paste(event) {
     const { changing } = this.source;
-    const text = event.clipboardData?.getData('text/plain');
+    const text = event.clipboardData?.getData(EXACT_CELLS) || event.clipboardData?.getData('text/plain');
     if (!changing || !text || this.length === 0) return;
     event.preventDefault();
     const lines = cellsOf(text);
@@ -454,33 +457,15 @@ export class Grid {
 
   /** @param {ClipboardEvent} event */
   copy(event) {
-    const text = this.selectedText();
-    if (text === null) return;
-    event.clipboardData?.setData('text/plain', text);
-    event.preventDefault();
-  }
-
-  /** What is selected, with tabs between columns; `null` if there is nothing. */
-  selectedText() {
+    if (this.length === 0) return;
     const [from, to] = this.selected;
-    if (this.length === 0) return null;
-    const most = Math.floor(MOST_COPIED / (to.column - from.column + 1));
-    const isOne = from.row === to.row && from.column === to.column;
-    const cell = (/** @type {Value} */ value) => {
-      const text = plain(value);
-      return !isOne && /[\t\n\r"]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
-    };
-    /** @type {string[]} */
-    const lines = [];
-    for (let row = from.row; row <= Math.min(to.row, from.row + most); row += 1) {
-      lines.push(
-        (this.source.row(row) ?? [])
-          .slice(from.column, to.column + 1)
-          .map(cell)
-          .join('\t'),
-      );
-    }
-    return lines.join('\n');
+    const last = Math.min(to.row, from.row + Math.floor(MOST_COPIED / (to.column - from.column + 1)));
+    const rows = Array.from({ length: last - from.row + 1 }, (_, at) =>
+      (this.source.row(from.row + at) ?? []).slice(from.column, to.column + 1),
+    );
+    event.clipboardData?.setData('text/plain', clipboardText(rows));
+    event.clipboardData?.setData(EXACT_CELLS, tabSeparated(rows, plain));
+    event.preventDefault();
   }
 }
 
@@ -497,7 +482,7 @@ function follow(table) {
 }
 
 /**
- * The cells of a text from a spreadsheet, or from `selectedText`.
+ * The cells of a text from a spreadsheet, or from `tabSeparated`.
  * @param {string} text
  */
 export function cellsOf(text) {

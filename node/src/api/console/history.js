@@ -1,50 +1,59 @@
 // The view of a database's past: its commits, what each has changed, and the ways back.
 
-import { Failure, isCancelled, reason } from './api.js';
+import { Failure, reason } from './api.js';
 import { differenceList, inWords } from './differences.js';
 import { button, fill, h, icon } from './dom.js';
 import { recentCommits } from './feed.js';
-import { atTime, copyState, putBack } from './past.js';
+import { atTime, copyState } from './past.js';
+import { restore } from './restore.js';
+import { formatSearch, isLargeDeletion, matches, parseSearch, searchForm } from './search.js';
 import { canUndo, rangeOf, undo } from './undo.js';
+import { count } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./differences.js').Counts} Counts */
 /** @typedef {import('./differences.js').Difference} Difference */
 /** `differences`: from the change feed. @typedef {{ index: number, commit_timestamp: number, tables: Counts[], dropped?: boolean, differences?: Difference[] }} Commit */
 
-/** Commits that are read at once. */
+/** Commits that are listed at a time. */
 const PAGE = 50;
+/** Commits that a search reads in one request: the node's maximum. */
+const SEARCH_PAGE = 1000;
 /** Tables that are named beside a commit. */
 const NAMED = 3;
 /** Rows of a table that are shown. */
 const ROWS = 100;
 
 export class HistoryView {
-  /** @param {App} app */
-  constructor(app) {
+  /**
+   * @param {App} app
+   * @param {string} query the filters, from the URL
+   */
+  constructor(app, query) {
     this.app = app;
     this.database = app.database;
-    /** The newest first. @type {Commit[]} */
+    this.search = parseSearch(query);
+    /** Those that match, the newest first. @type {Commit[]} */
     this.commits = [];
-    /** The log entry after which they begin; 0 if there is nothing before. */
-    this.begins = 0;
+    /** The `to` of the next page; empty at the start of the history or of the time range. */
+    this.cursor = '';
+    this.scanned = 0;
     /** @type {Commit | null} */
     this.chosen = null;
     /** Up to where changes are shown: the entry of a later commit, or `now`. */
     this.until = '';
-    /** @type {AbortController | null} */
-    this.running = null;
-    this.time = h('input', {
-      type: 'datetime-local',
-      step: 1,
-      onchange: () => this.load(),
-    });
+    /** With a row key filter: whether the details and their undo cover only that row. */
+    this.isRowOnly = true;
+    this.running = new AbortController();
     this.list = h('ol', { class: 'commits', onkeydown: (/** @type {KeyboardEvent} */ event) => this.key(event) });
-    this.status = h('p', { class: 'faint', role: 'status' });
-    this.earlier = button('chevron', 'Earlier', () => this.more(), { hidden: true });
-    this.detail = h('section', { class: 'detail', 'aria-label': 'What was changed' });
+    this.status = h('span', { class: 'faint', role: 'status' });
+    this.stop = button('stop', 'Stop', () => this.running.abort(), { hidden: true });
+    this.earlier = button('chevron', 'Load older', () => this.readOlder(), { hidden: true });
+    this.detail = h('section', { class: 'detail', 'aria-label': 'Commit details' });
     this.hasArchive = app.api.session.has_archive;
     this.note = h('div', { class: 'note', hidden: true });
+    const tables = (app.schema?.relations ?? []).filter(({ type, isShadow }) => type === 'table' && !isShadow);
+    const names = tables.map(({ name }) => name);
     this.element = h(
       'div',
       { class: 'view history-view' },
@@ -53,89 +62,161 @@ export class HistoryView {
         { class: 'bar title' },
         icon('history'),
         h('h1', {}, `History of ${app.database}`),
-        this.hasArchive && h('label', {}, 'Up to', this.time),
         button('refresh', 'Reload', () => this.load(), { bare: true }),
       ),
+      searchForm(this.search, names, this.hasArchive, (search) => {
+        this.search = search;
+        const params = formatSearch(search);
+        history.replaceState(null, '', `#history/${encodeURIComponent(this.database)}${params && `?${params}`}`);
+        this.load();
+      }),
       this.note,
-      h(
-        'div',
-        { class: 'columns' },
-        h('div', { class: 'timeline' }, this.list, this.status, this.earlier),
-        this.detail,
-      ),
+      h('div', { class: 'bar progress' }, this.status, this.stop),
+      h('div', { class: 'columns' }, h('div', { class: 'timeline' }, this.list, this.earlier), this.detail),
     );
     this.load();
   }
 
-  /** Shows the newest commits, or those up to the time that was given. */
+  close() {
+    this.running.abort();
+  }
+
+  /** Cancels the running request, and returns the signal for the next one. */
+  restart() {
+    this.running.abort();
+    this.running = new AbortController();
+    return this.running.signal;
+  }
+
+  /** Lists the newest commits that match the filters. */
   async load() {
     this.commits = [];
-    if (!this.hasArchive) {
-      await this.readFeed();
-      return;
-    }
-    const time = this.time.value === '' ? NaN : new Date(this.time.value).getTime();
-    // The whole second counts.
-    await this.read(Number.isNaN(time) ? 'now' : `@${(time + 999) / 1000}`);
-    const [newest] = this.commits;
-    if (newest) this.choose(newest);
-    else fill(this.detail);
+    this.chosen = null;
+    this.scanned = 0;
+    this.draw();
+    fill(this.detail);
+    // The last second counts in full.
+    const end = Date.parse(this.search.to) + 999;
+    this.cursor = end < Date.now() ? `@${end / 1000}` : 'now';
+    await (this.hasArchive ? this.readOlder() : this.readFeed());
   }
 
-  /** Shows what there is without an archive. */
+  /** Without an archive, lists what the change feed has. */
   async readFeed() {
-    this.running?.abort();
-    const running = new AbortController();
-    this.running = running;
+    const signal = this.restart();
     const database = this.app.databases.find(({ name }) => name === this.database);
-    fill(this.status, 'Reading the history…');
+    fill(this.status, 'Loading…');
     try {
-      const found = database && (await recentCommits(this.app.api, database, running.signal));
+      const found = database && (await recentCommits(this.app.api, database, signal));
+      if (signal.aborted) return;
       fill(this.note, ...withoutArchive(!!found));
       this.note.hidden = false;
-      this.commits = found ?? [];
-      fill(this.status, found?.length === 0 ? 'The feed has no commits yet.' : '');
-      this.draw();
-      const [newest] = this.commits;
-      if (newest) this.choose(newest);
+      this.append(found ?? []);
+      fill(this.status, !!found && `${count(this.commits.length, 'commit')}.`);
     } catch (why) {
-      if (!running.signal.aborted) fill(this.status, h('span', { class: 'error' }, reason(why)));
+      if (!signal.aborted) fill(this.status, h('span', { class: 'error' }, reason(why)));
     }
   }
 
-  /** Adds those before. */
-  more() {
-    return this.read(String(this.begins));
+  /** Reads backwards, page by page, until it has a page of matches, reaches the start or is stopped. */
+  async readOlder() {
+    const signal = this.restart();
+    const isFiltered = formatSearch(this.search) !== '';
+    const goal = this.commits.length + PAGE;
+    const found = () =>
+      isFiltered
+        ? `${count(this.commits.length, 'match', 'matches')} in ${count(this.scanned, 'commit')}`
+        : count(this.commits.length, 'commit');
+    this.earlier.hidden = true;
+    this.stop.hidden = !isFiltered;
+    let error = '';
+    try {
+      fill(this.status, isFiltered ? 'Searching…' : 'Loading…');
+      const first = await this.entryBefore(this.search.from, signal);
+      while (this.cursor !== '' && this.commits.length < goal) {
+        await this.readPage(isFiltered ? SEARCH_PAGE : PAGE, first, signal);
+        if (isFiltered) fill(this.status, `Searching… ${found()} so far.`);
+      }
+    } catch (why) {
+      if (!signal.aborted) error = reason(why);
+    }
+    if (signal !== this.running.signal) return;
+    this.stop.hidden = true;
+    this.earlier.hidden = this.cursor === '';
+    fill(this.earlier, icon('chevron'), error ? 'Retry' : isFiltered ? 'Search older' : 'Load older');
+    const rest = this.cursor === '' ? (isFiltered ? 'Search complete.' : '') : 'Older commits were not searched.';
+    fill(
+      this.status,
+      signal.aborted && 'Stopped. ',
+      `${found()}. `,
+      error ? h('span', { class: 'error' }, error) : isFiltered && rest,
+    );
   }
 
   /**
-   * Adds the commits up to a moment.
-   * @param {string} to
+   * The last log entry before a time; 0 if the history starts later.
+   * @param {string} time
+   * @param {AbortSignal} signal
    */
-  async read(to) {
-    this.running?.abort();
-    const running = new AbortController();
-    this.running = running;
-    this.earlier.hidden = true;
-    fill(this.status, 'Reading the history…');
-    const query = new URLSearchParams({ db: this.database, last: String(PAGE), to });
-    /** @type {Commit[]} */
-    const found = [];
+  async entryBefore(time, signal) {
+    if (time === '') return 0;
+    const to = Date.parse(time) < Date.now() ? `@${Math.max(0, Date.parse(time) - 1) / 1000}` : 'now';
+    let index = 0;
     try {
-      for await (const line of this.app.api.lines(`/db/changes?${query}&counts`, running.signal)) {
-        if (line.error) throw new Error(line.error);
-        if (line.tables)
-          found.unshift({ ...line, tables: line.tables.filter((/** @type {Counts} */ one) => this.app.isOwn(one)) });
-        else this.begins = String(line.from) === to ? 0 : line.from;
-      }
-      fill(this.status, this.commits.length + found.length === 0 ? 'No commits yet.' : '');
+      const query = new URLSearchParams({ db: this.database, last: '1', to });
+      for await (const line of this.app.api.lines(`/db/changes?${query}&counts`, signal)) index = line.index ?? 0;
     } catch (why) {
-      if (isCancelled(why) || running.signal.aborted) return;
-      fill(this.status, h('span', { class: 'error' }, reason(why)));
+      // Without this bound the search is only slower: commits are also filtered by their time.
+      if (!(why instanceof Failure)) throw why;
     }
+    return index;
+  }
+
+  /**
+   * Reads the page at the cursor, and moves the cursor back.
+   * @param {number} size
+   * @param {number} first the entry at which to stop
+   * @param {AbortSignal} signal
+   */
+  async readPage(size, first, signal) {
+    // Tables are filtered here: the node refuses a name that didn't exist during the page.
+    const query = new URLSearchParams({ db: this.database, last: String(size), to: this.cursor });
+    for (const part of this.rowKey ?? []) query.append('key', part);
+    /** @type {Commit[]} */
+    const page = [];
+    let end = null;
+    for await (const line of this.app.api.lines(`/db/changes?${query}&counts`, signal)) {
+      if (line.error) throw new Error(line.error);
+      if (line.tables) page.push({ ...line, tables: line.tables.filter((/** @type {Counts} */ one) => this.app.isOwn(one)) });
+      else end = line;
+    }
+    signal.throwIfAborted();
+    if (!end) throw new Error('The node closed the connection before the end of the page.');
+    // The node lists only the commits that match a key; each of the others has at least one entry.
+    this.scanned += this.rowKey ? Math.min(size, end.index - end.from) : page.length;
+    this.cursor = end.from <= first || String(end.from) === this.cursor ? '' : String(end.from);
+    this.append(page.reverse());
+  }
+
+  /** The values of the row key filter. Only a composite key is split at commas. */
+  get rowKey() {
+    const { table, key } = this.search;
+    if (key === '') return null;
+    const relation = this.app.schema?.relations.find(({ name }) => name.toLowerCase() === table.toLowerCase());
+    const isComposite = (relation?.columns.filter(({ isKey }) => isKey).length ?? 0) > 1;
+    return isComposite ? key.split(',').map((part) => part.trim()) : [key];
+  }
+
+  /**
+   * Lists those of some older commits that match, and selects the first match.
+   * @param {Commit[]} commits
+   */
+  append(commits) {
+    const found = commits.filter((commit) => matches(commit, this.search));
+    if (found.length === 0) return;
     this.commits.push(...found);
-    this.earlier.hidden = this.begins === 0;
     this.draw();
+    if (!this.chosen && found[0]) this.choose(found[0]);
   }
 
   draw() {
@@ -153,6 +234,7 @@ export class HistoryView {
           {
             type: 'button',
             'aria-current': commit === this.chosen ? 'true' : null,
+            class: commit.dropped || commit.tables.some(isLargeDeletion) ? 'large-deletion' : null,
             'data-index': commit.index,
             onclick: () => this.choose(commit, true),
           },
@@ -218,7 +300,20 @@ export class HistoryView {
         h('option', { value: index, selected: this.until === String(index) }, `until ${atTime(time)}`),
       ),
     );
+    /** @type {import('./undo.js').Undoing} */
     const range = { database: this.database, from: String(commit.index - 1), to: this.until || String(commit.index) };
+    if (this.rowKey && this.isRowOnly) {
+      const { table } = this.search;
+      range.key = this.rowKey;
+      range.tables = table === '' ? commit.tables.map((one) => one.table) : [table];
+    }
+    const toggleRowOnly = () => {
+      this.isRowOnly = !this.isRowOnly;
+      this.showDetail();
+    };
+    const rowOnly =
+      !!this.rowKey &&
+      h('label', {}, h('input', { type: 'checkbox', checked: this.isRowOnly, onchange: toggleRowOnly }), `Only row ${this.search.key}`);
     const mostly = commit.tables.find(({ schema }) => schema !== 'created')?.table;
     const found = h('div', { class: 'differences' }, h('p', { class: 'faint', role: 'status' }, 'Reading the rows…'));
     const isUndoable = canUndo(app);
@@ -234,12 +329,15 @@ export class HistoryView {
       h('label', {}, `All of ${this.database} as it was`, side),
       button('table', 'Look at it', () => app.setMoment(moment(), mostly)),
       app.api.may('load') && button('copy', 'Copy it…', () => copyState(app, moment())),
-      app.api.may('load') && button('history', 'Put it back…', () => putBack(app, moment())),
+      app.api.may('load') &&
+        button('history', 'Restore…', () =>
+          restore(app, { database: this.database, index: moment().index, when: atTime(moment().time) }),
+        ),
     );
     fill(
       this.detail,
       heading,
-      h('div', { class: 'bar' }, h('label', {}, 'Changes', until), isUndoable && undoAll),
+      h('div', { class: 'bar' }, h('label', {}, 'Changes', until), rowOnly, isUndoable && undoAll),
       found,
       ways,
     );
@@ -247,7 +345,7 @@ export class HistoryView {
       const { differences } = await app.api.json(`/db/diff?${rangeOf(range)}&paired&limit=${ROWS}`);
       const one = isUndoable
         ? (/** @type {string} */ table, /** @type {string[] | null} */ key) =>
-            undo(app, { ...range, tables: [table], key })
+            undo(app, { ...range, tables: [table], key: key ?? range.key })
         : null;
       const own = /** @type {Difference[]} */ (differences).filter((table) => app.isOwn(table));
       fill(found, ...differenceList(own, one));
@@ -273,7 +371,12 @@ export class HistoryView {
 function summary({ tables, dropped }) {
   if (dropped) return ['The database was dropped'];
   if (tables.length === 0) return [h('span', { class: 'faint' }, 'No rows changed')];
-  const named = tables.slice(0, NAMED).map((table) => h('span', {}, h('b', {}, table.table), ` ${inWords(table)}`));
+  // Large deletions come first, so that they are never among the unnamed.
+  const sorted = [...tables.filter(isLargeDeletion), ...tables.filter((table) => !isLargeDeletion(table))];
+  const named = sorted.slice(0, NAMED).map((table) => {
+    const isLarge = isLargeDeletion(table);
+    return h('span', { class: isLarge ? 'error' : null }, isLarge && icon('warning'), h('b', {}, table.table), ` ${inWords(table)}`);
+  });
   const more = tables.length - NAMED;
   return more > 0 ? [...named, h('span', { class: 'faint' }, `and ${more} more`)] : named;
 }

@@ -4,10 +4,10 @@
 // |---|---|
 // | asking the node | api.js, answer.js (results as they come), watch.js (again and again), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
-// | values | value.js, save.js (CSV, JSON) |
+// | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
 // | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js and apps.js; tree.js at the side |
-// | changing a table | typing.js (cells), edits.js (what isn't saved yet), definition.js (columns), csv.js, filters.js |
-// | the past | history.js (commits) with feed.js, past.js (a state that the whole page shows), undo.js |
+// | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
+// | history | history.js (commits) with search.js and feed.js, past.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
 // | between visits | store.js |
 
@@ -29,7 +29,7 @@ import { Tree } from './tree.js';
 import { Watch } from './watch.js';
 
 /** @typedef {import('./schema.js').Schema} Schema */
-/** @typedef {{ element: HTMLElement, update?: () => void }} View */
+/** @typedef {{ element: HTMLElement, update?: () => void, close?: () => void }} View */
 
 const THEMES = /** @type {const} */ (['system', 'light', 'dark']);
 /** Between two attempts to find another node, in milliseconds. */
@@ -58,6 +58,7 @@ export class App {
     this.view = null;
     this.health = h('a', { class: 'health', href: '#cluster' });
     this.banner = h('div', { class: 'banner', role: 'alert', hidden: true });
+    this.leaderBanner = h('div', { class: 'banner no-leader', role: 'alert', hidden: true });
     this.pastBanner = h('div', { class: 'banner', role: 'status', hidden: true });
     this.place = h('main', { id: 'main', tabindex: -1, onclick: () => document.body.classList.remove('with-side') });
     this.watch = new Watch(
@@ -94,7 +95,7 @@ export class App {
         'Skip to the content',
       ),
       this.top(),
-      h('div', { class: 'banners' }, this.banner, this.pastBanner),
+      h('div', { class: 'banners' }, this.banner, this.leaderBanner, this.pastBanner),
       this.tree.element,
       this.place,
       h('div', { id: 'notices' }),
@@ -172,23 +173,24 @@ export class App {
 
   /** Shows what the address says. */
   route() {
-    const [view = '', database = '', table = '', ...filter] = location.hash.slice(1).split('/').map(decodeURIComponent);
+    const { view, database, table, filter, query } = parseRoute();
     document.body.classList.remove('with-side');
     this.shownTable = '';
+    if (database !== '' && database !== this.database) {
+      // Once the database is read, this runs again.
+      this.view?.close?.();
+      this.view = null;
+      this.setDatabase(database);
+      return;
+    }
     if (view === 'table') {
-      if (database !== this.database) {
-        // Once the database is read, this comes again.
-        this.view = null;
-        this.setDatabase(database);
-        return;
-      }
       const relation = this.schema?.relations.find(({ name }) => name === table);
       this.shownTable = table;
       const missing = `There is no table ${table} in ${database}. It may have been dropped or renamed.`;
       if (relation) this.show(new TableView(this, relation, filtersOf(filter)));
       else this.show({ element: h('p', { class: 'empty' }, this.schemaError || (this.schema && missing)) });
     } else if (view === 'history') {
-      this.show(new HistoryView(this));
+      this.show(new HistoryView(this, query));
     } else if (view === 'databases') {
       this.show(new DatabasesView(this));
     } else if (view === 'cluster') {
@@ -206,6 +208,7 @@ export class App {
 
   /** @param {View} view */
   show(view) {
+    this.view?.close?.();
     this.view = view;
     // Put in its place anew, it would lose the focus.
     if (this.place.firstChild !== view.element) fill(this.place, view.element);
@@ -217,10 +220,19 @@ export class App {
    * @param {import('./browse.js').Filter[]} [filters] which rows are shown at first
    */
   openTable(name, filters = []) {
-    const parts = [this.database, name, ...filters.flatMap(({ column, operator, value }) => [column, operator, value])];
-    const hash = `#table/${parts.map(encodeURIComponent).join('/')}`;
+    const hash = this.tableHash(name, filters);
     if (location.hash === hash) this.route();
     else location.hash = hash;
+  }
+
+  /**
+   * The URL fragment of a table with its filters.
+   * @param {string} name
+   * @param {import('./browse.js').Filter[]} filters
+   */
+  tableHash(name, filters) {
+    const parts = [this.database, name, ...filters.flatMap(({ column, operator, value }) => [column, operator, value])];
+    return `#table/${parts.map(encodeURIComponent).join('/')}`;
   }
 
   /**
@@ -279,6 +291,9 @@ export class App {
 
   /** @param {string} name */
   async setDatabase(name) {
+    // A URL that names the previous database would switch back to it.
+    const { view, database } = parseRoute();
+    if (database !== '' && database !== name) history.replaceState(null, '', view === 'history' ? '#history' : '#query');
     this.turnTo(null);
     this.database = name;
     this.schema = null;
@@ -354,6 +369,10 @@ export class App {
       this.reload();
     }
     if (this.view instanceof ClusterView) this.view.update();
+    const outage = isAnswering && picture && !picture.leader ? picture.nodes.text : '';
+    this.leaderBanner.hidden = !outage;
+    // Screen readers announce each change of an alert.
+    if (this.leaderBanner.textContent !== outage) fill(this.leaderBanner, icon('warning'), outage);
     if (!isAnswering) {
       fill(this.health, dot('bad'), h('span', {}, 'Node doesn’t answer'));
       return;
@@ -368,15 +387,15 @@ export class App {
     const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived || failing ? 'bad' : copies.mood;
     const isRemoved = members.some(({ details }) => details?.removed);
     const short = leader ? `Node ${leader.id} leads` : isRemoved ? 'Removed from the cluster' : 'No leader';
-    const isComplete = members.every(({ reachable }) => reachable);
+    const down = members.filter(({ reachable }) => !reachable).length;
     const agree = {
       good: 'all copies agree',
-      busy: isComplete ? 'copies catching up' : 'a node can’t be reached',
+      busy: down === 0 ? 'replicas catching up' : `${down} of ${members.length} nodes unreachable`,
       bad: 'a copy is out of service',
     }[copies.mood];
     this.health.title = `${nodes.text} ${copies.text} ${archive?.why ?? ''}`.trim();
     const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'the archive fails';
-    const state = copies.mood === 'good' && fault ? fault : agree;
+    const state = !leader ? 'writes unavailable' : copies.mood === 'good' && fault ? fault : agree;
     fill(this.health, dot(mood), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 
@@ -420,6 +439,20 @@ export class App {
   }
 }
 
+/** Splits the URL fragment: `#table/DATABASE/TABLE/FILTER…` or `#history/DATABASE?QUERY`. */
+function parseRoute() {
+  const [, path = '', query = ''] = /^#?([^?]*)\??(.*)/.exec(location.hash) ?? [];
+  const decode = (/** @type {string} */ part) => {
+    try {
+      return decodeURIComponent(part);
+    } catch {
+      return part;
+    }
+  };
+  const [view = '', database = '', table = '', ...filter] = path.split('/').map(decode);
+  return { view, database, table, filter, query };
+}
+
 /**
  * Filters as the address has them: column, operator, value, and again.
  * @param {string[]} parts
@@ -429,7 +462,7 @@ function filtersOf(parts) {
   const all = [];
   for (let at = 0; at + 2 < parts.length; at += 3) {
     const [column = '', operator = '', value = ''] = parts.slice(at, at + 3);
-    if (operator in OPERATORS) all.push({ column, operator, value });
+    if (Object.hasOwn(OPERATORS, operator)) all.push({ column, operator, value });
   }
   return all;
 }

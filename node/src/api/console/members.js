@@ -94,7 +94,10 @@ const BEHIND = 5000;
  * @returns {Picture}
  */
 export function picture(members, before, apps = []) {
-  const leader = members.find((member) => member.leader) ?? null;
+  const voters = members.filter(({ voter }) => voter);
+  const hasQuorum = voters.filter(({ reachable }) => reachable).length * 2 > voters.length;
+  // A leader without a majority can't commit, even before it steps down.
+  const leader = members.find((member) => hasQuorum && member.leader && member.reachable) ?? null;
   const commit = Math.max(0, ...members.map((member) => member.details?.commit_index ?? 0));
   const behind = new Map(
     members
@@ -219,7 +222,10 @@ function judgeNodes(members, leader) {
     return { mood: 'bad', text: `Node ${removed.id} was removed from the cluster${others}. Open the console of another node.` };
   }
   const gone = members.filter((member) => !member.reachable);
-  if (!leader) return { mood: 'bad', text: 'No node leads: nothing can be written until most nodes are back.' };
+  if (!leader) {
+    const unreachable = gone.length > 0 ? ` Unreachable: ${names(gone)}.` : '';
+    return { mood: 'bad', text: `No leader: writes are unavailable until a majority of nodes is up.${unreachable}` };
+  }
   const lead = `Node ${leader.id} leads`;
   if (gone.length > 0) return { mood: 'bad', text: `${lead}; ${names(gone)} can’t be reached.` };
   return {

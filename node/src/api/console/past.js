@@ -71,32 +71,3 @@ export function copyState(app, { index, time }) {
   );
   name.select();
 }
-
-/**
- * Puts the whole database back.
- * @param {App} app
- * @param {Moment} moment
- */
-export function putBack(app, { index, time }) {
-  const { database } = app;
-  openDialog(
-    `Put ${database} back?`,
-    [
-      h(
-        'p',
-        {},
-        `All tables will be as they were on ${atTime(time)}. Whatever was changed since is gone from them, but stays in the history.`,
-      ),
-    ],
-    {
-      text: 'Put all back',
-      isDangerous: true,
-      run: async (say) => {
-        say('Putting it back…');
-        await app.api.ask(`/db/revert?${new URLSearchParams({ db: database, at: index })}`, { method: 'POST' });
-        notify(`${database} is as it was on ${atTime(time)}.`);
-        await app.setMoment(null);
-      },
-    },
-  );
-}

@@ -6,7 +6,7 @@ import { button, fill, h } from './dom.js';
 import { notify } from './dialog.js';
 import { Grid } from './grid.js';
 import { planTree } from './plan.js';
-import { saveRows } from './save.js';
+import { exportRows } from './save.js';
 import { changesRows } from './sql.js';
 import { compare, count } from './value.js';
 
@@ -169,15 +169,8 @@ export class ResultView {
     };
     this.grid = new Grid(source);
     this.element.prepend(this.grid.element);
-    const export_ = (/** @type {'csv' | 'json'} */ format) => async () => {
-      notify(`Writing ${count(result.rows.length, 'row')}…`);
-      await saveRows(format, columns, this.sorted ?? result.rows, 'result');
-    };
-    fill(
-      this.tools,
-      button('download', 'CSV', export_('csv'), { title: 'Save the rows as CSV' }),
-      button('download', 'JSON', export_('json'), { title: 'Save the rows as JSON' }),
-    );
+    const download = () => exportRows('result', columns, async () => this.sorted ?? result.rows);
+    fill(this.tools, button('download', 'Export…', download, { title: 'Download the rows as CSV or JSON' }));
   }
 
   /**

@@ -1,10 +1,19 @@
-// Saves results as files: CSV and JSON that read back the same.
+// Exports rows as files: CSV for spreadsheets, and CSV and JSON that preserve every value.
 
 import { breathe } from './api.js';
+import { openDialog } from './dialog.js';
 import { h } from './dom.js';
+import { spreadsheetText } from './spreadsheet.js';
 import { json, plain } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
+/** @typedef {keyof typeof FORMATS} Format */
+
+const FORMATS = {
+  spreadsheet: ['CSV for spreadsheets', 'Text that looks like a formula, number or date gets a leading apostrophe.'],
+  csv: ['Exact CSV', 'Unchanged values, for importing again. A spreadsheet may run text in it as a formula.'],
+  json: ['JSON', 'Unchanged values, as an array of objects.'],
+};
 
 /** Rows between two pauses. */
 const STEP = 5000;
@@ -20,6 +29,15 @@ function csvField(value) {
   // Also what would read as a BLOB, and what has a meaning at the beginning of a file.
   const mustBeQuoted = text === '' || /[,"\n\r]|x'|^[ \ufeff]|^sep=| $/i.test(text);
   return mustBeQuoted ? `"${text.replaceAll('"', '""')}"` : text;
+}
+
+/**
+ * A field of CSV for spreadsheets. Text is always quoted, as they may also split at semicolons and tabs.
+ * @param {Value} value
+ */
+function spreadsheetField(value) {
+  const text = spreadsheetText(value);
+  return typeof value === 'string' ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
 /**
@@ -39,18 +57,21 @@ function distinct(names) {
 
 /**
  * A result as text, piece by piece.
- * @param {'csv' | 'json'} format JSON is an array of objects, with BLOBs as arrays of bytes, as the HTTP API takes them
+ * @param {Format} format JSON is an array of objects, with BLOBs as arrays of bytes, as the HTTP API takes them
  * @param {string[]} names
  * @param {Value[][]} rows
  * @returns {Generator<string>}
  */
 export function* written(format, names, rows) {
-  if (format === 'csv') {
-    yield `${names.map(csvField).join(',')}\n`;
+  if (format !== 'json') {
+    // Without the byte-order mark, Excel assumes a legacy encoding.
+    const [mark, field, end] = format === 'csv' ? ['', csvField, '\n'] : ['\ufeff', spreadsheetField, '\r\n'];
+    const line = (/** @type {Value[]} */ row) => row.map(field).join(',') + end;
+    yield mark + line(names);
     for (let at = 0; at < rows.length; at += STEP) {
       yield rows
         .slice(at, at + STEP)
-        .map((row) => `${row.map(csvField).join(',')}\n`)
+        .map(line)
         .join('');
     }
     return;
@@ -71,19 +92,35 @@ export function* written(format, names, rows) {
 }
 
 /**
- * Saves a result, without stopping the page.
- * @param {'csv' | 'json'} format
+ * Asks for a format, and downloads rows in it without blocking the page.
+ * @param {string} file its name without an extension
  * @param {string[]} names
- * @param {Value[][]} rows
- * @param {string} file its name without an ending
+ * @param {(signal: AbortSignal) => Promise<Value[][]>} read
  */
-export async function saveRows(format, names, rows, file) {
-  const parts = [];
-  for (const piece of written(format, names, rows)) {
-    parts.push(new Blob([piece]));
-    await breathe();
-  }
-  save(parts, `${file}.${format}`);
+export function exportRows(file, names, read) {
+  const choices = Object.entries(FORMATS).map(([value, [label, hint]], at) =>
+    h(
+      'label',
+      { class: 'choice' },
+      h('input', { type: 'radio', name: 'format', value, checked: at === 0 }),
+      h('span', {}, label, h('small', {}, hint)),
+    ),
+  );
+  const group = h('div', { class: 'fields', role: 'radiogroup', 'aria-label': 'Format' }, ...choices);
+  openDialog(`Export ${file}`, [group], {
+    text: 'Download',
+    run: async (say, signal) => {
+      const format = /** @type {Format} */ (group.querySelector(':checked')?.getAttribute('value'));
+      say('Exporting…');
+      const parts = [];
+      for (const piece of written(format, names, await read(signal))) {
+        parts.push(new Blob([piece]));
+        await breathe();
+        signal.throwIfAborted();
+      }
+      save(parts, `${file}.${format === 'json' ? 'json' : 'csv'}`);
+    },
+  });
 }
 
 /**

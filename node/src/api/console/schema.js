@@ -6,13 +6,17 @@
  * @property {string} name
  * @property {string} type
  * @property {boolean} isKey part of the primary key
+ * @property {number} keyPosition in the primary key, from 1
  * @property {boolean} isRequired NOT NULL
  * @property {string | null} fallback its default, as SQL
  * @property {boolean} isGenerated
  */
 
 /** @typedef {{ name: string, sql: string | null }} Part an index or a trigger */
-/** A foreign key: `to` is null for the primary key of the other table. @typedef {{ column: string, table: string, to: string | null, onDelete: string }} Reference */
+/**
+ * A column of foreign key `id`; `to` is null for the primary key.
+ * @typedef {{ id: number, column: string, table: string, to: string | null, onDelete: string, onUpdate: string }} Reference
+ */
 
 /**
  * @typedef {object} Relation
@@ -36,7 +40,7 @@ const COLUMNS =
 const ALL_COLUMNS = `SELECT m.name, p.name, p.type, p."notnull", p.dflt_value, p.pk, p.hidden
   FROM sqlite_schema m JOIN pragma_table_xinfo(m.name) p WHERE m.type IN ('table', 'view') AND p.hidden <> 1
   ORDER BY m.rowid, p.cid`;
-const REFERENCES = `SELECT m.name, k."from", k."table", k."to", k.on_delete FROM sqlite_schema m
+const REFERENCES = `SELECT m.name, k."from", k."table", k."to", k.on_delete, k.on_update, k.id FROM sqlite_schema m
   JOIN pragma_foreign_key_list(m.name) k WHERE m.type = 'table' ORDER BY k.id, k.seq`;
 const SHADOWS = "SELECT name FROM pragma_table_list WHERE type = 'shadow'";
 
@@ -49,6 +53,7 @@ function column([name, type, required, fallback, key, hidden]) {
     name: String(name),
     type: String(type ?? ''),
     isKey: Number(key) > 0,
+    keyPosition: Number(key),
     isRequired: Number(required) === 1,
     fallback: fallback === null || fallback === undefined ? null : String(fallback),
     isGenerated: Number(hidden) > 1,
@@ -93,12 +98,14 @@ export async function readSchema(api, database) {
     if (type === 'index') relation?.indexes.push(part);
     if (type === 'trigger') relation?.triggers.push(part);
   }
-  for (const [of, from, table, to, action] of await api.rows(database, REFERENCES)) {
+  for (const [of, from, table, to, onDelete, onUpdate, id] of await api.rows(database, REFERENCES)) {
     const reference = {
       column: String(from),
       table: String(table),
       to: to ? String(to) : null,
-      onDelete: String(action),
+      onDelete: String(onDelete),
+      onUpdate: String(onUpdate),
+      id: Number(id),
     };
     named.get(String(of).toLowerCase())?.references.push(reference);
   }

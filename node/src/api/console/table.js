@@ -1,15 +1,17 @@
 // The view of a table: its rows by page, which can be changed where they are, and how it is defined.
 
-import { Failure, isCancelled, reason } from './api.js';
-import { forColumn, identity, insert, page, place, remove, total, typed } from './browse.js';
+import { isCancelled, reason } from './api.js';
+import { forColumn, identity, insert, page, place, total, typeWarning, typed } from './browse.js';
 import { showValue } from './cell.js';
 import { exportTable, importRows } from './csv.js';
 import { definitionOf } from './definition.js';
+import { deleteRows } from './delete.js';
 import { button, fill, h, icon } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { Filters } from './filters.js';
 import { Grid } from './grid.js';
+import { keyColumns, keyLabel } from './references.js';
 import { identifier } from './sql.js';
 import { canUndo, commitOf, undo } from './undo.js';
 import { count, plain } from './value.js';
@@ -17,7 +19,6 @@ import { count, plain } from './value.js';
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./schema.js').Relation} Relation */
 /** @typedef {import('./value.js').Value} Value */
-/** @typedef {import('./browse.js').Statement} Statement */
 
 const PAGE = 200;
 /** How long counting all rows may take, in seconds. */
@@ -49,7 +50,7 @@ export class TableView {
     this.filters = new Filters(
       relation.columns.map(({ name }) => name),
       filters,
-      () => this.load(0),
+      () => this.applyFilters(),
     );
     this.status = h('span', { class: 'status', role: 'status' });
     this.message = h('p', { class: 'error', role: 'alert', hidden: true });
@@ -90,11 +91,11 @@ export class TableView {
         button('sql', 'Query', () => app.openQuery(`SELECT * FROM ${identifier(relation.name)} LIMIT 100;`), {
           title: 'Write a statement about this table',
         }),
-        button('download', 'CSV', () => exportTable(app, relation, this.filters.all, this.order), {
-          title: 'Save the rows as CSV',
+        button('download', 'Export…', () => exportTable(app, relation, this.filters.all, this.order), {
+          title: 'Download the filtered rows as CSV or JSON',
         }),
         this.canChange &&
-          button('upload', 'Import CSV', () => importRows(app, relation), { title: 'Add the rows of a CSV file' }),
+          button('upload', 'Import CSV', () => importRows(app, { table: relation.name }), { title: 'Add the rows of a CSV file' }),
       ),
       this.body,
     );
@@ -102,11 +103,21 @@ export class TableView {
     this.element.addEventListener('keydown', (event) => {
       if (event.key !== 's' || !(event.ctrlKey || event.metaKey) || this.edits.all.size === 0) return;
       event.preventDefault();
-      this.edits.review((statements) => this.save(statements));
+      this.review();
     });
     this.showRows();
     this.showUnsaved();
     this.load(0);
+  }
+
+  applyFilters() {
+    this.storeFilters();
+    return this.load(0);
+  }
+
+  /** Keeps the filters in the URL, so that they survive a reload. */
+  storeFilters() {
+    if (this.app.view === this) history.replaceState(null, '', this.app.tableHash(this.relation.name, this.filters.all));
   }
 
   makeGrid() {
@@ -183,7 +194,12 @@ export class TableView {
    */
   put(row, column, after) {
     const before = row[this.keys + column] ?? null;
-    this.edits.put({ keys: row.slice(0, this.keys), column: this.nameOf(column), before, after });
+    const { relation } = this;
+    const key = keyColumns(relation).map((name) => {
+      const at = relation.columns.findIndex((one) => one.name === name);
+      return row[at < 0 ? 0 : this.keys + at] ?? null;
+    });
+    this.edits.put({ keys: row.slice(0, this.keys), label: keyLabel(relation, key), column: this.nameOf(column), before, after });
     this.showUnsaved();
   }
 
@@ -242,8 +258,8 @@ export class TableView {
     };
     fill(
       this.unsaved,
-      h('span', {}, `${edits.summary}, not saved yet`),
-      button('check', 'Save…', () => edits.review((statements) => this.save(statements)), {
+      h('span', {}, `Unsaved: ${edits.summary}. `, h('b', {}, edits.warnings.at(-1))),
+      button('check', 'Save…', () => this.review(), {
         class: 'primary',
         title: 'Show all changes, and save them (Ctrl+S)',
       }),
@@ -261,18 +277,16 @@ export class TableView {
     );
   }
 
-  /**
-   * Saves all changes, or none.
-   * @param {Statement[]} statements
-   */
-  async save(statements) {
-    const index = await this.app.api.transaction(this.database, statements);
-    const { summary } = this.edits;
-    this.edits.clear();
-    this.showUnsaved();
-    this.offerUndo(`Saved: ${summary}.`, index);
-    await this.load(this.from, true);
-    this.grid.element.focus();
+  /** Shows the unsaved changes, and saves them on confirmation. */
+  review() {
+    this.edits.review(this.app, async (index) => {
+      const { summary } = this.edits;
+      this.edits.clear();
+      this.showUnsaved();
+      this.offerUndo(`Saved ${summary}.`, index);
+      await this.load(this.from, true);
+      this.grid.element.focus();
+    });
   }
 
   /**
@@ -379,27 +393,6 @@ export class TableView {
   }
 
   /**
-   * Runs a statement that is to change rows.
-   * @param {Statement} statement
-   * @param {string} text says what was done
-   * @returns {Promise<bigint>} the number of the row that it added, if it did
-   */
-  async change({ sql, params }, text) {
-    let [changed, added] = [0n, 0n];
-    const end = (/** @type {import('./answer.js').Summary} */ summary) => {
-      if (summary.error) throw new Failure(summary.error, 'other');
-      changed = summary.rows_affected ?? 0n;
-      added = summary.last_insert_id ?? 0n;
-    };
-    const work = { database: this.database, sql, params };
-    const { raft_index: index } = await this.app.api.run(work, { columns: () => {}, row: () => {}, end });
-    if (changed === 0n) throw new Error('Nothing was changed: the row is gone by now. Reload the table.');
-    this.offerUndo(text, index);
-    await this.load(this.from, true);
-    return added;
-  }
-
-  /**
    * Goes to the row with this number, in another order or without the filter if they hide it.
    * @param {bigint} number
    */
@@ -411,6 +404,7 @@ export class TableView {
       const late = AbortSignal.timeout(COUNTING * 1000);
       const [row] = await this.app.api.rows(this.database, before.sql, before.params, late);
       this.filters.set([]);
+      this.storeFilters();
       this.order = null;
       this.grid.source.order = null;
       const at = Number(row?.[0] ?? 0);
@@ -424,11 +418,14 @@ export class TableView {
     const fields = this.relation.columns
       .filter(({ isGenerated }) => !isGenerated)
       .map((column) => {
+        /** @type {HTMLInputElement} */
         const field = h('input', {
           autocomplete: 'off',
           placeholder: column.fallback ?? placeholder(column),
+          oninput: () => fill(warning, field.value !== '' && typeWarning(column, field.value)),
         });
-        return { column, field };
+        const warning = h('small', { class: 'busy', role: 'status' });
+        return { column, field, warning };
       });
     openDialog(
       `New row in ${this.relation.name}`,
@@ -437,12 +434,13 @@ export class TableView {
         h(
           'div',
           { class: 'fields' },
-          ...fields.map(({ column, field }) => {
+          ...fields.map(({ column, field, warning }) => {
             return h(
               'label',
               { class: 'field' },
               h('span', {}, column.name, ' ', h('small', {}, column.type.toLowerCase())),
               field,
+              warning,
             );
           }),
         ),
@@ -455,9 +453,11 @@ export class TableView {
               .filter(({ field }) => field.value !== '')
               .map(({ column, field }) => [column.name, forColumn(column, field.value)]),
           );
-          const added = await this.change(insert(this.relation, values), 'The row is added.');
-          // It is there, whether it can be shown or not.
-          await this.reveal(added).catch(() => notify(`Row ${added} is added.`));
+          const { index, rowid } = await this.app.api.transaction(this.database, [insert(this.relation, values)]);
+          this.offerUndo('Added 1 row.', index);
+          await this.load(this.from, true);
+          // The row is committed, even if it can't be shown.
+          await this.reveal(rowid).catch(() => notify(`The new row has rowid ${rowid}.`));
         },
       },
     );
@@ -471,26 +471,11 @@ export class TableView {
       notify('There is no row to delete.');
       return;
     }
-    const numbers =
-      rows.length === 1
-        ? `Row ${this.from + first.row + 1}`
-        : `Rows ${this.from + first.row + 1} to ${this.from + last.row + 1}`;
-    openDialog(
-      `Delete ${count(rows.length, 'row')}?`,
-      [h('p', {}, `${numbers} of ${this.relation.name} will be deleted.`)],
-      {
-        text: 'Delete',
-        isDangerous: true,
-        run: () =>
-          this.change(
-            remove(
-              this.relation,
-              rows.map((row) => row.slice(0, this.keys)),
-            ),
-            `${count(rows.length, 'row is', 'rows are')} deleted.`,
-          ),
-      },
-    );
+    const identities = rows.map((row) => row.slice(0, this.keys));
+    deleteRows(this.app, this.relation, identities, (text, index) => {
+      this.offerUndo(text, index);
+      return this.load(this.from, true);
+    });
   }
 }
 

@@ -1,5 +1,6 @@
 // What is in the database, at a glance: tables and views, and below each its columns, indexes and triggers.
 
+import { importRows } from './csv.js';
 import { createTable } from './definition.js';
 import { button, fill, h, icon } from './dom.js';
 import { count } from './value.js';
@@ -36,6 +37,7 @@ export class Tree {
         this.databases,
         button('refresh', 'Reload', () => app.reload(), { bare: true }),
         app.api.may('execute') && button('plus', 'New table', () => createTable(app), { bare: true }),
+        app.api.may('execute') && button('upload', 'New table from a CSV file', () => importRows(app), { bare: true }),
       ),
       this.filter,
       this.list,

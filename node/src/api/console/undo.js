@@ -1,9 +1,10 @@
 // Undoes what was changed, after showing what that means. It takes an archive.
 
-import { reason } from './api.js';
+import { Failure, reason } from './api.js';
 import { UNDONE, differenceList, turned } from './differences.js';
 import { button, fill, h } from './dom.js';
-import { notify, openDialog } from './dialog.js';
+import { notify, openDialog, setReady } from './dialog.js';
+import { restore } from './restore.js';
 import { count } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
@@ -21,16 +22,19 @@ import { count } from './value.js';
  */
 
 /**
- * What undoing does to a table.
- * @typedef {object} Told
+ * What an undo does to a table.
+ * @typedef {object} TableResult
  * @property {string} table
- * @property {number} rows how many will be as before
- * @property {number} kept how many have changed since, and stay
+ * @property {number} rows how many are reverted
+ * @property {number} kept how many are skipped
  * @property {string[][]} kept_keys
+ * @property {{ key: string[], reason: string }[]} [skipped] the first of those
  */
 
-/** Rows of each table that the question shows. */
-const SHOWN = 20;
+/** `notes` describe changes other than rows, such as a recreated index. @typedef {{ tables: TableResult[], notes?: string[] }} UndoResult */
+
+/** Rows of each table that the preview shows. */
+const PREVIEW_ROWS = 20;
 
 /** @param {Undoing} undoing */
 export function rangeOf({ database, from, to, tables, key, isForced }) {
@@ -65,101 +69,104 @@ export function commitOf(database, index) {
  * @param {App} app
  * @param {Undoing} undoing
  */
-export function undo(app, undoing) {
+export async function undo(app, undoing) {
   const { api } = app;
-  const what = h(
-    'div',
-    { class: 'differences' },
-    h('p', { class: 'faint', role: 'status' }, 'Looking at what was changed…'),
-  );
-  const path = (/** @type {string} */ flag) => `/db/revert/rows?${rangeOf(undoing)}${flag}`;
-  const look = async () => {
-    const [{ differences }, found] = await Promise.all([
-      api.json(`/db/diff?${rangeOf(undoing)}&paired&limit=${SHOWN}`),
-      api.json(path('&preview'), { method: 'POST' }),
-    ]);
-    const tables = found.tables.filter((/** @type {Told} */ table) => app.isOwn(table));
-    // What will happen: rows that changed again since stay, and so does all but tables.
-    const all = /** @type {Difference[]} */ (differences).flatMap((one) => {
-      const table = /** @type {Told[]} */ (tables).find(({ table: name }) => name === one.table);
-      return table && table.rows > 0 ? [turned(one, table.kept_keys)] : [];
-    });
-    fill(what, ...told(tables), ...differenceList(all, null, UNDONE));
-    if (tables.length === 0) throw new Error('There is nothing to undo.');
-    if (all.length === 0) throw new Error('Nothing can be undone: all of these rows have changed again since.');
-  };
-  const looking = look();
-  looking.catch((why) => {
-    const force = () => {
-      dialog.close();
-      undo(app, { ...undoing, isForced: true });
-    };
-    const canForce = !undoing.isForced && /would refer to rows that aren't there/.test(reason(why));
-    const altered = /: (.+) was altered in that time/.exec(reason(why))?.[1];
-    const whole = () => {
-      dialog.close();
-      putTableBack(app, altered ?? '', undoing);
-    };
-    fill(
-      what,
-      h('p', { class: 'error' }, reason(why)),
-      canForce && h('p', {}, button('undo', 'Put them back even so…', force)),
-      !!altered && api.may('load') && h('p', {}, button('undo', `Put all of ${altered} back…`, whole)),
-    );
-  });
-  const dialog = openDialog('Undo this?', [what], {
+  const preview = h('div', { class: 'differences' }, h('p', { class: 'faint', role: 'status' }, 'Loading the preview…'));
+  const path = `/db/revert/rows?${rangeOf(undoing)}`;
+  const own = (/** @type {UndoResult} */ { tables }) => tables.filter((table) => app.isOwn(table));
+  const dialog = openDialog('Undo these changes?', [preview], {
     text: 'Undo',
     run: async (say) => {
-      await looking;
       say('Undoing…');
-      /** @type {{ tables: Told[] }} */
-      const { tables } = await api.json(path(''), { method: 'POST' });
-      const rows = tables.filter((table) => app.isOwn(table)).reduce((sum, table) => sum + table.rows, 0);
-      notify(`Undone: ${count(rows, 'row is', 'rows are')} as before.`);
+      /** @type {UndoResult} */
+      const result = await api.json(path, { method: 'POST' });
+      const skipped = total(own(result), 'kept');
+      const rest = skipped > 0 ? `, ${skipped.toLocaleString('en')} skipped` : '';
+      notify(`Undo complete: ${count(total(own(result), 'rows'), 'row')} reverted${rest}.`);
       await app.reload();
     },
   });
   dialog.classList.add('broad');
-}
-
-/**
- * Puts a whole table back, with its columns as they were.
- * @param {App} app
- * @param {string} table
- * @param {Undoing} undoing
- */
-function putTableBack(app, table, { database, from }) {
-  const text =
-    `${table} will have the columns, indexes, triggers and rows that it had before. ` +
-    'Whatever was changed in it since is gone from it, but stays in the history.';
-  openDialog(`Put all of ${table} back?`, [h('p', {}, text)], {
-    text: 'Put it back',
-    isDangerous: true,
-    run: async (say) => {
-      say('Putting it back…');
-      const query = new URLSearchParams({ db: database, at: from, tables: table });
-      await app.api.ask(`/db/revert/tables?${query}`, { method: 'POST' });
-      notify(`${table} is as it was.`);
-      await app.reload();
-    },
-  });
-}
-
-/**
- * What undoing means for each table.
- * @param {Told[]} tables
- */
-function told(tables) {
-  const rows = tables.reduce((sum, table) => sum + table.rows, 0);
-  const kept = tables.filter((table) => table.kept > 0);
-  return [
-    h('p', {}, `${count(rows, 'row')} will be as before. That is one new commit, which can be undone as well.`),
-    ...kept.map((table) =>
+  setReady(dialog, false);
+  try {
+    /** @type {[{ differences: Difference[] }, UndoResult]} */
+    const [{ differences }, result] = await Promise.all([
+      api.json(`/db/diff?${rangeOf(undoing)}&paired&limit=${PREVIEW_ROWS}`),
+      api.json(`${path}&preview`, { method: 'POST' }),
+    ]);
+    const [tables, notes] = [own(result), result.notes ?? []];
+    const changes = differences.flatMap((one) => {
+      const table = tables.find(({ table: name }) => name === one.table);
+      return table && table.rows > 0 ? [turned(one, table.kept_keys)] : [];
+    });
+    const hasEffect = total(result.tables, 'rows') > 0 || notes.length > 0;
+    const rows = total(tables, 'rows');
+    const nothing = total(tables, 'kept') > 0 ? 'Nothing can be undone: every row would be skipped.' : 'There is nothing to undo.';
+    fill(
+      preview,
+      hasEffect
+        ? h('p', {}, rows > 0 && `${count(rows, 'row')} will be reverted. `, 'The undo is a new commit, which you can undo too.')
+        : h('p', { class: 'error' }, nothing),
+      ...notes.map((note) => h('p', {}, note)),
+      ...tables.filter(({ kept }) => kept > 0).map(skippedRows),
+      ...(changes.length > 0 ? differenceList(changes, null, UNDONE) : []),
+    );
+    setReady(dialog, hasEffect);
+  } catch (why) {
+    const { code, table } = refusalOf(why);
+    const instead = (/** @type {string} */ text, /** @type {() => unknown} */ run) =>
       h(
         'p',
-        { class: 'busy' },
-        `${count(table.kept, 'row')} of ${table.table} changed again since, and will stay as now.`,
-      ),
+        {},
+        button('undo', text, () => {
+          dialog.close();
+          run();
+        }),
+      );
+    const target = { database: undoing.database, index: undoing.from, when: 'its state before this change', table };
+    fill(
+      preview,
+      h('p', { class: 'error' }, reason(why)),
+      code === 'foreign_key' &&
+        !undoing.isForced &&
+        instead('Undo and ignore foreign keys…', () => undo(app, { ...undoing, isForced: true })),
+      code === 'altered' && api.may('load') && instead(`Restore table ${table}…`, () => restore(app, target)),
+    );
+  }
+}
+
+/** @param {unknown} why */
+function refusalOf(why) {
+  if (why instanceof Failure && why.code) return why;
+  if (/would refer to rows that aren't there/.test(reason(why))) return { code: 'foreign_key', table: '' };
+  const table = /: (.+) was altered in that time/.exec(reason(why))?.[1] ?? '';
+  return { code: table && 'altered', table };
+}
+
+/**
+ * @param {TableResult[]} tables
+ * @param {'rows' | 'kept'} field
+ */
+function total(tables, field) {
+  return tables.reduce((sum, table) => sum + table[field], 0);
+}
+
+/**
+ * Names the rows that the undo leaves unchanged, and why.
+ * @param {TableResult} result
+ */
+function skippedRows({ table, kept, skipped = [] }) {
+  const heads = ['Row key', 'Reason'].map((text) => h('th', { scope: 'col' }, text));
+  const rows = skipped.map((row) => h('tr', {}, h('th', { scope: 'row' }, row.key.join(', ')), h('td', {}, row.reason)));
+  return h(
+    'section',
+    { class: 'difference skipped' },
+    h('h3', { class: 'busy' }, `${count(kept, 'row')} of ${table} will be skipped`),
+    h(
+      'div',
+      { class: 'wide', tabindex: 0, role: 'region', 'aria-label': `Skipped rows of ${table}` },
+      h('table', {}, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...rows)),
     ),
-  ];
+    rows.length < kept && h('p', { class: 'faint' }, `Showing the first ${count(rows.length, 'row')}.`),
+  );
 }
