@@ -1,87 +1,22 @@
 'use strict';
 
 // Uses the console as a person does, in a real browser. `main.js NODE1 NODE2 NODE3 GUARDED`: addresses of a cluster, and
-// of a node with users. Prints `checked CASE` for each case, and `kill` when the first node is to be killed. With
+// of a node with users. Prints `checked CASE` for each case, and `kill` when the first node is to be killed (then
+// `kill all but ADDRESS`). With
 // `SCREENSHOTS=DIR` it saves pictures of all views there, with `CASES=a,b` it runs only these.
 
 const assert = require('node:assert/strict');
 const { execFile } = require('node:child_process');
-const { mkdtempSync, readFileSync, rmSync, writeFileSync } = require('node:fs');
-const { tmpdir } = require('node:os');
+const { readFileSync, rmSync, writeFileSync } = require('node:fs');
 const { join } = require('node:path');
 const { promisify } = require('node:util');
-const axe = require('axe-core');
 const { chromium } = require('playwright-core');
+const { HUMAN, cells, directory, download, exported, first, guarded, open, run, shows, sql, suits } = require('./browser.js');
+const editing = require('./editing.js');
+const recovery = require('./recovery.js');
 const units = require('./units.js');
 
-const [first, , , guarded] = process.argv.slice(2);
 const MARKUP = '<img src=x onerror="document.title=\'broken\'">';
-/** What a case waits for happens within so many milliseconds. `console.rs` sets them by the load of the machine. */
-const PATIENCE = Number(process.env.PATIENCE ?? 120_000);
-/** A person holds a button down so long, in milliseconds: the page may draw meanwhile. */
-const HUMAN = { delay: 50 };
-const directory = mkdtempSync(join(tmpdir(), 'quire-console-'));
-
-/** Runs SQL without the console. */
-async function sql(address, statements, database = 'main') {
-  const headers = { 'Content-Type': 'application/json' };
-  const body = JSON.stringify(statements);
-  const response = await fetch(`http://${address}/db/request?db=${database}&exact`, { method: 'POST', headers, body });
-  const { results } = JSON.parse(await response.text());
-  for (const { error } of results) assert.equal(error, undefined, body);
-  return results;
-}
-
-/** A page with the console, of a browser that complains of nothing. */
-async function open(browser, address, options = {}) {
-  const context = await browser.newContext({ viewport: { width: 1600, height: 900 }, ...options });
-  context.setDefaultTimeout(PATIENCE);
-  const page = await context.newPage();
-  const faults = [];
-  page.on('pageerror', (error) => faults.push(error.stack));
-  // Requests that fail are reported here, too; the cases look at what becomes of them.
-  page.on('console', (message) => {
-    if (message.type() === 'error' && !/Failed to load resource|ERR_/.test(message.text())) faults.push(message.text());
-  });
-  await page.goto(`http://${address}/console/`);
-  await page.locator('#sql').waitFor();
-  return { browser, context, page, faults };
-}
-
-/** People who can't see the page, or use no mouse, get all of it; and it fits on a phone. */
-async function suits(page, what) {
-  await page.evaluate(axe.source);
-  const { violations } = await page.evaluate(() => window.axe.run());
-  const found = violations.map(
-    ({ id, nodes }) =>
-      `${id}: ${nodes
-        .map(({ html }) => html)
-        .join(' ')
-        .slice(0, 300)}`,
-  );
-  assert.deepEqual(found, [], what);
-  const wide = page.viewportSize();
-  await page.setViewportSize({ width: 375, height: 760 });
-  const sizes = await page.evaluate(() => {
-    const view = document.querySelector('main');
-    return [document.scrollingElement.scrollWidth, view.scrollWidth];
-  });
-  assert.ok(Math.max(...sizes) <= 375, `${what} is ${sizes} wide on a phone`);
-  await page.setViewportSize(wide);
-}
-
-/** Waits until an element has a text. */
-async function shows(page, selector, text) {
-  await page.locator(selector).filter({ hasText: text }).first().waitFor();
-}
-
-/** Writes a text and runs it: all of it, or the statement with the mark `|`. */
-async function run(page, text) {
-  const cursor = text.indexOf('|');
-  await page.locator('#sql').fill(text.replace('|', ''));
-  if (cursor >= 0) await page.locator('#sql').evaluate((field, at) => field.setSelectionRange(at, at), cursor);
-  await page.keyboard.press(cursor >= 0 ? 'Control+Enter' : 'Control+Shift+Enter');
-}
 
 /** Opening the page creates no database, and lands in the one that has something: an empty `main` was made, and shown. */
 async function visits(browser) {
@@ -107,13 +42,6 @@ async function visits(browser) {
 }
 
 const status = '.result .status';
-
-/** The cells of the first row, once it is drawn. */
-async function cells(page) {
-  const row = page.locator('.grid .row').first();
-  await row.waitFor();
-  return row.locator('[role=gridcell]').allTextContents();
-}
 
 /** A statement goes as far as its semicolon, not as far as its line. */
 async function lines({ page }) {
@@ -161,10 +89,10 @@ async function triggers({ page }) {
 
 /** All or nothing. */
 async function transactions({ page }) {
-  await page.getByText('All or nothing').click();
+  await page.getByLabel('Transaction').click();
   await run(page, 'DELETE FROM lines; SELECT * FROM missing; SELECT 1');
   await shows(page, '.result [role=alert]', 'no such table: missing');
-  await page.getByText('All or nothing').click();
+  await page.getByLabel('Transaction').click();
   assert.equal((await sql(first, ['SELECT count(*) FROM lines']))[0].values[0][0], 4);
 }
 
@@ -193,13 +121,6 @@ async function types({ page }) {
   );
 }
 
-async function download(page, click) {
-  const [file] = await Promise.all([page.waitForEvent('download'), click()]);
-  const path = join(directory, file.suggestedFilename());
-  await file.saveAs(path);
-  return path;
-}
-
 /** The page goes on while many rows come, keeps few elements, and writes files that read back the same. */
 async function many({ page }) {
   const rows = 200_000;
@@ -212,7 +133,7 @@ async function many({ page }) {
     turn();
   });
   // A busy machine may need more than the usual 30 s.
-  await page.getByLabel('Limit').selectOption({ label: '1 h' });
+  await page.getByLabel('Timeout').selectOption({ label: '1 h' });
   await run(
     page,
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows})
@@ -240,8 +161,8 @@ async function many({ page }) {
   assert.ok((await page.locator('.grid .row').count()) < 100, 'a phone draws all rows');
   await page.setViewportSize(wide);
 
-  const csv = await download(page, () => page.getByRole('button', { name: 'CSV' }).click());
-  const json = await download(page, () => page.getByRole('button', { name: 'JSON' }).click());
+  const csv = await exported(page, 'Exact CSV');
+  const json = await exported(page, 'JSON');
   assert.equal(readFileSync(json, 'utf8').split('\n', 3)[2], '{"id":9007199254740995,"price":0.75,"note":"tea"},');
   await sql(first, ['CREATE TABLE back(id INTEGER, price REAL, note TEXT)']);
   // Without blocking: `fetch` must notice when the node closes its idle connection meanwhile.
@@ -396,7 +317,7 @@ async function design({ page }) {
     await dialog.locator('[type=submit]').click();
     await dialog.waitFor({ state: 'detached' });
   };
-  await page.getByRole('button', { name: 'New table' }).click();
+  await page.getByRole('button', { name: 'New table', exact: true }).click();
   await dialog.locator('input').first().fill('people');
   await dialog.getByLabel('Column').fill('full name');
   await shows(page, 'dialog .sql-text', 'CREATE TABLE people');
@@ -412,7 +333,7 @@ async function design({ page }) {
   await shows(page, 'dialog', '2 rows will be added');
   await send();
   await shows(page, '.grid .row', 'Ada "A" Byron');
-  const csv = await download(page, () => page.getByRole('button', { name: 'CSV', exact: true }).click());
+  const csv = await exported(page, 'Exact CSV');
   assert.equal(readFileSync(csv, 'utf8'), 'id,full name\n7,"Ada ""A"" Byron"\n8,\n');
   await page.getByRole('tab', { name: 'Definition' }).click();
   await page.getByRole('button', { name: 'Rename full name' }).click();
@@ -450,7 +371,7 @@ async function design({ page }) {
   }
   assert.deepEqual((await cells(page))[0], '8');
   // A filter without a value hides nothing.
-  await page.getByRole('button', { name: 'Another filter' }).click();
+  await page.getByRole('button', { name: 'Add filter' }).click();
   await page.getByRole('button', { name: 'Reload' }).last().click();
   await shows(page, '.foot', '1 row');
   await page.getByLabel('Value to filter by 2').fill('9');
@@ -473,11 +394,11 @@ async function undoing({ page }) {
   await run(page, 'DELETE FROM goods|');
   await shows(page, status, '3 rows changed');
   await page.locator('.foot').getByRole('button', { name: 'Undo…' }).click();
-  await shows(page, 'dialog .difference', /goods\s*3 back/);
-  await shows(page, 'dialog', '6 rows will be as before');
+  await shows(page, 'dialog .difference', /goods\s*3 restored/);
+  await shows(page, 'dialog', '6 rows will be reverted');
   await suits(page, 'the question before an undo');
   await page.getByRole('button', { name: 'Undo', exact: true }).click();
-  await shows(page, '#notices', '6 rows are as before');
+  await shows(page, '#notices', '6 rows reverted');
   await page.locator('dialog').waitFor({ state: 'detached' });
   const left = await sql(first, ['SELECT count(*), sum(stock) FROM goods', 'SELECT count(*) FROM gone']);
   assert.deepEqual(
@@ -491,9 +412,9 @@ async function undoing({ page }) {
   await page.getByRole('link', { name: 'History' }).click();
   await shows(page, '.commits [aria-current]', 'goods altered');
   await page.locator('.detail').getByRole('button', { name: 'Undo…' }).click();
-  await page.getByRole('button', { name: 'Put all of goods back…' }).click();
-  await page.getByRole('button', { name: 'Put it back', exact: true }).click();
-  await shows(page, '#notices', 'goods is as it was');
+  await page.getByRole('button', { name: 'Restore table goods…' }).click();
+  await page.getByRole('button', { name: 'Restore', exact: true }).click();
+  await shows(page, '#notices', 'Restored goods');
   assert.deepEqual((await sql(first, ['SELECT sum(stock) FROM goods']))[0].values, [[11]]);
 }
 
@@ -502,18 +423,18 @@ async function past({ page }) {
   await sql(first, ['UPDATE goods SET stock = 0']);
   await sql(first, ["INSERT INTO goods VALUES(4, 'rice', 1)"]);
   await page.getByRole('link', { name: 'History' }).click();
-  await shows(page, '.commits [aria-current]', 'goods 1 added');
+  await shows(page, '.commits [aria-current]', 'goods 1 inserted');
   await page.keyboard.press('Tab');
   await page.locator('.commits button').first().focus();
   await page.keyboard.press('ArrowDown');
   await page.keyboard.press('Enter');
-  await shows(page, '.changed tr', /changed\s*2\s*milk\s*6\s*0/);
+  await shows(page, '.changed tr', /updated\s*2\s*milk\s*6\s*0/);
   await suits(page, 'the history');
   await page.getByLabel('Changes').selectOption('now');
-  await shows(page, '.difference', 'goods 3 changed, 1 added');
-  await page.getByRole('button', { name: 'Undo changed row 2' }).click();
+  await shows(page, '.difference', 'goods 3 updated, 1 inserted');
+  await page.getByRole('button', { name: 'Undo updated row 2' }).click();
   await page.getByRole('button', { name: 'Undo', exact: true }).click();
-  await shows(page, '.commits [aria-current]', 'goods 1 changed');
+  await shows(page, '.commits [aria-current]', 'goods 1 updated');
   const stock = async (database) => (await sql(first, ['SELECT id, stock FROM goods'], database))[0].values;
   assert.deepEqual(await stock(), [
     [1, 0],
@@ -524,16 +445,16 @@ async function past({ page }) {
   // As it was before the last three commits.
   await page.locator('.commits button').nth(2).click();
   await shows(page, '.changed', 'milk');
-  await page.getByRole('button', { name: 'Look at it' }).click();
-  await shows(page, '.banner', 'main as it was');
+  await page.getByRole('button', { name: 'Browse' }).click();
+  await shows(page, '.banner', 'Read-only snapshot of main');
   await page.locator('.tree .name').filter({ hasText: 'goods' }).click();
   await shows(page, '.foot', '3 rows');
   assert.equal(await page.getByRole('button', { name: /Add row|Delete rows/ }).count(), 0);
   await suits(page, 'a table of the past');
-  await page.getByRole('button', { name: 'Copy it…' }).click();
+  await page.getByRole('button', { name: 'Fork…' }).click();
   await page.locator('dialog input').fill('trial');
-  await page.getByRole('button', { name: 'Copy', exact: true }).click();
-  await shows(page, '#notices', 'This is trial');
+  await page.getByRole('button', { name: 'Fork', exact: true }).click();
+  await shows(page, '#notices', 'Forked main as trial');
   assert.deepEqual(await stock('trial'), [
     [1, 5],
     [2, 6],
@@ -578,7 +499,7 @@ async function databases({ page }) {
   assert.ok(await restore.isDisabled());
   await page.locator('dialog .field').filter({ hasText: 'to confirm' }).locator('input').fill('shop');
   await restore.click();
-  await shows(page, '#notices', 'shop.db is in shop');
+  await shows(page, '#notices', 'Loaded shop.db into shop');
   await page.locator('#main').getByRole('button', { name: 'Import' }).click();
   await page.locator('dialog input[type=file]').setInputFiles(script);
   await page.locator('dialog .field').filter({ hasText: 'Database' }).locator('input').fill('copy');
@@ -603,12 +524,12 @@ async function databases({ page }) {
 
 /** Who leads, and whether all copies agree. */
 async function cluster({ page }) {
-  await shows(page, '.health', /Node \d leads · all copies agree/);
+  await shows(page, '.health', /Leader: node \d · replicas in sync/);
   await page.locator('.health').click();
-  await shows(page, '.summary', /Node \d leads. All 3 nodes are up.\s*All copies agree/);
+  await shows(page, '.summary', /Node \d is the leader. All 3 nodes are up.\s*All replicas are in sync/);
   await shows(page, '.card', /leader.*up to date/);
-  await shows(page, '.cluster td', /agrees\s*[0-9a-f]{16}/);
-  await page.getByRole('button', { name: 'Verify all copies' }).click();
+  await shows(page, '.cluster td', /in sync\s*[0-9a-f]{16}/);
+  await page.getByRole('button', { name: 'Verify replicas' }).click();
   await shows(page, '.verified', /identical on 3 nodes/);
   await page.locator('.chart .line').waitFor({ state: 'attached' });
 }
@@ -629,16 +550,16 @@ async function rights({ browser }) {
   await run(page, 'SELECT name FROM things|');
   await shows(page, '.result .grid .row', 'kettle');
   await run(page, 'DELETE FROM things|');
-  await shows(page, '.result [role=alert]', 'takes the permission execute');
+  await shows(page, '.result [role=alert]', 'requires the execute permission');
   // Without an archive, there is what the change feed has.
   await page.getByRole('link', { name: 'History' }).click();
   await shows(page, '.note', 'needs an archive');
-  await shows(page, '.changed tr', /added\s*kettle/);
+  await shows(page, '.changed tr', /inserted\s*kettle/);
   await page.getByRole('link', { name: 'Databases' }).click();
   await shows(page, '.databases tbody tr', 'main');
   assert.equal(await page.getByRole('button', { name: /New database|Import|Drop|Restore|Back up/ }).count(), 0);
   await page.getByRole('link', { name: 'Cluster' }).click();
-  await shows(page, '.summary', 'takes the permission status');
+  await shows(page, '.summary', 'requires the status permission');
   assert.deepEqual([refused, tab.faults], [[], []]);
   await tab.context.close();
 }
@@ -654,13 +575,20 @@ async function death({ page }) {
   assert.equal(await page.locator('#sql').inputValue(), text);
   console.log('kill');
   await page.waitForURL((url) => url.host !== first);
-  await shows(page, '#notices', 'stopped answering');
+  await shows(page, '#notices', 'stopped responding');
   assert.equal(await page.locator('#sql').inputValue(), text);
   await run(page, text);
   await shows(page, '.result .grid .row', 'é <b>');
   await page.getByRole('button', { name: 'Recent' }).click();
   await shows(page, '.past', 'WHERE id = 7');
-  await shows(page, '.health', /Node \d leads/);
+  await shows(page, '.health', /Leader: node \d/);
+}
+
+/** With two of three nodes dead, the header says that writes are unavailable. */
+async function quorumLoss({ page }) {
+  console.log(`kill all but ${new URL(page.url()).host}`);
+  await shows(page, '.health', 'No leader · writes unavailable');
+  await shows(page, '.banner', /No leader: writes are unavailable until a majority of nodes is up. Unreachable: nodes \d, \d/);
 }
 
 /** Pictures of all views, if they are wanted. */
@@ -716,13 +644,17 @@ async function main() {
       fullText,
       cluster,
       databases,
+      ...editing,
+      ...recovery,
       rights,
       pictures,
       death,
+      quorumLoss,
     ];
     for (const check of cases) {
       if (process.env.CASES && !process.env.CASES.split(',').includes(check.name)) continue;
-      await tab.page.goto(`http://${first}/console/#query`);
+      // After `death`, the first node is gone and the page is on another one.
+      if (check !== quorumLoss) await tab.page.goto(`http://${first}/console/#query`);
       try {
         await check(tab);
       } catch (error) {

@@ -3,8 +3,10 @@
 // What of the console needs no browser: run by Node.
 
 const assert = require('node:assert/strict');
+const { File } = require('node:buffer');
 const { readFileSync } = require('node:fs');
 const { join } = require('node:path');
+const { gzipSync } = require('node:zlib');
 
 const sources = join(__dirname, '../../node/src/api/console');
 const load = (name) => import(join(sources, name));
@@ -107,6 +109,61 @@ async function saving() {
   );
 }
 
+/** A spreadsheet gets an apostrophe before any text that it would evaluate or convert, and before nothing else. */
+async function spreadsheets() {
+  const { clipboardText, spreadsheetText } = await load('spreadsheet.js');
+  const formulas = ['=1+1', '+1', '-x', '@SUM(A1:A2)', ' =1', '\t=1', '\r=1', '＝1', "'quoted"];
+  const converted = ['007', '1e5', '1-2', '2026-01-02', '2026-01-02T10:00:00Z', '5%', '$5', '9:30 pm', 'SEPT2', '1 March', 'true'];
+  for (const text of [...formulas, ...converted]) assert.equal(spreadsheetText(text), `'${text}`);
+  for (const text of ['', 'tea', 'Иван', 'a=b', 'item 5', 'March', 'a@b.c']) assert.equal(spreadsheetText(text), text);
+  assert.deepEqual([-5n, -1.5, null, 1234567890123456n].map(spreadsheetText), ['-5', '-1.5', '', "'1234567890123456"]);
+  const single = (value) => clipboardText([[value]]);
+  assert.deepEqual(['007', '=1', 'a\t=1', -5n].map(single), ['007', "'=1", '"a\t=1"', '-5']);
+}
+
+/** Which commits the filters of History match. */
+async function searching() {
+  const { formatSearch, matches, parseSearch } = await load('search.js');
+  const commit = (counts) => ({
+    commit_timestamp: Date.parse('2026-01-02T10:00:00.500Z'),
+    tables: [{ table: 'Orders', inserted: 0, updated: 0, deleted: 0, ...counts }],
+  });
+  const cases = [
+    ['kind=delete&min=100', { deleted: 100 }, true],
+    ['kind=delete&min=100', { deleted: 99, inserted: 500 }, false],
+    ['kind=delete&min=100', { schema: 'dropped' }, true],
+    ['min=10', { deleted: 5, updated: 5 }, true],
+    ['kind=insert', { schema: 'dropped' }, false],
+    ['kind=schema', { schema: 'altered' }, true],
+    ['kind=schema', { updated: 1 }, false],
+    ['table=orders', { updated: 1 }, true],
+    ['table=order', { updated: 1 }, false],
+    ['to=2026-01-02T10:00:00Z', { updated: 1 }, true],
+    ['to=2026-01-02T09:59:59Z', { updated: 1 }, false],
+    ['from=2026-01-02T10:00:01Z', { updated: 1 }, false],
+  ];
+  for (const [query, counts, expected] of cases) assert.equal(matches(commit(counts), parseSearch(query)), expected, query);
+  assert.equal(formatSearch(parseSearch('kind=toString&min=x&from=never&table=a%26b')), 'table=a%26b');
+}
+
+/** Import tells rows from scripts by their content when the name doesn't. */
+async function fileTypes() {
+  const { hasRows } = await load('csv.js');
+  const cases = [
+    ['a.csv', 'DROP TABLE t;', true],
+    ['a.txt', 'id,name\n1,x', true],
+    ['a.txt', 'begin;end\n1;2', true],
+    ['a.txt', 'update\tname\n1\t2', true],
+    ['a.sql', 'id,name\n1,x', true],
+    ['a.gz', gzipSync('id,name\n1,x'), true],
+    ['a.gz', gzipSync('BEGIN;\nCREATE TABLE t(a, b);'), false],
+    ['a.txt', '-- a, b\n/* c */ CREATE TABLE t(a, b);', false],
+    ['a.sql', 'CREAT TABLE t(a, b);', false],
+    ['a', 'SQLite format 3\0', false],
+  ];
+  for (const [name, body, expected] of cases) assert.equal(await hasRows(new File([body], name)), expected, `${name}: ${body}`);
+}
+
 const column = (name, type, isKey = false) => ({
   name,
   type,
@@ -144,26 +201,26 @@ async function completions() {
 
 async function browsing() {
   const { identity, page, remove } = await load('browse.js');
-  const any = { column: '', operator: 'contains', value: '100%_' };
+  const any = { column: '', operator: 'contains', value: '1%_*?[Яß' };
   const { sql, params } = page(orders, [any], { column: 1, isDown: true }, 200, 100);
   assert.equal(
     sql,
-    'SELECT rowid, * FROM "my orders" WHERE CAST(id AS TEXT) LIKE ?1 ESCAPE \'\\\' OR CAST("a""b" AS TEXT) LIKE ?1 ESCAPE \'\\\' ' +
+    'SELECT rowid, * FROM "my orders" WHERE CAST(id AS TEXT) GLOB ?1 OR CAST("a""b" AS TEXT) GLOB ?1 ' +
       'ORDER BY "a""b" DESC, rowid LIMIT 100 OFFSET 200',
   );
-  assert.deepEqual(params, ['%100\\%\\_%']);
+  assert.deepEqual(params, ['*1%_[*][?][[][Яя]ß*']);
   const one = { column: 'id', operator: '=', value: '7' };
   const both = page(orders, [one, any, { column: 'a"b', operator: '<>', value: 'x' }], null, 0, 1);
   assert.match(
     both.sql,
-    /WHERE \(\(id = \?1 OR id = \?2\)\) AND \(CAST\(id AS TEXT\) LIKE \?3 .*\) AND \("a""b" <> \?4\) ORDER/,
+    /WHERE \(\(id = \?1 OR id = \?2\)\) AND \(CAST\(id AS TEXT\) GLOB \?3 .*\) AND \("a""b" <> \?4\) ORDER/,
   );
-  assert.deepEqual(both.params, ['7', 7n, '%100\\%\\_%', 'x']);
+  assert.deepEqual(both.params, ['7', 7n, params[0], 'x']);
   assert.deepEqual(identity({ ...orders, type: 'view' }), []);
   assert.deepEqual(identity({ ...orders, sql: `${orders.sql} WITHOUT ROWID` }), ['id']);
   assert.deepEqual(identity({ ...orders, columns: [column('RowID', 'TEXT')] }), ['_rowid_']);
   assert.deepEqual(remove(orders, [[1n], [2n]]), {
-    sql: 'DELETE FROM "my orders" WHERE (rowid IS ?) OR (rowid IS ?)',
+    sql: 'DELETE FROM "my orders" WHERE (rowid) IN (VALUES (?1), (?2))',
     params: [1n, 2n],
   });
 }
@@ -246,23 +303,25 @@ async function conclusions() {
     return `${nodes.text} ${copies.text}`;
   };
   const good = [member('1'), member('2')];
-  assert.equal(say([...good, member('3')]), 'Node 2 leads. All 3 nodes are up. All copies agree.');
-  assert.match(say([...good, member('3', {}, { index: 7, checksum: 'b' })]), /All copies agree/);
+  assert.equal(say([...good, member('3')]), 'Node 2 is the leader. All 3 nodes are up. All replicas are in sync.');
+  assert.match(say([...good, member('3', {}, { index: 7, checksum: 'b' })]), /All replicas are in sync/);
   assert.match(
     say([...good, member('3', {}, { checksum: 'b' })]),
-    /The copy of main on node 3 is out of service: differs/,
+    /The replica of main on node 3 is unavailable: checksum mismatch/,
   );
-  assert.match(say([...good, member('3', {}, { fenced: 'damaged' })]), /on node 3 is out of service: being repaired/);
+  assert.match(say([...good, member('3', {}, { fenced: 'damaged' })]), /on node 3 is unavailable: being repaired/);
   assert.match(
     say([...good, member('3', {}, { transfer: { received: 1, total: 4 } })]),
-    /Node 3 is receiving its copy of main/,
+    /Node 3 is receiving a snapshot of main/,
   );
   assert.match(say(good, 12), /Node 1 is catching up: 2 entries behind/);
   assert.match(
     say([...good, { ...member('3', { reachable: false }), details: undefined }]),
-    /node 3 can’t be reached.*copies that can be reached agree/,
+    /Unreachable: node 3.*Reachable replicas are in sync/,
   );
-  assert.match(say([member('1')]), /No node leads/);
+  assert.match(say([member('1')]), /No leader/);
+  const dead = (id) => ({ ...member(id, { reachable: false }), details: undefined });
+  assert.match(say([dead('1'), member('2'), dead('3')]), /^No leader/, 'a leader without a majority');
   const removed = member('1');
   removed.details.removed = 'stop it';
   assert.match(say([removed, member('3')]), /^Node 1 was removed from the cluster/);
@@ -295,4 +354,17 @@ async function conclusions() {
   assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }).text, 'shop is down.');
 }
 
-module.exports = { statements, answers, values, saving, completions, browsing, editing, indenting, conclusions };
+module.exports = {
+  statements,
+  answers,
+  values,
+  saving,
+  spreadsheets,
+  searching,
+  fileTypes,
+  completions,
+  browsing,
+  editing,
+  indenting,
+  conclusions,
+};

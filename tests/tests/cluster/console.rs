@@ -68,9 +68,13 @@ fn the_console_in_a_browser() {
     loop {
         let line = next();
         println!("{line}");
+        if let Some(survivor) = line.strip_prefix("kill all but ") {
+            let other = test.cluster.nodes.iter().find(|node| node.id != leader && node.http != survivor);
+            test.kill(other.unwrap().id);
+        }
         match line.as_str() {
             "kill" => test.kill(leader),
-            "checked death" => break,
+            "checked quorumLoss" => break,
             _ => {}
         }
     }

@@ -72,7 +72,7 @@ export class Answer {
    */
   finish() {
     this.read();
-    if (!this.whole) throw new Error('the answer was cut off: the node ended it before all rows had come');
+    if (!this.whole) throw new Error('The response was cut off before the last row. Try again.');
     return this.whole;
   }
 
@@ -134,7 +134,7 @@ export class Answer {
   scalar(text) {
     if (text === 'null') return null;
     if (text === 'true' || text === 'false') return text === 'true';
-    if (!/^-?\d/.test(text)) throw new Error(`malformed answer of the node: ${text.slice(0, 80)}`);
+    if (!/^-?\d/.test(text)) throw new Error(`Malformed response from the node: ${text.slice(0, 80)}`);
     if (this.open[this.open.length - 1]?.role === 'blob' || /[.eE]/.test(text)) return Number(text);
     return BigInt(text);
   }
@@ -160,7 +160,7 @@ export class Answer {
 
   end() {
     const ended = this.open.pop();
-    if (!ended) throw new Error('malformed answer of the node: it ends twice');
+    if (!ended) throw new Error('Malformed response from the node: unbalanced brackets.');
     switch (ended.role) {
       case 'row':
         this.taker.row(/** @type {Value[]} */ (ended.items));

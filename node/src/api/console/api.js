@@ -131,7 +131,7 @@ export class Api {
     } catch (why) {
       if (isCancelled(why)) throw why;
       this.onunreachable();
-      throw new Failure(`The node at ${location.host} doesn't answer. The page looks for another one.`, 'unreachable');
+      throw new Failure(`The node at ${location.host} is not responding. Trying another node.`, 'unreachable');
     }
     if (!response.ok)
       throw await refusal(path, response.status, await response.text(), response.headers.get('retry-after'));
@@ -307,7 +307,7 @@ async function read(response, taker) {
   const decoder = new TextDecoder();
   let began = performance.now();
   const cutOff = (/** @type {unknown} */ why) => {
-    throw isCancelled(why) ? why : new Failure('The node ended the answer before all rows had come.', 'other');
+    throw isCancelled(why) ? why : new Failure('The node closed the connection before sending all rows. Try again.', 'other');
   };
   try {
     for (;;) {
@@ -359,12 +359,12 @@ export async function refusal(path, status, text, retry = null) {
   if (status === 401) {
     const permission = NEEDED.find(([begin]) => path.startsWith(/** @type {string} */ (begin)))?.[1];
     return new Failure(
-      `You may not do this: it takes the permission ${permission}. Whoever runs the node grants it (--auth).`,
+      `Permission denied: this requires ${permission}. Ask an administrator to grant it (--auth).`,
       'denied',
     );
   }
   if (status === 429)
-    return new Failure(`Too many wrong passwords. The node answers again in ${retry ?? 1} s.`, 'denied');
+    return new Failure(`Too many failed logins. Try again in ${retry ?? 1} s.`, 'denied');
   let message = text.trim();
   let fields = null;
   try {
@@ -374,7 +374,7 @@ export async function refusal(path, status, text, retry = null) {
   } catch {
     /* A text says it as it is. */
   }
-  const failure = failed(message || `The node answered ${status} to ${path.replace(/\?.*/, '')}.`);
+  const failure = failed(message || `The node returned HTTP ${status} for ${path.replace(/\?.*/, '')}.`);
   failure.oldest = fields?.oldest ?? null;
   failure.code = fields?.code ?? '';
   failure.table = fields?.table ?? '';

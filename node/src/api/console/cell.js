@@ -55,7 +55,7 @@ export function showValue(column, value, store) {
       return h(
         'option',
         { value: kind, selected: kind === kindOf(value) },
-        kind === 'blob' ? 'BLOB, in hexadecimal' : kind.toUpperCase(),
+        kind === 'blob' ? 'BLOB (hex)' : kind.toUpperCase(),
       );
     }),
   );
@@ -75,10 +75,10 @@ export function showValue(column, value, store) {
     { class: 'row-of-buttons' },
     !isBlob &&
       pretty(before) !== null &&
-      button('json', 'Indent', indent, { title: 'Show JSON with a line for each part' }),
+      button('json', 'Format JSON', indent),
     !!navigator.clipboard &&
       button('copy', 'Copy', () => navigator.clipboard.writeText(plain(value)).then(() => notify('Copied.'))),
-    button('download', 'Save as a file', () =>
+    button('download', 'Download', () =>
       save([isBlob ? /** @type {Uint8Array<ArrayBuffer>} */ (value) : text], `${column}.${isBlob ? 'bin' : 'txt'}`),
     ),
   );
@@ -88,9 +88,9 @@ export function showValue(column, value, store) {
       { class: 'faint' },
       canChange ? kinds : h('span', { class: `tag is-${kindOf(value)}` }, kindOf(value).toUpperCase()),
       ' ',
-      value === null ? 'There is no value.' : length,
-      !isWhole && '; this is the beginning',
-      canChange && ' · Enter applies it, Shift+Enter begins a new line',
+      value === null ? 'No value' : length,
+      !isWhole && ' (truncated; download it to see all)',
+      canChange && ' · Enter to apply, Shift+Enter for a new line',
     ),
     isBlob && picture(value),
     field,
@@ -157,7 +157,7 @@ function picture(bytes) {
   return h('img', {
     class: 'picture',
     src: address,
-    alt: `The picture in this value (${kind})`,
+    alt: `Image preview (${kind})`,
     onload: drop,
     onerror: drop,
   });
@@ -180,18 +180,18 @@ export function parse(kind, text) {
       const integer = /^[+-]?\d+$/.test(bare) ? BigInt(bare) : null;
       if (integer !== null && BigInt.asIntN(64, integer) === integer) return integer;
       throw new Error(
-        `${bare || 'Nothing'} is no INTEGER: give a whole number of at most 64 bits, or choose another type.`,
+        `“${bare}” is not a valid INTEGER. Enter a 64-bit integer, or choose another type.`,
       );
     }
     case 'real': {
       const number = Number(bare);
       if (bare !== '' && !Number.isNaN(number)) return number;
-      throw new Error(`${bare || 'Nothing'} is no REAL: give a number such as 1.5, or choose another type.`);
+      throw new Error(`“${bare}” is not a valid REAL. Enter a number such as 1.5, or choose another type.`);
     }
     case 'blob': {
       const bytes = unhex(bare.replace(/\s/g, ''));
       if (bytes) return bytes;
-      throw new Error('This is no BLOB: give two hexadecimal digits for each byte, such as 00ff.');
+      throw new Error('This is not a valid BLOB. Enter two hex digits per byte, such as 00ff.');
     }
   }
 }

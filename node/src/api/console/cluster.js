@@ -53,14 +53,14 @@ export class ClusterView {
         icon('cluster'),
         h('h1', {}, 'Cluster'),
         api.may('leader-ops') &&
-          button('check', 'Verify all copies', () => this.verify(false), {
-            title: 'Compare the checksums of all copies at one moment',
+          button('check', 'Verify replicas', () => this.verify(false), {
+            title: 'Compare the checksums of all replicas at one log entry',
           }),
         api.may('leader-ops') &&
           button('search', 'Verify on disk', () => this.verify(true), {
             title: 'Read every page on every node, and compare',
           }),
-        api.may('leader-ops') && button('cluster', 'Hand over the lead', () => this.handOver()),
+        api.may('leader-ops') && button('cluster', 'Transfer leadership', () => this.handOver()),
       ),
       this.summary,
       this.verified,
@@ -69,7 +69,7 @@ export class ClusterView {
       this.work,
       this.archive,
       this.chart,
-      app.api.may('status') && h('section', {}, h('h2', {}, 'Copies'), this.copies, this.more),
+      app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.copies, this.more),
     );
     /** The nodes that were there when `verified` was said. */
     this.verifiedOn = '';
@@ -87,7 +87,7 @@ export class ClusterView {
         h(
           'p',
           {},
-          'You may not see how the cluster is: it takes the permission status. You are on node ',
+          'Cluster status requires the status permission. You are connected to node ',
           h('b', {}, this.app.api.session.node),
           '.',
         ),
@@ -146,7 +146,7 @@ export class ClusterView {
     const role = leader ? 'leader' : voter ? 'follower' : 'read replica';
     const progress =
       behind === undefined ? '' : behind > 0 ? `${count(behind, 'entry', 'entries')} behind` : 'up to date';
-    const state = !reachable ? 'can’t be reached' : details && !details.ready ? 'starting' : progress || 'up';
+    const state = !reachable ? 'unreachable' : details && !details.ready ? 'starting' : progress || 'up';
     return h(
       'article',
       { class: `card ${reachable ? '' : 'gone'} ${leader ? 'leads' : ''}`, 'aria-label': `Node ${id}` },
@@ -158,7 +158,7 @@ export class ClusterView {
         'footer',
         {},
         isHere
-          ? h('span', { class: 'faint' }, `${address.replace(/^.*:\/\//, '')} · this page`)
+          ? h('span', { class: 'faint' }, `${address.replace(/^.*:\/\//, '')} · connected`)
           : h('a', { href: `${address}/console/` }, address.replace(/^.*:\/\//, '')),
         !isHere &&
           !leader &&
@@ -192,7 +192,7 @@ export class ClusterView {
     fill(
       this.copies,
       databases.size === 0
-        ? h('p', { class: 'empty' }, 'There is no database yet.')
+        ? h('p', { class: 'empty' }, 'No databases yet.')
         : h(
             'table',
             {},
@@ -213,7 +213,7 @@ export class ClusterView {
     this.verifiedOn = '';
     this.verified.hidden = false;
     this.verified.className = 'verified';
-    fill(this.verified, isOnDisk ? 'Every node reads all of its pages…' : 'Comparing…');
+    fill(this.verified, isOnDisk ? 'Reading all pages on every node…' : 'Comparing…');
     try {
       const { index } = await api.json(isOnDisk ? '/verify?scrub' : '/verify', { method: 'POST' });
       const end = Date.now() + (isOnDisk ? SCRUB : VERIFY);
@@ -253,21 +253,21 @@ export class ClusterView {
     const to = h(
       'select',
       {},
-      h('option', { value: '' }, 'the node that can best take it'),
+      h('option', { value: '' }, 'best candidate'),
       ...able.map(({ id }) => h('option', { value: id }, `node ${id}`)),
     );
     if (able.length === 0) {
-      notify('There is no other node that could lead.');
+      notify('No other voter is reachable, so leadership can’t be transferred.');
       return;
     }
     openDialog(
-      'Hand over the lead',
+      'Transfer leadership',
       [
-        h('p', {}, 'Another node takes over at once. Writers that are in a transaction repeat it.'),
+        h('p', {}, 'Another node becomes the leader immediately. Open write transactions must be retried.'),
         h('label', { class: 'field' }, h('span', {}, 'New leader'), to),
       ],
       {
-        text: 'Hand over',
+        text: 'Transfer',
         run: () =>
           this.app.api.ask('/leader?wait', { method: 'POST', body: JSON.stringify(to.value ? { id: to.value } : {}) }),
       },
@@ -278,7 +278,7 @@ export class ClusterView {
   remove(id) {
     openDialog(
       `Remove node ${id} from the cluster?`,
-      [h('p', {}, 'It gets no more data, and can’t return under this id. Stop it afterwards.')],
+      [h('p', {}, 'It will stop receiving data and can’t rejoin with this ID. Stop the node afterwards.')],
       {
         text: 'Remove',
         isDangerous: true,
@@ -296,8 +296,8 @@ export class ClusterView {
  */
 export function compared(reports) {
   const faults = reports.flatMap(({ node_id: id, complete, error }) => {
-    if (error) return [`Node ${id} can’t be asked: ${error}.`];
-    return complete ? [] : [`Node ${id} hasn’t come that far yet.`];
+    if (error) return [`Node ${id} did not respond: ${error}.`];
+    return complete ? [] : [`Node ${id} has not applied that entry yet. Try again.`];
   });
   /** @type {Map<string, { id: number, found: Found }[]>} */
   const databases = new Map();
@@ -306,7 +306,7 @@ export function compared(reports) {
   }
   const asked = reports.filter((report) => report.databases).length;
   for (const [name, copies] of databases) {
-    if (copies.length < asked) faults.push(`${name} is not on every node.`);
+    if (copies.length < asked) faults.push(`${name} is missing on some nodes.`);
     for (const { id, found } of copies) if (found.error) faults.push(`${name} on node ${id}: ${found.error}.`);
     for (const key of /** @type {const} */ (['last_index', 'checksum', 'pages', 'sha256'])) {
       if (copies.some(({ found }) => found[key] !== copies[0]?.found[key]))

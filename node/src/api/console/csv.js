@@ -39,7 +39,7 @@ const WAYS = [
     name: 'separator',
     label: 'Separator',
     choices: [
-      ['', 'found out'],
+      ['', 'detect'],
       [',', 'comma'],
       [';', 'semicolon'],
       ['tab', 'tab'],
@@ -50,23 +50,23 @@ const WAYS = [
     name: 'header',
     label: 'First line',
     choices: [
-      ['', 'found out'],
-      ['yes', 'names the columns'],
-      ['no', 'has values'],
+      ['', 'detect'],
+      ['yes', 'column names'],
+      ['no', 'data'],
     ],
   },
   {
     name: 'skip',
-    label: 'Lines above it',
+    label: 'Skip lines',
     choices: ['0', '1', '2', '3', '4', '5'].map((lines) => [lines, lines]),
   },
   {
     name: 'commas',
     label: 'Commas in numbers',
     choices: [
-      ['', 'found out'],
-      ['decimal', '1,5 is one and a half'],
-      ['thousands', '1,500 is one thousand five hundred'],
+      ['', 'detect'],
+      ['decimal', 'decimal separator (1,5)'],
+      ['thousands', 'thousands separator (1,500)'],
     ],
   },
 ];
@@ -76,7 +76,7 @@ const FLAGS = {
   separator: 'Separator',
   header: 'First line',
   'no-header': 'First line',
-  skip: 'Lines above it',
+  skip: 'Skip lines',
   'decimal-comma': 'Commas in numbers',
   'thousands-comma': 'Commas in numbers',
 };
@@ -111,7 +111,7 @@ export function exportTable(app, relation, filters, order) {
 
 /** How an SQL script begins. A heading such as `update` is followed by a separator instead. */
 const SCRIPT =
-  /^(\.[a-z]|(begin|commit|vacuum|analyze)\s*(;\s*($|\n|\w+\s+\w)|\s\w)|(alter|create|delete|drop|insert|pragma|replace|savepoint|select|update|with) *[ \r\n]\s*[^\s,;|])/i;
+  /^(\.[a-z]|(begin|commit|vacuum|analyze)\s*(;\s*($|\n|[a-z]+ +\w)|\s\w)|(alter|create|delete|drop|insert|pragma|replace|savepoint|select|update|with) *[ \r\n]\s*[^\s,;|])/i;
 
 /**
  * Whether a file holds rows, as opposed to a SQLite database or an SQL script.
@@ -168,7 +168,7 @@ export function importRows(app, preset = {}) {
   const more = h(
     'details',
     {},
-    h('summary', {}, 'How the file is written'),
+    h('summary', {}, 'Format options'),
     h('div', { class: 'fields' }, ...ways.map(({ label, select }) => h('label', { class: 'field' }, label, select))),
   );
   const look = async () => {

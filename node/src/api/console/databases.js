@@ -51,7 +51,7 @@ export class DatabasesView {
         h(
           'td',
           {},
-          one.fenced ? h('span', { class: 'error' }, `not served by this node: ${one.fenced}`) : 'in service',
+          one.fenced ? h('span', { class: 'error' }, `unavailable on this node: ${one.fenced}`) : 'available',
         ),
         h(
           'td',
@@ -74,8 +74,8 @@ export class DatabasesView {
             'p',
             { class: 'empty' },
             api.may('query')
-              ? 'There is no database yet. Create one, or import a file.'
-              : 'You may not list the databases: it takes the permission query.',
+              ? 'No databases yet. Create one or import a file.'
+              : 'Listing databases requires the query permission.',
           )
         : h('table', {}, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...rows)),
     );
@@ -97,14 +97,14 @@ export class DatabasesView {
   drop({ name, id }) {
     openDialog(
       `Drop ${name}?`,
-      [h('p', {}, 'The database and all that is in it will be deleted on every node. Only a backup brings it back.')],
+      [h('p', {}, 'The database will be deleted on every node. It can only be restored from a backup or the archive.')],
       {
         text: 'Drop',
         isDangerous: true,
         confirm: name,
         run: async () => {
           await this.app.api.ask(`/db/drop?${new URLSearchParams({ db: name, id: String(id) })}`, { method: 'POST' });
-          notify(`${name} was dropped.`);
+          notify(`Dropped ${name}.`);
           await this.app.readDatabases();
           await this.app.leaveDropped();
         },
@@ -124,7 +124,7 @@ export class DatabasesView {
     openDialog(
       `Back up ${name}`,
       [
-        h('p', {}, 'The copy has everything that is committed by now. Others go on writing meanwhile.'),
+        h('p', {}, 'The backup is a consistent snapshot of all committed data. It doesn’t block writes.'),
         h('label', { class: 'field' }, h('span', {}, 'Format'), format),
       ],
       {
@@ -133,7 +133,7 @@ export class DatabasesView {
           const file = `${name}.${format.value === 'sql' ? 'sql' : 'db'}`;
           if (bytes > MOST_IN_PAGE) {
             h('a', { href: address(), download: file }).click();
-            notify('The browser downloads the backup. If it reports an error, the file is incomplete.');
+            notify('Download started. If the browser reports an error, the file is incomplete.');
             return;
           }
           const response = await this.app.api.ask(address(), { signal });
@@ -172,9 +172,9 @@ export class DatabasesView {
     const mode = h(
       'select',
       {},
-      !into && h('option', { value: 'noreplace' }, 'fill it, if it is empty or new'),
-      h('option', { value: 'replace' }, 'replace all that is in it'),
-      h('option', { value: '' }, 'run the script on what is in it'),
+      !into && h('option', { value: 'noreplace' }, 'load only if the database is new or empty'),
+      h('option', { value: 'replace' }, 'replace the database'),
+      h('option', { value: '' }, 'run the script on the existing data'),
     );
     const dialog = openDialog(
       into ? `Restore ${into.name}` : 'Import a database',
@@ -187,7 +187,7 @@ export class DatabasesView {
         ),
         h('label', { class: 'field' }, h('span', {}, 'File'), file),
         h('label', { class: 'field' }, h('span', {}, 'Database'), name),
-        h('label', { class: 'field' }, h('span', {}, 'What to do'), mode),
+        h('label', { class: 'field' }, h('span', {}, 'Mode'), mode),
       ],
       {
         text: into ? 'Restore' : 'Import',
@@ -199,11 +199,11 @@ export class DatabasesView {
           if (await hasRows(chosen))
             throw new Error(`${chosen.name} is not a SQLite file or an SQL script. To load CSV, use “New table from a CSV file”.`);
           if (mode.value === '' && (await isSqlite(chosen)))
-            throw new Error('This is a SQLite file, which can only replace a database. Choose so, or another file.');
+            throw new Error('A SQLite file can’t be run as a script. Choose another mode.');
           const query = new URLSearchParams({ db: name.value });
           if (mode.value) query.set(mode.value, '');
           await send(`/db/load?${query}`, chosen, say, signal);
-          notify(`${chosen.name} is in ${name.value}.`);
+          notify(`Loaded ${chosen.name} into ${name.value}.`);
           await this.app.setDatabase(name.value);
         },
       },
@@ -230,7 +230,7 @@ async function received(response, say) {
   for (;;) {
     const { done, value } = await reader.read().catch((why) => {
       throw new Failure(
-        `The node ended the backup before it was complete; nothing was saved. Try again. (${reason(why)})`,
+        `The backup was interrupted, and nothing was saved. Try again. (${reason(why)})`,
         'other',
       );
     });
@@ -254,7 +254,7 @@ function send(path, file, say, signal) {
     request.open('POST', path);
     for (const [name, value] of Object.entries(MARK)) request.setRequestHeader(name, value);
     request.upload.onprogress = ({ loaded, total }) => say(`${size(loaded)} of ${size(total)} sent`);
-    request.upload.onload = () => say('All is sent. The node checks and loads it…');
+    request.upload.onload = () => say('Uploaded. Validating and loading…');
     request.onload = async () => {
       if (request.status === 200) resolve(undefined);
       else reject(await refusal(path, request.status, request.responseText, request.getResponseHeader('retry-after')));
@@ -262,7 +262,7 @@ function send(path, file, say, signal) {
     request.onerror = () =>
       reject(
         new Failure(
-          'The connection to the node broke. Look whether the file was loaded before you repeat it.',
+          'The connection to the node was lost. Check whether the file was loaded before you retry.',
           'other',
         ),
       );

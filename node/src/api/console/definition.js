@@ -26,7 +26,7 @@ export function definitionOf(app, relation) {
       {},
       h('h2', {}, title),
       ...all.map(({ name, sql }) =>
-        h('div', {}, h('h3', {}, name), definition(sql ?? '-- made by SQLite for PRIMARY KEY or UNIQUE')),
+        h('div', {}, h('h3', {}, name), definition(sql ?? '-- created automatically for PRIMARY KEY or UNIQUE')),
       ),
     );
   const rows = relation.columns.map((column) =>
@@ -54,7 +54,7 @@ export function definitionOf(app, relation) {
         ),
     ),
   );
-  const heads = ['Column', 'Type', 'Rules', 'Default'].map((text) => h('th', { scope: 'col' }, text));
+  const heads = ['Column', 'Type', 'Constraints', 'Default'].map((text) => h('th', { scope: 'col' }, text));
   return h(
     'div',
     { class: 'definition', tabindex: 0 },
@@ -145,7 +145,7 @@ function ask(app, { title, content, action, isDangerous = false, sql }, done) {
       await done();
       const commit = commitOf(database, summary.raft_index);
       if (isDangerous && commit && canUndo(app))
-        notify('It is dropped.', 'info', { text: 'Undo…', run: () => undo(app, commit) });
+        notify('Dropped.', 'info', { text: 'Undo…', run: () => undo(app, commit) });
     },
   });
   dialog.addEventListener('input', update);
@@ -224,7 +224,7 @@ function types() {
  */
 export function createTable(app) {
   if (app.moment) {
-    notify('Go back to now first: nothing can be changed in the past.');
+    notify('This snapshot is read-only. Choose “Back to current data” first.');
     return;
   }
   const table = field('Name', '');
@@ -248,14 +248,14 @@ export function createTable(app) {
     });
     return `CREATE TABLE ${identifier(table.input.value || 'name')}(\n${['  id INTEGER PRIMARY KEY', ...parts].join(',\n')}\n)`;
   };
-  const more = button('plus', 'Another column', () => {
+  const more = button('plus', 'Add column', () => {
     add().focus();
     // The SQL is shown anew.
     columns.dispatchEvent(new Event('input', { bubbles: true }));
   });
   const content = [
     table.element,
-    h('p', { class: 'faint' }, 'Each row gets a number, id. Its other columns:'),
+    h('p', { class: 'faint' }, 'The table gets an integer primary key, id. Other columns:'),
     columns,
     more,
   ];

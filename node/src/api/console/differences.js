@@ -79,7 +79,7 @@ export function turned(difference, without) {
  * @param {Words} [words]
  */
 export function differenceList(differences, onundo, words = DONE) {
-  if (differences.length === 0) return [h('p', { class: 'empty' }, 'Nothing differs.')];
+  if (differences.length === 0) return [h('p', { class: 'empty' }, 'No differences.')];
   return differences.map((one) => (one.table === undefined ? otherObject(one) : tableOf(one, onundo, words)));
 }
 
@@ -107,7 +107,7 @@ function tableOf(difference, onundo, words) {
     h(
       'table',
       { class: 'changed' },
-      h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'What happened')), ...heads)),
+      h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'Change')), ...heads)),
       h(
         'tbody',
         {},
@@ -126,7 +126,7 @@ function tableOf(difference, onundo, words) {
     ),
     rows.length > 0 && list,
     rows.length < all &&
-      h('p', { class: 'faint' }, `The first ${count(rows.length, 'row')} of ${all.toLocaleString('en')}.`),
+      h('p', { class: 'faint' }, `Showing the first ${count(rows.length, 'row')} of ${all.toLocaleString('en')}.`),
   );
 }
 

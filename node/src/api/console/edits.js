@@ -132,11 +132,11 @@ export class Edits {
           value('ins', after),
         ),
       );
-    const heads = ['Row', 'Column', 'Was', 'Will be'].map((text) => h('th', { scope: 'col' }, text));
+    const heads = ['Row', 'Column', 'Old value', 'New value'].map((text) => h('th', { scope: 'col' }, text));
     const dialog = openDialog(
       `Save ${this.summary}?`,
       [
-        h('p', {}, `All of them in ${this.relation.name}, in one transaction.`),
+        h('p', {}, `These changes to ${this.relation.name} will be saved in one transaction.`),
         h(
           'div',
           { class: 'wide limited', tabindex: 0, role: 'region', 'aria-label': 'Changes' },

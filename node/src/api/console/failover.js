@@ -130,7 +130,7 @@ export async function arrived() {
     return await unpack(packed);
   } catch {
     notify(
-      'Another console handed over texts that can’t be read. They are still in the browser, at the address of that node.',
+      'The queries from the previous node’s console could not be read. They are still stored in this browser, under that node’s address.',
       'error',
     );
     return null;
@@ -160,16 +160,16 @@ export function admit(luggage, nodes, take) {
   }
   const text = h('pre', { class: 'sql-text' }, luggage.sheets[0]?.text.slice(0, 2000) ?? '');
   openDialog(
-    'Take over texts from another page?',
+    'Import queries from another page?',
     [
       h(
         'p',
         {},
-        `They come from ${from || 'a page that doesn’t say its address'}, which is no node of this cluster. `,
-        'They would be in the editor; nothing is run.',
+        `They come from ${from || 'an unknown page'}, which is not a node of this cluster. `,
+        'They will open in the editor; nothing is run.',
       ),
       text,
     ],
-    { text: 'Take over', run: accept },
+    { text: 'Import', run: accept },
   );
 }

@@ -86,7 +86,7 @@ export class Filters {
       select('Condition', Object.entries(OPERATORS), 'operator'),
       value,
       at === 0
-        ? button('plus', 'Another filter', () => this.add(), { bare: true })
+        ? button('plus', 'Add filter', () => this.add(), { bare: true })
         : button('cross', `Remove filter ${at + 1}`, drop, { bare: true }),
     );
   }

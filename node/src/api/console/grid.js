@@ -476,7 +476,7 @@ export class Grid {
 function follow(table) {
   return h(
     'span',
-    { class: 'follow', title: `Go to this row of ${table} (Ctrl+Enter)`, 'aria-hidden': 'true' },
+    { class: 'follow', title: `Go to the referenced row in ${table} (Ctrl+Enter)`, 'aria-hidden': 'true' },
     icon('chevron'),
   );
 }

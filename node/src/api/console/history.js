@@ -295,7 +295,7 @@ export class HistoryView {
         },
       },
       h('option', { value: '' }, 'in this commit'),
-      h('option', { value: 'now', selected: this.until === 'now' }, 'from then until now'),
+      h('option', { value: 'now', selected: this.until === 'now' }, 'from this commit until now'),
       ...later.map(({ index, commit_timestamp: time }) =>
         h('option', { value: index, selected: this.until === String(index) }, `until ${atTime(time)}`),
       ),
@@ -315,10 +315,10 @@ export class HistoryView {
       !!this.rowKey &&
       h('label', {}, h('input', { type: 'checkbox', checked: this.isRowOnly, onchange: toggleRowOnly }), `Only row ${this.search.key}`);
     const mostly = commit.tables.find(({ schema }) => schema !== 'created')?.table;
-    const found = h('div', { class: 'differences' }, h('p', { class: 'faint', role: 'status' }, 'Reading the rows…'));
+    const found = h('div', { class: 'differences' }, h('p', { class: 'faint', role: 'status' }, 'Loading…'));
     const isUndoable = canUndo(app);
     const undoAll = button('undo', 'Undo…', () => undo(app, range), { class: 'primary', disabled: true });
-    const side = h('select', {}, h('option', { value: -1 }, 'just before'), h('option', { value: 0 }, 'just after'));
+    const side = h('select', {}, h('option', { value: -1 }, 'before this commit'), h('option', { value: 0 }, 'after this commit'));
     const moment = () => ({
       index: String(commit.index + Number(side.value)),
       time: commit.commit_timestamp + Number(side.value),
@@ -326,9 +326,9 @@ export class HistoryView {
     const ways = h(
       'footer',
       { class: 'bar' },
-      h('label', {}, `All of ${this.database} as it was`, side),
-      button('table', 'Look at it', () => app.setMoment(moment(), mostly)),
-      app.api.may('load') && button('copy', 'Copy it…', () => copyState(app, moment())),
+      h('label', {}, `Snapshot of ${this.database}`, side),
+      button('table', 'Browse', () => app.setMoment(moment(), mostly)),
+      app.api.may('load') && button('copy', 'Fork…', () => copyState(app, moment())),
       app.api.may('load') &&
         button('history', 'Restore…', () =>
           restore(app, { database: this.database, index: moment().index, when: atTime(moment().time) }),
@@ -357,7 +357,7 @@ export class HistoryView {
       fill(
         found,
         isFirst
-          ? h('p', {}, 'The history begins with this commit: there is no state before it.')
+          ? h('p', {}, 'This is the first commit in the history; there is no earlier state.')
           : h('p', { class: 'error' }, reason(why)),
       );
     }
@@ -369,7 +369,7 @@ export class HistoryView {
  * @param {Commit} commit
  */
 function summary({ tables, dropped }) {
-  if (dropped) return ['The database was dropped'];
+  if (dropped) return ['Database dropped'];
   if (tables.length === 0) return [h('span', { class: 'faint' }, 'No rows changed')];
   // Large deletions come first, so that they are never among the unnamed.
   const sorted = [...tables.filter(isLargeDeletion), ...tables.filter((table) => !isLargeDeletion(table))];
@@ -391,17 +391,17 @@ function withoutArchive(hasFeed) {
       'p',
       {},
       hasFeed
-        ? 'These are the last commits, from the change feed of this node. To undo them, and to see older ones, the cluster needs an archive.'
-        : 'This cluster keeps no history yet: it needs an archive.',
+        ? 'Showing recent commits from this node’s change feed. To undo them or see older ones, the cluster needs an archive.'
+        : 'No history is available: the cluster needs an archive.',
     ),
     h(
       'p',
       {},
       'Start its nodes with ',
       h('code', {}, '--archive file:///DIRECTORY'),
-      ', a directory which all of them see, or ',
+      ' (a directory that all nodes share) or ',
       h('code', {}, '--archive s3://BUCKET'),
-      '. From then on, each commit can be seen and undone here.',
+      '. From then on, every commit can be viewed and undone here.',
     ),
   ];
 }

@@ -92,7 +92,7 @@ export class App {
             this.place.focus();
           },
         },
-        'Skip to the content',
+        'Skip to content',
       ),
       this.top(),
       h('div', { class: 'banners' }, this.banner, this.leaderBanner, this.pastBanner),
@@ -146,8 +146,8 @@ export class App {
           h('span', {}, session.user),
         ),
       login,
-      button('theme', 'Light, dark, or as the system', () => this.turnTheme(), { bare: true }),
-      button('help', 'Keys', showKeys, { bare: true }),
+      button('theme', 'Switch theme', () => this.turnTheme(), { bare: true }),
+      button('help', 'Keyboard shortcuts', showKeys, { bare: true }),
     );
   }
 
@@ -168,7 +168,7 @@ export class App {
     const theme = THEMES[(now + 1) % THEMES.length] ?? 'system';
     writeSettings({ theme });
     document.documentElement.dataset.theme = theme;
-    notify(theme === 'system' ? 'Colours as the system has them.' : `Colours: ${theme}.`);
+    notify(`Theme: ${theme}.`);
   }
 
   /** Shows what the address says. */
@@ -186,7 +186,7 @@ export class App {
     if (view === 'table') {
       const relation = this.schema?.relations.find(({ name }) => name === table);
       this.shownTable = table;
-      const missing = `There is no table ${table} in ${database}. It may have been dropped or renamed.`;
+      const missing = `Table ${table} was not found in ${database}. It may have been dropped or renamed.`;
       if (relation) this.show(new TableView(this, relation, filtersOf(filter)));
       else this.show({ element: h('p', { class: 'empty' }, this.schemaError || (this.schema && missing)) });
     } else if (view === 'history') {
@@ -337,7 +337,7 @@ export class App {
   async readSchema() {
     const { database } = this;
     if (!this.api.may('query')) {
-      this.schemaError = 'You may not read databases: it takes the permission query.';
+      this.schemaError = 'Reading databases requires the query permission.';
     } else if (database === 'main' && !this.databases.some(({ name }) => name === database)) {
       // To ask for it would make it.
       this.schema = { database, relations: [] };
@@ -374,7 +374,7 @@ export class App {
     // Screen readers announce each change of an alert.
     if (this.leaderBanner.textContent !== outage) fill(this.leaderBanner, icon('warning'), outage);
     if (!isAnswering) {
-      fill(this.health, dot('bad'), h('span', {}, 'Node doesn’t answer'));
+      fill(this.health, dot('bad'), h('span', {}, 'Node not responding'));
       return;
     }
     if (!picture) {
@@ -386,15 +386,15 @@ export class App {
     const failing = picture.apps.find((app) => app.state !== 'running');
     const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived || failing ? 'bad' : copies.mood;
     const isRemoved = members.some(({ details }) => details?.removed);
-    const short = leader ? `Node ${leader.id} leads` : isRemoved ? 'Removed from the cluster' : 'No leader';
+    const short = leader ? `Leader: node ${leader.id}` : isRemoved ? 'Removed from the cluster' : 'No leader';
     const down = members.filter(({ reachable }) => !reachable).length;
     const agree = {
-      good: 'all copies agree',
+      good: 'replicas in sync',
       busy: down === 0 ? 'replicas catching up' : `${down} of ${members.length} nodes unreachable`,
-      bad: 'a copy is out of service',
+      bad: 'a replica is unavailable',
     }[copies.mood];
     this.health.title = `${nodes.text} ${copies.text} ${archive?.why ?? ''}`.trim();
-    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'the archive fails';
+    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'archive failing';
     const state = !leader ? 'writes unavailable' : copies.mood === 'good' && fault ? fault : agree;
     fill(this.health, dot(mood), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
@@ -410,7 +410,7 @@ export class App {
       fill(
         this.banner,
         icon('warning'),
-        `The node at ${location.host} doesn’t answer. Looking for another one…`,
+        `The node at ${location.host} is not responding. Trying other nodes…`,
         ...links,
       );
       const other = await findOther(session.nodes);
@@ -418,15 +418,15 @@ export class App {
       if (other) {
         this.query.save();
         const lost = this.lost
-          ? ` It was running a statement, which may or may not have been done: ${this.lost.slice(0, 200)}`
+          ? ` Check whether this statement was committed before you retry it: ${this.lost.slice(0, 200)}`
           : '';
-        const notice = `The node at ${location.host} stopped answering, so the page went on here, with your texts.${lost}`;
+        const notice = `The node at ${location.host} stopped responding. Switched to this node and kept your queries.${lost}`;
         if (await moveTo(other, { database: this.database, view: location.hash, notice })) return;
         fill(
           this.banner,
           icon('warning'),
-          `The node at ${location.host} doesn’t answer, and your texts, which this browser keeps, are too long to go along. `,
-          'Go on without them at',
+          `The node at ${location.host} is not responding. Your queries are too large to transfer, but remain stored in this browser. `,
+          'Continue without them at',
           ' ',
           h('a', { href: `${other}/console/` }, other.replace(/^.*:\/\//, '')),
         );
@@ -468,27 +468,27 @@ function filtersOf(parts) {
 }
 
 const KEYS = [
-  ['Ctrl Enter', 'run the statement under the cursor, or what is selected'],
+  ['Ctrl Enter', 'run the statement under the cursor, or the selection'],
   ['Ctrl Shift Enter', 'run all statements'],
-  ['Ctrl E', 'show the plan'],
-  ['Escape', 'cancel what runs'],
-  ['Ctrl Space', 'complete'],
-  ['Ctrl /', 'comment lines out, and in again'],
+  ['Ctrl E', 'show the query plan'],
+  ['Escape', 'cancel the running query'],
+  ['Ctrl Space', 'autocomplete'],
+  ['Ctrl /', 'toggle line comments'],
   ['Ctrl K', 'find a table or a column'],
   ['Arrows, Page, Home, End', 'move in a table; with Shift, select'],
-  ['Enter', 'change a value, or show it in full'],
-  ['Any letter', 'put a new value in the place of the old one'],
-  ['Delete', 'make it NULL'],
-  ['Ctrl Z', 'undo the last change that isn’t saved yet'],
+  ['Enter', 'edit a cell, or view its full value'],
+  ['Any letter', 'replace the cell’s value'],
+  ['Delete', 'set the selected cells to NULL'],
+  ['Ctrl Z', 'undo the last unsaved change'],
   ['Ctrl S', 'save the changes'],
-  ['Ctrl Enter', 'in a foreign key: go to the row that it names'],
+  ['Ctrl Enter', 'in a foreign key: go to the referenced row'],
   ['Alt S', 'sort by the column'],
-  ['Ctrl C', 'copy what is selected'],
+  ['Ctrl C', 'copy the selection'],
   ['Escape, then Tab', 'leave the editor'],
 ];
 
 function showKeys() {
-  openDialog('Keys', [
+  openDialog('Keyboard shortcuts', [
     h(
       'dl',
       { class: 'keys' },
@@ -530,6 +530,6 @@ start().catch((why) =>
   fill(
     document.body,
     h('p', { class: 'empty error' }, reason(why)),
-    button('refresh', 'Try again', () => location.reload()),
+    button('refresh', 'Retry', () => location.reload()),
   ),
 );

@@ -166,16 +166,16 @@ function judgeCopy(member, copy, name, newest, usual) {
     if (arriving) return { mood: 'busy', text: `receiving ${percent(arriving.transfer)}` };
     // Not all are listed where there are very many.
     if (details.database_count > details.databases.length) return { mood: 'good', text: 'not listed' };
-    return { mood: 'busy', text: 'not there yet' };
+    return { mood: 'busy', text: 'not received yet' };
   }
   if (copy.transfer) return { mood: 'busy', text: `receiving ${percent(copy.transfer)}` };
   if (copy.fenced) return { mood: 'bad', text: 'being repaired', why: copy.fenced };
-  if (copy.unreadable) return { mood: 'bad', text: 'can’t be read', why: copy.unreadable };
-  if (copy.lagging) return { mood: 'bad', text: 'held up', why: copy.lagging };
+  if (copy.unreadable) return { mood: 'bad', text: 'unreadable', why: copy.unreadable };
+  if (copy.lagging) return { mood: 'bad', text: 'stalled', why: copy.lagging };
   const { checksum, index } = copy;
   if (checksum !== usual(index))
-    return { mood: 'bad', text: 'differs', why: `checksum ${checksum} at entry ${index}` };
-  return { mood: 'good', text: index < newest ? 'applying' : 'agrees', checksum };
+    return { mood: 'bad', text: 'checksum mismatch', why: `checksum ${checksum} at entry ${index}` };
+  return { mood: 'good', text: index < newest ? 'applying' : 'in sync', checksum };
 }
 
 /** @param {Progress} progress */
@@ -195,19 +195,19 @@ function judgeCopies(members, databases, behind) {
   if (bad)
     return {
       mood: 'bad',
-      text: `The copy of ${bad.name} on node ${bad.id} is out of service: ${bad.finding.text}.`,
+      text: `The replica of ${bad.name} on node ${bad.id} is unavailable: ${bad.finding.text}.`,
       why: bad.finding.why,
     };
   const missing = members.filter((member) => !member.details);
-  if (missing.length === members.length) return { mood: 'busy', text: 'No node says how its copies are.' };
+  if (missing.length === members.length) return { mood: 'busy', text: 'No node reports the state of its replicas.' };
   const late = [...behind].find(([, entries]) => entries > 0);
   const busy = all.find(({ finding }) => finding.mood === 'busy');
-  if (busy) return { mood: 'busy', text: `Node ${busy.id} is receiving its copy of ${busy.name}.` };
+  if (busy) return { mood: 'busy', text: `Node ${busy.id} is receiving a snapshot of ${busy.name}.` };
   if (late)
     return { mood: 'busy', text: `Node ${late[0]} is catching up: ${count(late[1], 'entry', 'entries')} behind.` };
   if (missing.length > 0)
-    return { mood: 'busy', text: `The copies that can be reached agree; ${names(missing)} can’t be asked.` };
-  return { mood: 'good', text: members.length === 1 ? 'The copy is sound.' : 'All copies agree.' };
+    return { mood: 'busy', text: `Reachable replicas are in sync; no status from ${names(missing)}.` };
+  return { mood: 'good', text: members.length === 1 ? 'The replica is healthy.' : 'All replicas are in sync.' };
 }
 
 /**
@@ -218,7 +218,7 @@ function judgeCopies(members, databases, behind) {
 function judgeNodes(members, leader) {
   const removed = members.find(({ details }) => details?.removed);
   if (removed && !leader) {
-    const others = members.length > 1 ? ', which goes on without it' : '';
+    const others = members.length > 1 ? ', which continues without it' : '';
     return { mood: 'bad', text: `Node ${removed.id} was removed from the cluster${others}. Open the console of another node.` };
   }
   const gone = members.filter((member) => !member.reachable);
@@ -226,11 +226,11 @@ function judgeNodes(members, leader) {
     const unreachable = gone.length > 0 ? ` Unreachable: ${names(gone)}.` : '';
     return { mood: 'bad', text: `No leader: writes are unavailable until a majority of nodes is up.${unreachable}` };
   }
-  const lead = `Node ${leader.id} leads`;
-  if (gone.length > 0) return { mood: 'bad', text: `${lead}; ${names(gone)} can’t be reached.` };
+  const lead = `Node ${leader.id} is the leader`;
+  if (gone.length > 0) return { mood: 'bad', text: `${lead}. Unreachable: ${names(gone)}.` };
   return {
     mood: 'good',
-    text: members.length === 1 ? `${lead}, alone.` : `${lead}. All ${members.length} nodes are up.`,
+    text: members.length === 1 ? `${lead} and the only node.` : `${lead}. All ${members.length} nodes are up.`,
   };
 }
 
@@ -279,15 +279,15 @@ function names(members) {
 function work(members) {
   const each = members.flatMap(({ id, details }) => {
     if (!details) return [];
-    const arriving = details.arriving.map(({ name, transfer }) => `Node ${id} receives ${name}: ${percent(transfer)}`);
+    const arriving = details.arriving.map(({ name, transfer }) => `Node ${id} is receiving ${name}: ${percent(transfer)}`);
     const awaited = details.awaited
       .filter((name) => !details.arriving.some((one) => one.name === name))
-      .map((name) => `Node ${id} waits for ${name} from another node`);
+      .map((name) => `Node ${id} is waiting for ${name} from another node`);
     const full = [details.disk_full, details.disk_stalled].flatMap((why) => (why ? [`Node ${id}: ${why}`] : []));
     const copies = details.databases.flatMap(({ name, transfer, fenced, scrub_page: at, pages }) => {
-      if (transfer) return [`Node ${id} receives ${name}: ${percent(transfer)}`];
-      if (fenced) return [`Node ${id} repairs ${name}: ${fenced}`];
-      return at > 0 ? [`Node ${id} rereads ${name} to find damage: ${percent({ received: at, total: pages })}`] : [];
+      if (transfer) return [`Node ${id} is receiving ${name}: ${percent(transfer)}`];
+      if (fenced) return [`Node ${id} is repairing ${name}: ${fenced}`];
+      return at > 0 ? [`Node ${id} is scrubbing ${name}: ${percent({ received: at, total: pages })}`] : [];
     });
     return [...full, ...arriving, ...awaited, ...copies];
   });

@@ -30,12 +30,12 @@ export function sayMoment(app, place, moment) {
   fill(
     place,
     icon('history'),
-    h('span', {}, `${database} as it was on ${atTime(moment.time)}. Nothing can be changed in it.`),
+    h('span', {}, `Read-only snapshot of ${database} as of ${atTime(moment.time)}.`),
     h(
       'span',
       { class: 'row-of-buttons' },
-      button(null, 'Back to now', () => app.setMoment(null), { class: 'primary' }),
-      api.may('load') && button('copy', 'Copy it…', () => copyState(app, moment)),
+      button(null, 'Back to current data', () => app.setMoment(null), { class: 'primary' }),
+      api.may('load') && button('copy', 'Fork…', () => copyState(app, moment)),
     ),
   );
 }
@@ -47,25 +47,25 @@ export function sayMoment(app, place, moment) {
  */
 export function copyState(app, { index, time }) {
   const { database } = app;
-  const name = nameField(`${database}-copy`);
+  const name = nameField(`${database}-fork`);
   openDialog(
-    `Copy ${database} as it was`,
+    `Fork ${database}`,
     [
       h(
         'p',
         {},
-        `The copy has all that ${database} had on ${atTime(time)}. Try anything in it: ${database} stays as it is.`,
+        `Creates a new database from ${database} as of ${atTime(time)}. ${database} is not changed.`,
       ),
-      h('label', { class: 'field' }, h('span', {}, 'Name of the copy'), name),
+      h('label', { class: 'field' }, h('span', {}, 'New database name'), name),
     ],
     {
-      text: 'Copy',
+      text: 'Fork',
       run: async (say) => {
-        say('Copying…');
+        say('Forking…');
         const query = new URLSearchParams({ db: database, at: index, to: name.value });
         await app.api.ask(`/db/revert?${query}`, { method: 'POST' });
         await app.setDatabase(name.value);
-        notify(`This is ${name.value}, a copy of ${database}.`);
+        notify(`Forked ${database} as ${name.value}.`);
       },
     },
   );

@@ -26,7 +26,7 @@ export function planTree(rows) {
             : /^SEARCH /.test(text)
               ? 'search'
               : 'other';
-        const note = { scan: 'reads every row', search: 'finds rows by index', other: '' }[kind];
+        const note = { scan: 'full table scan', search: 'index lookup', other: '' }[kind];
         return h(
           'li',
           {},

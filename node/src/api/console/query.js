@@ -21,10 +21,10 @@ const SAVE = 300;
 const TIMES = { 30: '30 s', 300: '5 min', 3600: '1 h' };
 /** @type {[Level, string][]} */
 const LEVELS = [
-  ['weak', 'current'],
-  ['linearizable', 'confirmed by a quorum'],
-  ['strong', 'after a log entry'],
-  ['none', 'this node’s copy'],
+  ['weak', 'weak (leader)'],
+  ['linearizable', 'linearizable'],
+  ['strong', 'strong'],
+  ['none', 'none (local replica)'],
 ];
 
 export class QueryView {
@@ -44,20 +44,20 @@ export class QueryView {
     this.shown = null;
     this.timer = 0;
 
-    this.sheets = h('div', { class: 'sheets', role: 'group', 'aria-label': 'Texts' });
+    this.sheets = h('div', { class: 'sheets', role: 'group', 'aria-label': 'Query tabs' });
     this.runButton = button('play', 'Run', () => this.run(this.editor.current()), {
       class: 'primary',
-      title: 'Run the statement under the cursor, or what is selected (Ctrl+Enter)',
+      title: 'Run the statement under the cursor, or the selection (Ctrl+Enter)',
     });
     this.allButton = button('playAll', 'Run all', () => this.run(this.editor.text), {
       title: 'Run all statements (Ctrl+Shift+Enter)',
     });
     this.planButton = button('plan', 'Plan', () => this.explain(), {
-      title: 'Show how SQLite would run the statement (Ctrl+E)',
+      title: 'Show the query plan (Ctrl+E)',
     });
     this.stopButton = button('stop', 'Cancel', () => this.cancel(), {
       hidden: true,
-      title: 'Cancel what runs (Escape)',
+      title: 'Cancel the running query (Escape)',
     });
     this.whole = h('input', { type: 'checkbox' });
     /** @type {HTMLSelectElement} */
@@ -96,11 +96,11 @@ export class QueryView {
             'label',
             { title: 'Run the statements in one transaction: if one fails, nothing is changed' },
             this.whole,
-            'All or nothing',
+            'Transaction',
           ),
-        h('label', { title: 'How fresh the rows are that a statement reads' }, 'Read', this.level),
-        h('label', { title: 'How long a statement may take' }, 'Limit', this.time),
-        button('sql', 'Recent', () => this.showPast(), { title: 'Statements that were run' }),
+        h('label', { title: 'Read consistency level' }, 'Consistency', this.level),
+        h('label', { title: 'Time limit for each statement' }, 'Timeout', this.time),
+        button('sql', 'Recent', () => this.showPast(), { title: 'Recently run statements' }),
       ),
       this.tabs,
       this.output,
@@ -127,7 +127,7 @@ export class QueryView {
   save() {
     clearTimeout(this.timer);
     if (!writeDesk(this.desk))
-      notify('The text is too long for the browser’s storage: a reload would lose it. Save it elsewhere.', 'error');
+      notify('The query is too large for the browser’s storage and would be lost on reload. Save it elsewhere.', 'error');
   }
 
   showSheets() {
@@ -145,7 +145,7 @@ export class QueryView {
               type: 'button',
               class: 'name',
               'aria-current': isShown ? 'true' : null,
-              title: 'Double click to rename',
+              title: 'Double-click to rename',
               onclick: () => this.turnTo(sheet.id),
               ondblclick: () => this.rename(sheet),
             },
@@ -154,7 +154,7 @@ export class QueryView {
           sheets.length > 1 && button('cross', `Close ${sheet.name}`, () => this.closeSheet(sheet), { bare: true }),
         );
       }),
-      button('plus', 'New text', () => this.add(''), { bare: true }),
+      button('plus', 'New query', () => this.add(''), { bare: true }),
     );
   }
 
@@ -253,7 +253,7 @@ export class QueryView {
       .map(({ start, end }) => text.slice(start, end))
       .filter((sql) => !isEmpty(sql));
     if (statements.length === 0) {
-      notify('There is no statement to run: write one first.');
+      notify('Nothing to run. Enter a statement first.');
       return;
     }
     this.running?.abort();
@@ -375,7 +375,7 @@ export class QueryView {
           result.state === 'cancelled' && !result.columns
             ? {
                 error:
-                  'Cancelled. If the statement changes something, look whether it has: it may have been done by then.',
+                  'Cancelled. A write may already have been committed; check before you retry.',
               }
             : {},
         );
@@ -385,7 +385,7 @@ export class QueryView {
         if (isLost) this.app.lost = sql;
         result.fail(
           isLost
-            ? `${reason(why)} Whether this statement was done is unknown: look before you repeat it.`
+            ? `${reason(why)} The statement may have been committed; check before you retry.`
             : reason(why),
         );
       }
@@ -479,7 +479,7 @@ export class QueryView {
             ),
           ),
         ),
-        past.length === 0 && h('li', { class: 'faint' }, 'Nothing yet.'),
+        past.length === 0 && h('li', { class: 'faint' }, 'No statements.'),
       );
     };
     list();

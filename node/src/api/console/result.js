@@ -116,7 +116,7 @@ export class ResultView {
     this.tools = h('span', { class: 'row-of-buttons' });
     this.undo = button('undo', 'Undo…', () => result.undo?.(), {
       hidden: true,
-      title: 'Show what was changed, and undo it',
+      title: 'Preview and undo these changes',
     });
     this.foot = h(
       'footer',
@@ -139,9 +139,9 @@ export class ResultView {
     this.grid?.update();
     this.message.hidden = !summary.error;
     if (summary.error) fill(this.message, summary.error, hint(summary.error));
-    const last = summary.last_insert_id ? `last row id ${summary.last_insert_id}` : '';
+    const last = summary.last_insert_id ? `last insert rowid ${summary.last_insert_id}` : '';
     const time = summary.time === undefined ? '' : duration(Number(summary.time));
-    const cut = result.isCut ? 'the page keeps no more; quire shell --csv writes all' : '';
+    const cut = result.isCut ? 'result truncated; use quire shell --csv to export all rows' : '';
     fill(this.status, [result.outcome, last, time, cut].filter(Boolean).join(' · '));
     this.undo.hidden = !result.undo;
     this.tools.hidden = result.state === 'running' || !result.columns;
@@ -159,7 +159,7 @@ export class ResultView {
     }
     /** @type {import('./grid.js').Source} */
     const source = {
-      label: 'Rows of the result',
+      label: 'Result rows',
       columns: columns.map((name, at) => ({ name, type: result.types[at] ?? '' })),
       length: () => result.rows.length,
       row: (at) => (this.sorted ?? result.rows)[at],
@@ -180,7 +180,7 @@ export class ResultView {
    */
   async sort(source, column) {
     if (this.result.state === 'running') {
-      notify('The rows can be sorted once all have come.');
+      notify('Rows can be sorted when the query has finished.');
       return;
     }
     const { order } = source;
@@ -211,16 +211,16 @@ function duration(seconds) {
  */
 function hint(error) {
   const hints = /** @type {[RegExp, string][]} */ ([
-    [/transactions can't be begun/i, 'Leave BEGIN and COMMIT out, and tick “All or nothing” instead.'],
-    [/outcome unknown/i, 'The change may or may not have been made: look before you repeat it.'],
+    [/transactions can't be begun/i, 'Remove BEGIN and COMMIT, and select “Transaction” instead.'],
+    [/outcome unknown/i, 'The change may have been committed; check before you retry.'],
     [
       /attempt to (change|write)|readonly database|not a read/i,
-      'You may only read here: a change takes the permission execute.',
+      'Writing requires the execute permission, and isn’t possible in a snapshot.',
     ],
-    [/leader not found/i, 'The cluster has no leader, so nothing can be written. Reads work with “this node’s copy”.'],
+    [/leader not found/i, 'No leader: writes are unavailable. To read, set Consistency to “none (local replica)”.'],
     [
       /interrupted|timeout|took too long/i,
-      'The statement had more to do than its time allows. Choose a longer limit beside Run.',
+      'The statement timed out. Choose a longer Timeout.',
     ],
   ]);
   const found = hints.find(([pattern]) => pattern.test(error))?.[1];

@@ -71,7 +71,7 @@ export class TableView {
       );
     this.tabs = h(
       'span',
-      { class: 'tabs', role: 'tablist', 'aria-label': 'What is shown of the table' },
+      { class: 'tabs', role: 'tablist', 'aria-label': 'Table views' },
       tab('Rows', true),
       tab('Definition', false),
     );
@@ -87,15 +87,15 @@ export class TableView {
         !!app.moment &&
           canUndo(app) &&
           relation.type === 'table' &&
-          button('undo', 'Put this table back…', () => this.putBack(), { class: 'primary' }),
+          button('undo', 'Restore these rows…', () => this.putBack(), { class: 'primary' }),
         button('sql', 'Query', () => app.openQuery(`SELECT * FROM ${identifier(relation.name)} LIMIT 100;`), {
-          title: 'Write a statement about this table',
+          title: 'Query this table',
         }),
         button('download', 'Export…', () => exportTable(app, relation, this.filters.all, this.order), {
           title: 'Download the filtered rows as CSV or JSON',
         }),
         this.canChange &&
-          button('upload', 'Import CSV', () => importRows(app, { table: relation.name }), { title: 'Add the rows of a CSV file' }),
+          button('upload', 'Import CSV', () => importRows(app, { table: relation.name }), { title: 'Insert rows from a CSV file' }),
       ),
       this.body,
     );
@@ -261,11 +261,11 @@ export class TableView {
       h('span', {}, `Unsaved: ${edits.summary}. `, h('b', {}, edits.warnings.at(-1))),
       button('check', 'Save…', () => this.review(), {
         class: 'primary',
-        title: 'Show all changes, and save them (Ctrl+S)',
+        title: 'Review and save the changes (Ctrl+S)',
       }),
       button(
         'undo',
-        'Undo the last',
+        'Undo last edit',
         after(() => edits.undo()),
         { title: 'Ctrl+Z' },
       ),
@@ -430,7 +430,7 @@ export class TableView {
     openDialog(
       `New row in ${this.relation.name}`,
       [
-        h('p', { class: 'faint' }, 'A field that you leave empty gets the column’s default.'),
+        h('p', { class: 'faint' }, 'Empty fields get the column’s default value.'),
         h(
           'div',
           { class: 'fields' },
@@ -468,7 +468,7 @@ export class TableView {
     const [first, last] = this.grid.selected;
     const rows = this.rows.slice(first.row, last.row + 1);
     if (rows.length === 0) {
-      notify('There is no row to delete.');
+      notify('Select the rows to delete first.');
       return;
     }
     const identities = rows.map((row) => row.slice(0, this.keys));
@@ -484,6 +484,6 @@ export class TableView {
  * @param {import('./schema.js').Column} column
  */
 function placeholder(column) {
-  if (column.isKey && /^integer$/i.test(column.type)) return 'the next number';
+  if (column.isKey && /^integer$/i.test(column.type)) return 'automatic';
   return column.isRequired ? 'required' : 'NULL';
 }

@@ -70,7 +70,7 @@ export class Tree {
       this.status,
       this.app.schemaError ||
         more ||
-        (schema && relations.length === 0 ? (wanted ? 'Nothing matches.' : 'No tables yet.') : ''),
+        (schema && relations.length === 0 ? (wanted ? 'No matches.' : 'No tables yet.') : ''),
     );
     this.status.classList.toggle('error', !!this.app.schemaError);
   }
