@@ -46,7 +46,7 @@ function search({ browser }) {
     assert.equal(await page.locator('.large-deletion').count(), 1);
     await visit('table=orders&kind=insert');
     await finds(1);
-    await shows(page, '.commits', 'orders 300 inserted');
+    await shows(page, '.commits', 'orders created, 300 inserted');
     await page.getByLabel('From', { exact: true }).fill('2099-01-01T00:00');
     await finds(0);
     await visit('table=orders&from=2001-01-01T00:00:00Z&to=2099-01-01T00:00:00Z&kind=delete');

@@ -54,9 +54,10 @@ export function inWords({ inserted, updated, deleted, schema, sql }, words = DON
  * The same, the other way round, without the rows that have one of these keys.
  * @param {Difference} difference
  * @param {string[][]} without
+ * @param {number} [skipped] how many rows are left out, if `without` has only the first
  * @returns {Difference}
  */
-export function turned(difference, without) {
+export function turned(difference, without, skipped = without.length) {
   const { inserted, updated, deleted, rows, sql } = difference;
   if (difference.table === undefined) return { ...difference, was: difference.is, is: difference.was };
   const isLeft = (/** @type {ChangedRow} */ { key }) => !without.some((one) => one.join('\n') === key?.join('\n'));
@@ -68,6 +69,9 @@ export function turned(difference, without) {
     found.inserted = left.filter(({ was }) => !was).length;
     found.deleted = left.filter(({ is }) => !is).length;
     found.updated = left.length - found.inserted - found.deleted;
+  } else {
+    const kinds = /** @type {const} */ (['inserted', 'updated', 'deleted']).filter((kind) => found[kind] > 0);
+    if (kinds[0] && kinds.length === 1) found[kinds[0]] -= skipped;
   }
   return found;
 }

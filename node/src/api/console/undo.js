@@ -97,7 +97,7 @@ export async function undo(app, undoing) {
     const [tables, notes] = [own(result), result.notes ?? []];
     const changes = differences.flatMap((one) => {
       const table = tables.find(({ table: name }) => name === one.table);
-      return table && table.rows > 0 ? [turned(one, table.kept_keys)] : [];
+      return table && table.rows > 0 ? [turned(one, table.kept_keys, table.kept)] : [];
     });
     const hasEffect = total(result.tables, 'rows') > 0 || notes.length > 0;
     const rows = total(tables, 'rows');
