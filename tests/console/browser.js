@@ -10,7 +10,7 @@ const axe = require('axe-core');
 
 const [first, , , guarded] = process.argv.slice(2);
 /** What a case waits for happens within so many milliseconds. `console.rs` sets them by the load of the machine. */
-const PATIENCE = Number(process.env.PATIENCE ?? 120_000);
+const TIMEOUT = Number(process.env.PATIENCE ?? 120_000);
 /** A person holds a button down so long, in milliseconds: the page may draw meanwhile. */
 const HUMAN = { delay: 50 };
 const directory = mkdtempSync(join(tmpdir(), 'quire-console-'));
@@ -28,7 +28,7 @@ async function sql(address, statements, database = 'main') {
 /** A page with the console, of a browser that complains of nothing. */
 async function open(browser, address, options = {}) {
   const context = await browser.newContext({ viewport: { width: 1600, height: 900 }, ...options });
-  context.setDefaultTimeout(PATIENCE);
+  context.setDefaultTimeout(TIMEOUT);
   const page = await context.newPage();
   const faults = [];
   page.on('pageerror', (error) => faults.push(error.stack));

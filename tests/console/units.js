@@ -30,15 +30,15 @@ async function statements() {
   assert.equal(statementAt(' \n', 1), null);
 }
 
-/** An answer means the same, however it is cut into pieces. */
+/** A response means the same, however it is cut into pieces. */
 async function answers() {
-  const { Answer } = await load('answer.js');
+  const { ResponseParser } = await load('response.js');
   const text =
     '{"results":[{"columns":["id","a\\"b"],"types":["integer",""],"values":[[9007199254740993,"x\\\\"],[1.0,null],' +
     '[[1,255],"é\\n\\"]"],[-9e999,[]]]},{"rows_affected":2},{"error":"no"},{"columns":["a"],"types":[""]}],"time":0.5}';
   const read = (size) => {
     const found = [];
-    const answer = new Answer({
+    const answer = new ResponseParser({
       columns: (names) => found.push(names),
       row: (row) => found.push(row),
       end: ({ error, rows_affected: changed }) => found.push([error, changed]),
@@ -61,7 +61,7 @@ async function answers() {
     0.5,
   ];
   for (let size = 1; size <= text.length; size += 1) assert.deepEqual(read(size), expected, `pieces of ${size}`);
-  const cut = new Answer({ columns() {}, row() {}, end() {} });
+  const cut = new ResponseParser({ columns() {}, row() {}, end() {} });
   cut.take(text.slice(0, -1));
   assert.throws(() => cut.finish(), /cut off/);
 }
@@ -262,7 +262,7 @@ async function indenting() {
 
 /** What the page concludes from what the nodes say. */
 async function conclusions() {
-  const { picture } = await load('members.js');
+  const { clusterStatus } = await load('members.js');
   const copy = {
     name: 'main',
     id: 1,
@@ -299,8 +299,8 @@ async function conclusions() {
     },
   });
   const say = (members, before = 10) => {
-    const { nodes, copies } = picture(members, before);
-    return `${nodes.text} ${copies.text}`;
+    const { nodes, replicas } = clusterStatus(members, before);
+    return `${nodes.text} ${replicas.text}`;
   };
   const good = [member('1'), member('2')];
   assert.equal(say([...good, member('3')]), 'Node 2 is the leader. All 3 nodes are up. All replicas are in sync.');
@@ -328,20 +328,20 @@ async function conclusions() {
   const archived = member('1', {});
   const archive = { uploads: true, error: 'no such bucket', delay_ms: 12_400, size: 3_000_000, oldest: null };
   archived.details.archive = archive;
-  assert.deepEqual(picture([archived], 10).work, ['Node 1 can’t use the archive: no such bucket']);
-  const failing = picture([archived], 10).archive;
-  assert.deepEqual([failing.mood, failing.text], ['bad', '12 seconds behind']);
+  assert.deepEqual(clusterStatus([archived], 10).work, ['Node 1 can’t use the archive: no such bucket']);
+  const failing = clusterStatus([archived], 10).archive;
+  assert.deepEqual([failing.severity, failing.text], ['bad', '12 seconds behind']);
   // Another node repeats what that one says.
   const repeats = member('2');
   repeats.details.archive = { ...archive, uploads: false, failed_on: 1 };
-  assert.deepEqual(picture([archived, repeats], 10).work, ['Node 1 can’t use the archive: no such bucket']);
+  assert.deepEqual(clusterStatus([archived, repeats], 10).work, ['Node 1 can’t use the archive: no such bucket']);
   Object.assign(archive, { delay_ms: 510, oldest: 1_777_630_830_000 });
-  assert.match(picture([archived], 10).archive.text, /^Not up to date, back to/);
+  assert.match(clusterStatus([archived], 10).archive.text, /^Not up to date, back to/);
   Object.assign(archive, { error: null, holes: 2 });
-  const sound = picture([archived], 10).archive;
-  assert.equal(sound.mood, 'good');
+  const sound = clusterStatus([archived], 10).archive;
+  assert.equal(sound.severity, 'good');
   assert.match(sound.text, /^Up to date, back to .*2026.*, 2.9 MiB, with 2 gaps$/);
-  assert.equal(picture([member('1')], 10).archive, null);
+  assert.equal(clusterStatus([member('1')], 10).archive, null);
 
   const { describeApp } = await load('apps.js');
   const exits = [{ node: '1', time: 0, uptime_ms: 1500, reason: 'exit status: 3' }];

@@ -8,8 +8,8 @@
 //! **When the node dies**, the page continues at another one. It can't just send its requests there: for a
 //! browser, that is another site, so nodes would have to accept pages of other addresses with the user's
 //! password, and whoever gets the address of a former member could use all databases. So the page only finds
-//! out which member still answers: it may only request `/console/` there, without a password, and can't read
-//! the answer. Then it opens that node's own console, and passes texts in the address behind `#`, which
+//! out which member still responds: it may only request `/console/` there, without a password, and can't read
+//! the response. Then it opens that node's own console, and passes texts in the address behind `#`, which
 //! browsers don't send. The other console takes them only as text in an editor, and asks first unless they
 //! come from a member (`console/failover.js`).
 //!
@@ -36,11 +36,12 @@ macro_rules! files {
 }
 
 files! {
-    "answer.js" "api.js" "apps.js" "browse.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
+    "api.js" "apps.js" "browse.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
     "definition.js" "delete.js" "dialog.js" "differences.js" "dom.js" "editor.js" "edits.js" "failover.js" "feed.js"
-    "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "past.js" "plan.js" "query.js"
-    "references.js" "restore.js" "result.js" "save.js" "schema.js" "search.js" "split.js" "spreadsheet.js" "sql.js"
-    "store.js" "style.css" "table.js" "tree.js" "typing.js" "undo.js" "value.js" "watch.js"
+    "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "plan.js" "query.js" "references.js"
+    "response.js" "restore.js" "result.js" "save.js" "schema.js" "search.js" "snapshot.js" "split.js"
+    "spreadsheet.js" "sql.js" "store.js" "style.css" "table.js" "tree.js" "typing.js" "undo.js" "value.js"
+    "watch.js"
 }
 
 /// Whether a request is the console's, and has a name and a password.

@@ -1,11 +1,11 @@
-// Asks the node for things. Every error names what was asked for, the reason and what to do.
+// The HTTP client. Every error says what happened and what to do.
 
-import { Answer } from './answer.js';
+import { ResponseParser } from './response.js';
 import { json } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
-/** @typedef {import('./answer.js').Taker} Taker */
-/** @typedef {import('./answer.js').Summary} Summary */
+/** @typedef {import('./response.js').ResultSink} ResultSink */
+/** @typedef {import('./response.js').Summary} Summary */
 
 /**
  * Who uses the page, and what this user may do.
@@ -16,7 +16,7 @@ import { json } from './value.js';
  * @property {string | null} user
  * @property {string[]} permissions
  * @property {string[]} nodes addresses of all members
- * @property {boolean} has_archive past states can be read
+ * @property {boolean} has_archive snapshots can be read
  */
 
 /** @typedef {'none' | 'weak' | 'linearizable' | 'strong'} Level */
@@ -35,13 +35,13 @@ import { json } from './value.js';
  */
 
 /** Parsing pauses after so many milliseconds, so that the page can do something else. */
-const SLICE = 12;
-/** Bytes that are parsed without looking at the clock. */
-const PIECE = 64 * 1024;
+const PARSE_SLICE = 12;
+/** Bytes that are parsed between checks of the clock. */
+const PARSE_CHUNK = 64 * 1024;
 /** How long reads for the page itself may take, in seconds. */
-const GLANCE = 15;
+const READ_TIMEOUT = 15;
 
-/** The node doesn't answer, or says no. */
+/** A request that failed or was refused. */
 export class Failure extends Error {
   /**
    * @param {string} message
@@ -50,9 +50,9 @@ export class Failure extends Error {
   constructor(message, kind) {
     super(message);
     this.kind = kind;
-    /** That of HTTP, if the node has answered. */
+    /** The HTTP status, if there was a response. */
     this.status = 0;
-    /** The entry after which there are changes, if older ones were asked for. @type {number | null} */
+    /** The entry after which there are changes, if older ones were requested. @type {number | null} */
     this.oldest = null;
     /** Why an undo was refused, and in which table. */
     this.code = '';
@@ -61,7 +61,7 @@ export class Failure extends Error {
 }
 
 /**
- * What an error has to say.
+ * An error's message.
  * @param {unknown} why
  */
 export function reason(why) {
@@ -76,14 +76,14 @@ export function isCancelled(why) {
 }
 
 /** Lets the browser draw and take input. */
-export function breathe() {
+export function yieldToBrowser() {
   return new Promise((resolve) => {
     setTimeout(resolve);
   });
 }
 
 /** Marks a request as the console's: if it is refused, the browser asks for no other password. */
-export const MARK = { 'X-Quire-Console': '1' };
+export const CONSOLE_HEADER = { 'X-Quire-Console': '1' };
 
 /** The node that the page came from. */
 export class Api {
@@ -98,9 +98,9 @@ export class Api {
       nodes: [],
       has_archive: false,
     };
-    /** The log entry up to which reads see commits, if the page shows the past. */
+    /** The log entry up to which reads see commits, if the page shows a snapshot. */
     this.at = '';
-    /** Is told when the node doesn't answer. */
+    /** Called when the node doesn't respond. */
     this.onunreachable = () => {};
   }
 
@@ -113,7 +113,7 @@ export class Api {
   }
 
   /** Finds out who uses the page. */
-  async meet() {
+  async loadSession() {
     this.session = await this.json('/console/session');
     return this.session;
   }
@@ -124,10 +124,10 @@ export class Api {
    * @param {RequestInit} [options]
    * @returns {Promise<Response>}
    */
-  async ask(path, options = {}) {
+  async request(path, options = {}) {
     let response;
     try {
-      response = await fetch(path, { ...options, headers: { ...MARK, ...options.headers } });
+      response = await fetch(path, { ...options, headers: { ...CONSOLE_HEADER, ...options.headers } });
     } catch (why) {
       if (isCancelled(why)) throw why;
       this.onunreachable();
@@ -144,18 +144,18 @@ export class Api {
    * @returns {Promise<any>}
    */
   async json(path, options) {
-    const response = await this.ask(path, options);
+    const response = await this.request(path, options);
     return response.json();
   }
 
   /**
-   * An answer that is a line of JSON after the other.
+   * Streams a response of newline-delimited JSON.
    * @param {string} path
    * @param {AbortSignal} signal
    * @returns {AsyncGenerator<any>}
    */
   async *lines(path, signal) {
-    const { body } = await this.ask(path, { signal });
+    const { body } = await this.request(path, { signal });
     let rest = '';
     for await (const piece of /** @type {ReadableStream} */ (body).pipeThrough(new TextDecoderStream())) {
       const lines = (rest + piece).split('\n');
@@ -165,12 +165,12 @@ export class Api {
   }
 
   /**
-   * Runs SQL; what comes goes to `taker` as it comes.
+   * Runs SQL and streams the results to `sink`.
    * @param {Work} work
-   * @param {Taker} taker
+   * @param {ResultSink} sink
    * @returns {Promise<Summary>}
    */
-  async run(work, taker) {
+  async run(work, sink) {
     const query = new URLSearchParams({
       db: work.database,
       level: work.level ?? 'weak',
@@ -182,15 +182,15 @@ export class Api {
     if (work.isTransaction) query.set('transaction', '');
     const kind = work.isScript ? 'text/plain; charset=utf-8' : 'application/json';
     const statement = [JSON.stringify(work.sql), ...(work.params ?? []).map(json)];
-    // A user who may only read has a path for that, and nobody may write in the past.
+    // A user who may only read has a path for that, and snapshots are read-only.
     const path = this.may('execute') && !this.at ? '/db/request' : '/db/query';
-    const response = await this.ask(`${path}?${query}`, {
+    const response = await this.request(`${path}?${query}`, {
       method: 'POST',
       headers: { 'Content-Type': kind },
       body: work.isScript ? work.sql : `[[${statement.join(',')}]]`,
       signal: work.signal,
     });
-    return read(response, taker);
+    return read(response, sink);
   }
 
   /**
@@ -203,10 +203,10 @@ export class Api {
   async transaction(database, statements, verify) {
     const options = new URLSearchParams({ db: database, timeout: '5m', idle: '20s', foreign_keys: '' });
     const { id } = await this.json(`/tx?${options}`, { method: 'POST' });
-    const send = async (/** @type {import('./browse.js').Statement[]} */ all, /** @type {Taker} */ taker) => {
+    const send = async (/** @type {import('./browse.js').Statement[]} */ all, /** @type {ResultSink} */ sink) => {
       const body = `[${all.map(({ sql, params }) => `[${[JSON.stringify(sql), ...params.map(json)].join(',')}]`).join(',')}]`;
       const request = { method: 'POST', headers: { 'Content-Type': 'application/json' }, body };
-      check(await read(await this.ask(`/tx/${id}/request?exact&blob_array`, request), taker));
+      check(await read(await this.request(`/tx/${id}/request?exact&blob_array`, request), sink));
     };
     let rowid = 0n;
     const end = (/** @type {Summary} */ summary) => {
@@ -228,7 +228,7 @@ export class Api {
       await send(statements, { columns: () => {}, row: () => {}, end });
     } catch (why) {
       // If this fails too, the node rolls back after the idle timeout.
-      await this.ask(`/tx/${id}/rollback`, { method: 'POST' }).catch(() => {});
+      await this.request(`/tx/${id}/rollback`, { method: 'POST' }).catch(() => {});
       throw explainForeignKey(why);
     }
     const { raft_index: index } = await this.json(`/tx/${id}/commit`, { method: 'POST' }).catch((why) => {
@@ -238,7 +238,7 @@ export class Api {
   }
 
   /**
-   * Rows for the page itself. Without a leader they come from this node's copy as it is.
+   * Rows for the page itself. Without a leader they come from the local replica.
    * @param {string} database
    * @param {string} sql
    * @param {Value[]} [params]
@@ -248,21 +248,21 @@ export class Api {
   async rows(database, sql, params = [], signal = undefined) {
     /** @type {Value[][]} */
     let rows = [];
-    const taker = { columns: () => {}, row: (/** @type {Value[]} */ row) => rows.push(row), end: check };
-    const work = { database, sql, params, timeout: GLANCE, signal };
+    const sink = { columns: () => {}, row: (/** @type {Value[]} */ row) => rows.push(row), end: check };
+    const work = { database, sql, params, timeout: READ_TIMEOUT, signal };
     try {
-      check(await this.run(work, taker));
+      check(await this.run(work, sink));
     } catch (why) {
       if (!(why instanceof Failure && why.kind === 'no leader')) throw why;
       rows = [];
-      check(await this.run({ ...work, level: 'none' }, taker));
+      check(await this.run({ ...work, level: 'none' }, sink));
     }
     return rows;
   }
 }
 
 /**
- * Keeps whole numbers that JSON.parse would round, where the browser says how they are written.
+ * Keeps integers that JSON.parse would round, where the browser provides their source text.
  * @param {string} _
  * @param {any} value
  * @param {{ source?: string }} [context]
@@ -299,10 +299,10 @@ function failed(message) {
 
 /**
  * @param {Response} response
- * @param {Taker} taker
+ * @param {ResultSink} sink
  */
-async function read(response, taker) {
-  const answer = new Answer(taker);
+async function read(response, sink) {
+  const parser = new ResponseParser(sink);
   const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
   const decoder = new TextDecoder();
   let began = performance.now();
@@ -314,10 +314,10 @@ async function read(response, taker) {
       const { done, value } = await reader.read().catch(cutOff);
       if (done) break;
       // What comes at once can be long, too.
-      for (let from = 0; from < value.length; from += PIECE) {
-        answer.take(decoder.decode(value.subarray(from, from + PIECE), { stream: true }));
-        if (performance.now() - began > SLICE) {
-          await breathe();
+      for (let from = 0; from < value.length; from += PARSE_CHUNK) {
+        parser.take(decoder.decode(value.subarray(from, from + PARSE_CHUNK), { stream: true }));
+        if (performance.now() - began > PARSE_SLICE) {
+          await yieldToBrowser();
           began = performance.now();
         }
       }
@@ -326,11 +326,11 @@ async function read(response, taker) {
     // Nothing happens if it is at its end.
     reader.cancel().catch(() => {});
   }
-  return answer.finish();
+  return parser.finish();
 }
 
 /** What is forbidden without a permission, by the beginning of the path. */
-const NEEDED = [
+const REQUIRED_PERMISSIONS = [
   ['/db/backup', 'backup'],
   ['/db/load', 'load'],
   ['/db/revert/rows', 'query and execute'],
@@ -349,7 +349,7 @@ const NEEDED = [
 ];
 
 /**
- * An answer that isn't success, in words.
+ * Converts an error response to a `Failure`.
  * @param {string} path
  * @param {number} status
  * @param {string} text
@@ -357,7 +357,7 @@ const NEEDED = [
  */
 export async function refusal(path, status, text, retry = null) {
   if (status === 401) {
-    const permission = NEEDED.find(([begin]) => path.startsWith(/** @type {string} */ (begin)))?.[1];
+    const permission = REQUIRED_PERMISSIONS.find(([begin]) => path.startsWith(/** @type {string} */ (begin)))?.[1];
     return new Failure(
       `Permission denied: this requires ${permission}. Ask an administrator to grant it (--auth).`,
       'denied',
@@ -372,7 +372,7 @@ export async function refusal(path, status, text, retry = null) {
     fields = parsed;
     message = parsed.error ?? parsed.results?.find((/** @type {Summary} */ result) => result.error)?.error ?? message;
   } catch {
-    /* A text says it as it is. */
+    /* A plain-text body is the message. */
   }
   const failure = failed(message || `The node returned HTTP ${status} for ${path.replace(/\?.*/, '')}.`);
   failure.oldest = fields?.oldest ?? null;

@@ -22,7 +22,7 @@ const when = (time) => new Date(time).toLocaleString();
  * @param {AppStatus} app
  */
 export function describeApp({ name, state, node, since, standby, exits, unreplicated }) {
-  const place = node === null ? '' : ` on node ${node}${since === null ? '' : ` since ${when(since)}`}`;
+  const where = node === null ? '' : ` on node ${node}${since === null ? '' : ` since ${when(since)}`}`;
   const others = standby.length > 0 ? ` Standby: node ${standby.join(', ')}.` : '';
   const exited = exits.map(
     (exit) =>
@@ -33,7 +33,7 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
     ...(files.length > 0 ? [`Unreplicated files on node ${id}: ${files.join(', ')}`] : []),
     ...(truncated ? [`More unreplicated paths on node ${id} are not listed`] : []),
   ]);
-  return { text: `${name} is ${state}${place}.${others}`, details: [...exited, ...paths] };
+  return { text: `${name} is ${state}${where}.${others}`, details: [...exited, ...paths] };
 }
 
 /**
@@ -46,7 +46,7 @@ export function appElement(app, statement) {
   return h(
     'div',
     {},
-    statement({ mood: isSafe ? 'good' : 'bad', text }),
+    statement({ severity: isSafe ? 'good' : 'bad', text }),
     details.length > 0 && h('ul', { class: 'faint details' }, ...details.map((line) => h('li', {}, line))),
   );
 }

@@ -1,4 +1,4 @@
-// SQL for the rows of a table, page by page: sorted, filtered, and each with what tells it from all others, so that it can
+// SQL for the rows of a table, page by page: sorted, filtered, and each with its identity, so that it can
 // be changed. Names are quoted, values are parameters.
 
 import { identifier } from './sql.js';
@@ -39,7 +39,7 @@ export function takesValue(operator) {
 const ROW_IDS = ['rowid', '_rowid_', 'oid'];
 
 /**
- * What tells a row from all others: expressions, none if there is nothing.
+ * The expressions that identify a row; empty if there are none.
  * @param {Relation} relation
  * @returns {string[]}
  */
@@ -213,7 +213,7 @@ export function total(relation, filters) {
  * @param {bigint} number
  * @returns {Statement | null}
  */
-export function place(relation, number) {
+export function rowOffset(relation, number) {
   const [key] = identity(relation);
   if (!key || !ROW_IDS.includes(key)) return null;
   return { sql: `SELECT count(*) FROM ${identifier(relation.name)} WHERE ${key} < ?`, params: [number] };

@@ -9,9 +9,9 @@ import { hex, kindOf, plain, size, unhex } from './value.js';
 /** @typedef {import('./value.js').Kind} Kind */
 
 /** Longer values are shown as their beginning, and can only be saved. */
-const MOST_SHOWN = 500_000;
+const MAX_SHOWN = 500_000;
 /** Bytes of a BLOB that are shown. */
-const MOST_BYTES = 16_384;
+const MAX_BYTES = 16_384;
 /** @type {Kind[]} */
 const KINDS = ['text', 'integer', 'real', 'blob', 'null'];
 
@@ -19,13 +19,13 @@ const KINDS = ['text', 'integer', 'real', 'blob', 'null'];
  * Shows a value.
  * @param {string} column
  * @param {Value} value
- * @param {((value: Value) => Promise<unknown>) | null} store takes another one in its place, if the user may do that
+ * @param {((value: Value) => Promise<unknown>) | null} store replaces the value, if the user may
  */
 export function showValue(column, value, store) {
   const isBlob = value instanceof Uint8Array;
   const text = isBlob ? '' : plain(value);
-  const isWhole = isBlob ? value.length <= MOST_BYTES : text.length <= MOST_SHOWN;
-  const canChange = store !== null && isWhole;
+  const isComplete = isBlob ? value.length <= MAX_BYTES : text.length <= MAX_SHOWN;
+  const canChange = store !== null && isComplete;
   const length = isBlob ? size(value.length) : `${text.length.toLocaleString('en')} characters`;
   const before = isBlob ? hex(value) : text;
   const field = h('textarea', {
@@ -41,7 +41,7 @@ export function showValue(column, value, store) {
       field.form?.requestSubmit();
     },
   });
-  field.value = isBlob && !canChange ? dump(value) : before.slice(0, MOST_SHOWN);
+  field.value = isBlob && !canChange ? dump(value) : before.slice(0, MAX_SHOWN);
   const shown = field.value;
   const kinds = h(
     'select',
@@ -89,10 +89,10 @@ export function showValue(column, value, store) {
       canChange ? kinds : h('span', { class: `tag is-${kindOf(value)}` }, kindOf(value).toUpperCase()),
       ' ',
       value === null ? 'No value' : length,
-      !isWhole && ' (truncated; download it to see all)',
+      !isComplete && ' (truncated; download it to see all)',
       canChange && ' · Enter to apply, Shift+Enter for a new line',
     ),
-    isBlob && picture(value),
+    isBlob && imagePreview(value),
     field,
     value !== null && tools,
   ];
@@ -136,8 +136,8 @@ export function pretty(text) {
     .join('');
 }
 
-/** How the files of pictures begin, in hexadecimal. @type {[RegExp, string][]} */
-const PICTURES = [
+/** The magic numbers of image formats, in hexadecimal. @type {[RegExp, string][]} */
+const IMAGE_SIGNATURES = [
   [/^89504e470d0a1a0a/, 'image/png'],
   [/^ffd8ff/, 'image/jpeg'],
   [/^47494638/, 'image/gif'],
@@ -145,11 +145,11 @@ const PICTURES = [
 ];
 
 /**
- * The picture that a BLOB is, if it is one.
+ * Shows a BLOB as an image, if it is one.
  * @param {Uint8Array} bytes
  */
-function picture(bytes) {
-  const kind = PICTURES.find(([begin]) => begin.test(hex(bytes, 12)))?.[1];
+function imagePreview(bytes) {
+  const kind = IMAGE_SIGNATURES.find(([begin]) => begin.test(hex(bytes, 12)))?.[1];
   if (!kind) return null;
   const blob = new Blob([/** @type {Uint8Array<ArrayBuffer>} */ (bytes)], { type: kind });
   const address = URL.createObjectURL(blob);
@@ -202,7 +202,7 @@ export function parse(kind, text) {
  */
 function dump(bytes) {
   const lines = [];
-  for (let at = 0; at < Math.min(bytes.length, MOST_BYTES); at += 16) {
+  for (let at = 0; at < Math.min(bytes.length, MAX_BYTES); at += 16) {
     const line = bytes.subarray(at, at + 16);
     const digits = hex(line).replace(/../g, '$& ').padEnd(48);
     const letters = String.fromCharCode(...line).replace(/[^ -~]/g, '·');

@@ -7,12 +7,12 @@ const HEIGHT = 90;
 
 /**
  * @param {{ at: number, rate: number }[]} points
- * @param {number} most how many fit
+ * @param {number} capacity how many fit
  * @param {string} label what it shows, for screen readers
  */
-export function chart(points, most, label) {
+export function chart(points, capacity, label) {
   const top = scale(Math.max(1, ...points.map(({ rate }) => rate)));
-  const x = (/** @type {number} */ at) => WIDTH - (points.length - 1 - at) * (WIDTH / (most - 1));
+  const x = (/** @type {number} */ at) => WIDTH - (points.length - 1 - at) * (WIDTH / (capacity - 1));
   const y = (/** @type {number} */ rate) => HEIGHT - (rate / top) * (HEIGHT - 4);
   const line = points
     .map(({ rate }, at) => `${at === 0 ? 'M' : 'L'}${x(at).toFixed(1)} ${y(rate).toFixed(1)}`)

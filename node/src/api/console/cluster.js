@@ -1,7 +1,7 @@
-// The view of the cluster: who leads, who is behind, whether all copies agree, what the nodes are doing; and the few things
-// that one may have to do about it.
+// The view of the cluster: the leader, lag, replica health and background work, and the
+// administrative actions.
 
-import { breathe, reason } from './api.js';
+import { yieldToBrowser, reason } from './api.js';
 import { appElement } from './apps.js';
 import { chart } from './chart.js';
 import { button, fill, h, icon } from './dom.js';
@@ -11,12 +11,12 @@ import { count } from './value.js';
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./members.js').Finding} Finding */
 /** @typedef {import('./members.js').Member} Member */
-/** @typedef {import('./members.js').Picture} Picture */
+/** @typedef {import('./members.js').ClusterStatus} ClusterStatus */
 
 /** How long a verification may take, in milliseconds: reading all pages takes as long as the disk does. */
-const VERIFY = 20_000;
-const SCRUB = 3_600_000;
-const MOST_DATABASES = 100;
+const VERIFY_TIMEOUT = 20_000;
+const SCRUB_TIMEOUT = 3_600_000;
+const MAX_DATABASES = 100;
 
 /**
  * @typedef {object} Found what a node found of a database
@@ -40,7 +40,7 @@ export class ClusterView {
     this.work = h('section', { hidden: true });
     this.archive = h('section', { hidden: true });
     this.chart = h('section', {});
-    this.copies = h('div', { class: 'wide', tabindex: 0 });
+    this.replicas = h('div', { class: 'wide', tabindex: 0 });
     this.more = h('p', { class: 'faint' });
     this.verified = h('p', { class: 'verified', role: 'status', hidden: true });
     const { api } = app;
@@ -60,7 +60,7 @@ export class ClusterView {
           button('search', 'Verify on disk', () => this.verify(true), {
             title: 'Read every page on every node, and compare',
           }),
-        api.may('leader-ops') && button('cluster', 'Transfer leadership', () => this.handOver()),
+        api.may('leader-ops') && button('cluster', 'Transfer leadership', () => this.transferLeadership()),
       ),
       this.summary,
       this.verified,
@@ -69,18 +69,18 @@ export class ClusterView {
       this.work,
       this.archive,
       this.chart,
-      app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.copies, this.more),
+      app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.replicas, this.more),
     );
-    /** The nodes that were there when `verified` was said. */
+    /** The nodes that were reachable during the last verification. */
     this.verifiedOn = '';
-    /** What `isNew` was last told. @type {Map<string, string>} */
+    /** The last values passed to `isNew`. @type {Map<string, string>} */
     this.drawn = new Map();
     this.update();
   }
 
-  /** The picture has changed. */
+  /** Shows the latest status. */
   update() {
-    const { picture, points } = this.app.watch;
+    const { clusterStatus, points } = this.app.watch;
     if (!this.app.api.may('status')) {
       fill(
         this.summary,
@@ -94,37 +94,37 @@ export class ClusterView {
       );
       return;
     }
-    if (!picture) return;
+    if (!clusterStatus) return;
     const rate = points[points.length - 1]?.rate ?? 0;
     fill(
       this.chart,
       h('h2', {}, 'Commits per second ', h('small', {}, rate.toLocaleString('en', { maximumFractionDigits: 1 }))),
       chart(points, 80, `Commits per second, now ${rate.toFixed(1)}`),
     );
-    // What was found then says nothing of a node that went or came since.
-    if (this.verifiedOn && this.verifiedOn !== there(picture)) {
+    // A verification is stale once a node has left or returned.
+    if (this.verifiedOn && this.verifiedOn !== there(clusterStatus)) {
       this.verifiedOn = '';
       this.verified.hidden = true;
     }
-    const { archive } = picture;
-    if (this.isNew('summary', [picture.nodes, picture.copies]))
-      fill(this.summary, statement(picture.nodes), statement(picture.copies));
-    const members = picture.members.map((member) => ({ ...member, time: 0, details: member.details?.ready }));
-    if (this.isNew('nodes', [members, [...picture.behind]]))
-      fill(this.nodes, ...picture.members.map((member) => this.card(member, picture)));
-    this.apps.hidden = picture.apps.length === 0;
-    if (this.isNew('apps', picture.apps))
-      fill(this.apps, h('h2', {}, 'Apps'), ...picture.apps.map((one) => appElement(one, statement)));
-    this.work.hidden = picture.work.length === 0;
-    fill(this.work, h('h2', {}, 'In progress'), h('ul', {}, ...picture.work.map((text) => h('li', {}, text))));
+    const { archive } = clusterStatus;
+    if (this.isNew('summary', [clusterStatus.nodes, clusterStatus.replicas]))
+      fill(this.summary, statement(clusterStatus.nodes), statement(clusterStatus.replicas));
+    const members = clusterStatus.members.map((member) => ({ ...member, time: 0, details: member.details?.ready }));
+    if (this.isNew('nodes', [members, [...clusterStatus.behind]]))
+      fill(this.nodes, ...clusterStatus.members.map((member) => this.card(member, clusterStatus)));
+    this.apps.hidden = clusterStatus.apps.length === 0;
+    if (this.isNew('apps', clusterStatus.apps))
+      fill(this.apps, h('h2', {}, 'Apps'), ...clusterStatus.apps.map((one) => appElement(one, statement)));
+    this.work.hidden = clusterStatus.work.length === 0;
+    fill(this.work, h('h2', {}, 'In progress'), h('ul', {}, ...clusterStatus.work.map((text) => h('li', {}, text))));
     this.archive.hidden = !archive;
     if (archive && this.isNew('archive', archive)) fill(this.archive, h('h2', {}, 'Archive'), statement(archive));
-    if (this.isNew('copies', [...picture.databases].map(([name, copies]) => [name, [...copies]])))
-      this.showCopies(picture);
+    if (this.isNew('copies', [...clusterStatus.databases].map(([name, replicas]) => [name, [...replicas]])))
+      this.showReplicas(clusterStatus);
   }
 
   /**
-   * Whether a part has to be drawn anew. It stays as it is while nothing changes, so that one can click and read.
+   * Whether a part has to be redrawn. It stays as it is while nothing changes, so that one can click and read.
    * @param {string} part
    * @param {unknown} value what it shows
    */
@@ -137,11 +137,11 @@ export class ClusterView {
 
   /**
    * @param {Member} member
-   * @param {Picture} picture
+   * @param {ClusterStatus} clusterStatus
    */
-  card(member, picture) {
+  card(member, clusterStatus) {
     const { id, api_addr: address, reachable, leader, voter, details } = member;
-    const behind = picture.behind.get(id);
+    const behind = clusterStatus.behind.get(id);
     const isHere = id === this.app.api.session.node;
     const role = leader ? 'leader' : voter ? 'follower' : 'read replica';
     const progress =
@@ -168,29 +168,29 @@ export class ClusterView {
     );
   }
 
-  /** @param {Picture} picture */
-  showCopies({ databases, members }) {
-    const asked = members.filter(({ details }) => details);
-    const rows = [...databases].slice(0, MOST_DATABASES).map(([name, copies]) =>
+  /** @param {ClusterStatus} clusterStatus */
+  showReplicas({ databases, members }) {
+    const reporting = members.filter(({ details }) => details);
+    const rows = [...databases].slice(0, MAX_DATABASES).map(([name, replicas]) =>
       h(
         'tr',
         {},
         h('th', { scope: 'row' }, name),
-        ...asked.map(({ id }) => {
-          const finding = copies.get(id);
+        ...reporting.map(({ id }) => {
+          const finding = replicas.get(id);
           return h(
             'td',
             { title: finding?.why ?? null },
-            dot(finding?.mood ?? 'busy'),
+            dot(finding?.severity ?? 'busy'),
             finding?.text ?? '',
             !!finding?.checksum && h('code', { title: 'Checksum of all pages' }, finding.checksum),
           );
         }),
       ),
     );
-    const heads = ['Database', ...asked.map(({ id }) => `Node ${id}`)];
+    const heads = ['Database', ...reporting.map(({ id }) => `Node ${id}`)];
     fill(
-      this.copies,
+      this.replicas,
       databases.size === 0
         ? h('p', { class: 'empty' }, 'No databases yet.')
         : h(
@@ -200,12 +200,12 @@ export class ClusterView {
             h('tbody', {}, ...rows),
           ),
     );
-    const more = databases.size - MOST_DATABASES;
+    const more = databases.size - MAX_DATABASES;
     fill(this.more, more > 0 && `${more} more are not shown.`);
   }
 
   /**
-   * Compares all copies as of one entry of the log.
+   * Compares all replicas as of one entry of the log.
    * @param {boolean} isOnDisk reads all pages, too
    */
   async verify(isOnDisk) {
@@ -216,11 +216,11 @@ export class ClusterView {
     fill(this.verified, isOnDisk ? 'Reading all pages on every node…' : 'Comparing…');
     try {
       const { index } = await api.json(isOnDisk ? '/verify?scrub' : '/verify', { method: 'POST' });
-      const end = Date.now() + (isOnDisk ? SCRUB : VERIFY);
+      const end = Date.now() + (isOnDisk ? SCRUB_TIMEOUT : VERIFY_TIMEOUT);
       /** @type {Report[]} */
       let reports;
       do {
-        await breathe();
+        await yieldToBrowser();
         reports = (await api.json(`/verify?index=${index}&nodes`)).nodes;
         if (reports.every(({ complete }) => complete)) break;
         await new Promise((resolve) => {
@@ -228,7 +228,7 @@ export class ClusterView {
         });
       } while (Date.now() < end);
       const faults = compared(reports);
-      this.verifiedOn = there(this.app.watch.picture);
+      this.verifiedOn = there(this.app.watch.clusterStatus);
       const onDisk = isOnDisk ? ', every page read from disk' : '';
       this.verified.classList.add(faults.length > 0 ? 'bad' : 'good');
       const databases = count(
@@ -247,8 +247,8 @@ export class ClusterView {
     }
   }
 
-  handOver() {
-    const members = this.app.watch.picture?.members ?? [];
+  transferLeadership() {
+    const members = this.app.watch.clusterStatus?.members ?? [];
     const able = members.filter(({ voter, leader, reachable }) => voter && !leader && reachable);
     const to = h(
       'select',
@@ -269,7 +269,7 @@ export class ClusterView {
       {
         text: 'Transfer',
         run: () =>
-          this.app.api.ask('/leader?wait', { method: 'POST', body: JSON.stringify(to.value ? { id: to.value } : {}) }),
+          this.app.api.request('/leader?wait', { method: 'POST', body: JSON.stringify(to.value ? { id: to.value } : {}) }),
       },
     );
   }
@@ -283,7 +283,7 @@ export class ClusterView {
         text: 'Remove',
         isDangerous: true,
         confirm: id,
-        run: () => this.app.api.ask('/remove', { method: 'DELETE', body: JSON.stringify({ id }) }),
+        run: () => this.app.api.request('/remove', { method: 'DELETE', body: JSON.stringify({ id }) }),
       },
     );
   }
@@ -304,12 +304,12 @@ export function compared(reports) {
   for (const { node_id: id, databases: found } of reports) {
     for (const one of found ?? []) databases.set(one.name, [...(databases.get(one.name) ?? []), { id, found: one }]);
   }
-  const asked = reports.filter((report) => report.databases).length;
-  for (const [name, copies] of databases) {
-    if (copies.length < asked) faults.push(`${name} is missing on some nodes.`);
-    for (const { id, found } of copies) if (found.error) faults.push(`${name} on node ${id}: ${found.error}.`);
+  const reporting = reports.filter((report) => report.databases).length;
+  for (const [name, replicas] of databases) {
+    if (replicas.length < reporting) faults.push(`${name} is missing on some nodes.`);
+    for (const { id, found } of replicas) if (found.error) faults.push(`${name} on node ${id}: ${found.error}.`);
     for (const key of /** @type {const} */ (['last_index', 'checksum', 'pages', 'sha256'])) {
-      if (copies.some(({ found }) => found[key] !== copies[0]?.found[key]))
+      if (replicas.some(({ found }) => found[key] !== replicas[0]?.found[key]))
         faults.push(`${name}: ${key.replace('_', ' ')} differs between nodes.`);
     }
   }
@@ -318,26 +318,26 @@ export function compared(reports) {
 
 /**
  * The nodes that can be reached.
- * @param {Picture | null} picture
+ * @param {ClusterStatus | null} clusterStatus
  */
-function there(picture) {
-  return (picture?.members ?? [])
+function there(clusterStatus) {
+  return (clusterStatus?.members ?? [])
     .filter(({ reachable }) => reachable)
     .map(({ id }) => id)
     .join();
 }
 
 /** @param {Finding} finding */
-function statement({ mood, text, why }) {
+function statement({ severity, text, why }) {
   return h(
     'p',
-    { class: mood, title: why ?? null },
-    icon(mood === 'good' ? 'check' : mood === 'bad' ? 'warning' : 'refresh'),
+    { class: severity, title: why ?? null },
+    icon(severity === 'good' ? 'check' : severity === 'bad' ? 'warning' : 'refresh'),
     text,
   );
 }
 
-/** @param {import('./members.js').Mood} mood */
-export function dot(mood) {
-  return h('i', { class: `dot ${mood}`, 'aria-hidden': 'true' });
+/** @param {import('./members.js').Severity} severity */
+export function dot(severity) {
+  return h('i', { class: `dot ${severity}`, 'aria-hidden': 'true' });
 }

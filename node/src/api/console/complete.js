@@ -10,7 +10,7 @@ import { statementAt } from './split.js';
 /** @typedef {{ text: string, label: string, kind: ItemKind, detail: string }} Item */
 /** @typedef {{ start: number, items: Item[] }} Completion `start`: where the word begins that an item replaces */
 
-const MOST = 50;
+const MAX_ITEMS = 50;
 /** Words after which a table is named. */
 const BEFORE_TABLES = new Set(['FROM', 'JOIN', 'INTO', 'UPDATE', 'TABLE', 'ON', 'REFERENCES']);
 const ENDS_ALIAS = new Set([
@@ -45,10 +45,10 @@ const ENDS_ALIAS = new Set([
  * @param {string} text
  * @param {number} cursor
  * @param {Schema | null} schema
- * @param {boolean} isAsked also where nothing has been typed yet
+ * @param {boolean} isExplicit also where nothing has been typed yet
  * @returns {Completion | null}
  */
-export function complete(text, cursor, schema, isAsked) {
+export function complete(text, cursor, schema, isExplicit) {
   const span = statementAt(text, cursor);
   // Space behind a statement without a semicolon belongs to it.
   const isIn = span && cursor >= span.start && (cursor <= span.end || text[span.end - 1] !== ';');
@@ -69,7 +69,7 @@ export function complete(text, cursor, schema, isAsked) {
   const previous = before[before.length - (word ? 2 : 1)];
   const isAfterDot = !!previous && statement.slice(previous.start, previous.end) === '.';
   // A single letter is often an alias.
-  if (typed.length < 2 && !isAsked && !isAfterDot) return null;
+  if (typed.length < 2 && !isExplicit && !isAfterDot) return null;
 
   const relations = schema?.relations ?? [];
   const named = mentioned(statement, all, relations);
@@ -91,7 +91,7 @@ export function complete(text, cursor, schema, isAsked) {
     else items = wantsTable ? [...tables, ...columns, ...words] : [...columns, ...tables, ...words, ...functions];
   }
   const found = ranked(items, typed);
-  const isDone = found[0]?.label.toLowerCase() === typed && !isAsked;
+  const isDone = found[0]?.label.toLowerCase() === typed && !isExplicit;
   return found.length === 0 || isDone ? null : { start: word ? from + word.start : cursor, items: found };
 }
 
@@ -120,7 +120,7 @@ function ranked(items, typed) {
   /** @type {Set<string>} */
   const seen = new Set();
   const isNew = (/** @type {Item} */ { kind, label }) => !seen.has(`${kind} ${label}`) && seen.add(`${kind} ${label}`);
-  return [...begins, ...contains].filter(isNew).slice(0, MOST);
+  return [...begins, ...contains].filter(isNew).slice(0, MAX_ITEMS);
 }
 
 /**

@@ -17,12 +17,12 @@ import { count } from './value.js';
  */
 
 /** More rows don't go through the page. */
-const MOST = 1_000_000;
+const MAX_EXPORT_ROWS = 1_000_000;
 /** How long reading them may take, in seconds. */
-const PATIENCE = 600;
+const EXPORT_TIMEOUT = 600;
 
-/** What can be said of a file that doesn't show it. By default the node finds it out. @type {{ name: string, label: string, choices: [string, string][] }[]} */
-const WAYS = [
+/** Format options. By default the node detects them. @type {{ name: string, label: string, choices: [string, string][] }[]} */
+const FORMAT_OPTIONS = [
   {
     name: 'encoding',
     label: 'Encoding',
@@ -70,7 +70,7 @@ const WAYS = [
     ],
   },
 ];
-/** The flags of `quire db import` that say the same. @type {Record<string, string>} */
+/** The flags of `quire db import` for these options. @type {Record<string, string>} */
 const FLAGS = {
   encoding: 'Encoding',
   separator: 'Separator',
@@ -89,13 +89,13 @@ const FLAGS = {
  * @param {{ column: number, isDown: boolean } | null} order
  */
 export function exportTable(app, relation, filters, order) {
-  const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MOST);
+  const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MAX_EXPORT_ROWS);
   const names = relation.columns.map(({ name }) => name);
   exportRows(relation.name, names, async (signal) => {
     /** @type {Value[][]} */
     const rows = [];
     let error = '';
-    const work = { database: app.database, sql, params, timeout: PATIENCE, signal };
+    const work = { database: app.database, sql, params, timeout: EXPORT_TIMEOUT, signal };
     const summary = await app.api.run(work, {
       columns: () => {},
       row: (row) => rows.push(row),
@@ -104,7 +104,7 @@ export function exportTable(app, relation, filters, order) {
       },
     });
     if (error || summary.error) throw new Error(error || summary.error);
-    if (rows.length === MOST) notify('Exported only the first million rows. Use quire shell --csv to export all.', 'error');
+    if (rows.length === MAX_EXPORT_ROWS) notify('Exported only the first million rows. Use quire shell --csv to export all.', 'error');
     return rows;
   });
 }
@@ -146,18 +146,18 @@ function labelled(text) {
  */
 export function importRows(app, preset = {}) {
   let reading = new AbortController();
-  const said = h('div', { class: 'differences', role: 'status' });
+  const preview = h('div', { class: 'differences', role: 'status' });
   const file = h('input', { type: 'file', accept: '.csv,.tsv,.txt,.gz', 'aria-label': 'File', required: true });
   const database = nameField(app.database);
   const table = h('input', { value: preset.table ?? '', required: true, autocomplete: 'off', spellcheck: 'false' });
   const exists = () => app.databases.some(({ name }) => name === database.value);
-  const ways = WAYS.map(({ name, label, choices }) => {
+  const formatOptions = FORMAT_OPTIONS.map(({ name, label, choices }) => {
     const options = choices.map(([value, text]) => h('option', { value }, text));
     return { name, label, select: h('select', {}, ...options) };
   });
   const send = async (/** @type {string} */ flag, /** @type {AbortSignal} */ signal) => {
     const query = new URLSearchParams({ db: database.value, table: table.value });
-    for (const { name, select } of ways) if (select.value !== '') query.set(name, select.value);
+    for (const { name, select } of formatOptions) if (select.value !== '') query.set(name, select.value);
     const request = { method: 'POST', body: file.files?.[0] ?? null, signal };
     try {
       return await app.api.json(`/db/load/rows?${query}${flag}`, request);
@@ -169,18 +169,18 @@ export function importRows(app, preset = {}) {
     'details',
     {},
     h('summary', {}, 'Format options'),
-    h('div', { class: 'fields' }, ...ways.map(({ label, select }) => h('label', { class: 'field' }, label, select))),
+    h('div', { class: 'fields' }, ...formatOptions.map(({ label, select }) => h('label', { class: 'field' }, label, select))),
   );
-  const look = async () => {
+  const loadPreview = async () => {
     reading.abort();
     reading = new AbortController();
     const { signal } = reading;
     if (!file.files?.[0] || table.value === '') return;
     if (!exists()) {
-      fill(said, h('p', {}, `Database ${database.value} and table ${table.value} will be created.`));
+      fill(preview, h('p', {}, `Database ${database.value} and table ${table.value} will be created.`));
       return;
     }
-    fill(said, h('p', { class: 'faint' }, 'Reading the file…'));
+    fill(preview, h('p', { class: 'faint' }, 'Reading the file…'));
     try {
       /** @type {Found} */
       const found = await send('&preview', signal);
@@ -191,14 +191,14 @@ export function importRows(app, preset = {}) {
         ? `Table ${table.value} will be created with ${count(found.rows, 'row')}`
         : `${count(found.rows, 'row')} will be added to ${table.value}`;
       fill(
-        said,
+        preview,
         h('p', {}, `${outcome}: ${columns.join(', ')}.`),
         ...found.doubts.map((doubt) => h('p', { class: 'busy' }, labelled(doubt))),
       );
       more.open ||= found.doubts.length > 0;
     } catch (why) {
       if (signal.aborted) return;
-      fill(said, h('p', { class: 'error' }, reason(why)));
+      fill(preview, h('p', { class: 'error' }, reason(why)));
       more.open = true;
     }
   };
@@ -208,10 +208,10 @@ export function importRows(app, preset = {}) {
       suggested = (file.files?.[0]?.name ?? '').replace(/(\.\w{1,4})?(\.gz)?$/i, '');
       table.value = suggested;
     }
-    look();
+    loadPreview();
   };
   file.addEventListener('change', chosen);
-  for (const control of [more, database, table]) control.addEventListener('change', look);
+  for (const control of [more, database, table]) control.addEventListener('change', loadPreview);
   const field = (/** @type {string} */ label, /** @type {HTMLElement} */ input) =>
     h('label', { class: 'field' }, h('span', {}, label), input);
   const dialog = openDialog(
@@ -220,16 +220,16 @@ export function importRows(app, preset = {}) {
       h('p', {}, 'Choose a CSV or other delimited text file. Its first line may hold the column names.'),
       field('File', file),
       ...(preset.table === undefined ? [field('Database', database), field('Table', table)] : []),
-      said,
+      preview,
       more,
     ],
     {
       text: 'Import',
-      run: async (say, signal) => {
+      run: async (report, signal) => {
         reading.abort();
-        say('Importing…');
+        report('Importing…');
         if (!exists()) {
-          await app.api.ask(`/db/create?${new URLSearchParams({ db: database.value })}`, { method: 'POST' });
+          await app.api.request(`/db/create?${new URLSearchParams({ db: database.value })}`, { method: 'POST' });
           await app.readDatabases();
         }
         /** @type {Found} */

@@ -1,6 +1,6 @@
 // The view of all databases: create, import, back up, restore, drop.
 
-import { Failure, MARK, reason, refusal } from './api.js';
+import { Failure, CONSOLE_HEADER, reason, refusal } from './api.js';
 import { hasRows, importRows } from './csv.js';
 import { button, fill, h, icon } from './dom.js';
 import { nameField, notify, openDialog } from './dialog.js';
@@ -11,7 +11,7 @@ import { size } from './value.js';
 /** @typedef {{ name: string, id: number, page_size: number, pages: number, bytes: number, index: number, fenced: string | null }} Database */
 
 /** Larger backups go straight to the browser's downloads, without passing through the page. */
-const MOST_IN_PAGE = 512 * 1024 * 1024;
+const MAX_BUFFERED_BYTES = 512 * 1024 * 1024;
 
 export class DatabasesView {
   /** @param {App} app */
@@ -86,7 +86,7 @@ export class DatabasesView {
     openDialog('New database', [h('label', { class: 'field' }, h('span', {}, 'Name'), name)], {
       text: 'Create',
       run: async () => {
-        await this.app.api.ask(`/db/create?${new URLSearchParams({ db: name.value })}`, { method: 'POST' });
+        await this.app.api.request(`/db/create?${new URLSearchParams({ db: name.value })}`, { method: 'POST' });
         await this.app.setDatabase(name.value);
       },
     });
@@ -103,7 +103,7 @@ export class DatabasesView {
         isDangerous: true,
         confirm: name,
         run: async () => {
-          await this.app.api.ask(`/db/drop?${new URLSearchParams({ db: name, id: String(id) })}`, { method: 'POST' });
+          await this.app.api.request(`/db/drop?${new URLSearchParams({ db: name, id: String(id) })}`, { method: 'POST' });
           notify(`Dropped ${name}.`);
           await this.app.readDatabases();
           await this.app.leaveDropped();
@@ -129,15 +129,15 @@ export class DatabasesView {
       ],
       {
         text: 'Download',
-        run: async (say, signal) => {
+        run: async (report, signal) => {
           const file = `${name}.${format.value === 'sql' ? 'sql' : 'db'}`;
-          if (bytes > MOST_IN_PAGE) {
+          if (bytes > MAX_BUFFERED_BYTES) {
             h('a', { href: address(), download: file }).click();
             notify('Download started. If the browser reports an error, the file is incomplete.');
             return;
           }
-          const response = await this.app.api.ask(address(), { signal });
-          save(await received(response, say), file);
+          const response = await this.app.api.request(address(), { signal });
+          save(await received(response, report), file);
         },
       },
     );
@@ -193,7 +193,7 @@ export class DatabasesView {
         text: into ? 'Restore' : 'Import',
         isDangerous: into !== null,
         ...(into ? { confirm: into.name } : {}),
-        run: async (say, signal) => {
+        run: async (report, signal) => {
           const chosen = file.files?.[0];
           if (!chosen) throw new Error('Choose a file first.');
           if (await hasRows(chosen))
@@ -202,7 +202,7 @@ export class DatabasesView {
             throw new Error('A SQLite file can’t be run as a script. Choose another mode.');
           const query = new URLSearchParams({ db: name.value });
           if (mode.value) query.set(mode.value, '');
-          await send(`/db/load?${query}`, chosen, say, signal);
+          await send(`/db/load?${query}`, chosen, report, signal);
           notify(`Loaded ${chosen.name} into ${name.value}.`);
           await this.app.setDatabase(name.value);
         },
@@ -219,9 +219,9 @@ async function isSqlite(file) {
 /**
  * A body, with how far it has come.
  * @param {Response} response
- * @param {(text: string) => void} say
+ * @param {(text: string) => void} report
  */
-async function received(response, say) {
+async function received(response, report) {
   const total = Number(response.headers.get('x-quire-size') ?? 0);
   const reader = /** @type {ReadableStream<Uint8Array<ArrayBuffer>>} */ (response.body).getReader();
   /** @type {Blob[]} */
@@ -237,24 +237,24 @@ async function received(response, say) {
     if (done) return parts;
     parts.push(new Blob([value]));
     length += value.length;
-    say(total > 0 ? `${size(length)} of ${size(total)}` : size(length));
+    report(total > 0 ? `${size(length)} of ${size(total)}` : size(length));
   }
 }
 
 /**
- * Uploads a file. `fetch` doesn't say how far it is; this does.
+ * Uploads a file. `fetch` reports no upload progress; XMLHttpRequest does.
  * @param {string} path
  * @param {File} file
- * @param {(text: string) => void} say
+ * @param {(text: string) => void} report
  * @param {AbortSignal} signal
  */
-function send(path, file, say, signal) {
+function send(path, file, report, signal) {
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
     request.open('POST', path);
-    for (const [name, value] of Object.entries(MARK)) request.setRequestHeader(name, value);
-    request.upload.onprogress = ({ loaded, total }) => say(`${size(loaded)} of ${size(total)} sent`);
-    request.upload.onload = () => say('Uploaded. Validating and loading…');
+    for (const [name, value] of Object.entries(CONSOLE_HEADER)) request.setRequestHeader(name, value);
+    request.upload.onprogress = ({ loaded, total }) => report(`${size(loaded)} of ${size(total)} sent`);
+    request.upload.onload = () => report('Uploaded. Validating and loading…');
     request.onload = async () => {
       if (request.status === 200) resolve(undefined);
       else reject(await refusal(path, request.status, request.responseText, request.getResponseHeader('retry-after')));

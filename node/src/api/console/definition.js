@@ -18,7 +18,7 @@ const TYPES = ['TEXT', 'INTEGER', 'REAL', 'BLOB', 'NUMERIC'];
  * @param {Relation} relation
  */
 export function definitionOf(app, relation) {
-  const canChange = app.api.may('execute') && !app.moment && relation.type === 'table' && !relation.isVirtual;
+  const canChange = app.api.may('execute') && !app.snapshot && relation.type === 'table' && !relation.isVirtual;
   const parts = (/** @type {string} */ title, /** @type {import('./schema.js').Part[]} */ all) =>
     all.length > 0 &&
     h(
@@ -122,12 +122,12 @@ function field(label, value) {
 }
 
 /**
- * Asks for what a statement needs, shows it while it is made, and runs it.
+ * Prompts for a statement's parts, previews its SQL, and runs it.
  * @param {App} app
- * @param {{ title: string, content: import('./dom.js').Child[], action: string, isDangerous?: boolean, sql: () => string }} question
+ * @param {{ title: string, content: import('./dom.js').Child[], action: string, isDangerous?: boolean, sql: () => string }} options
  * @param {() => unknown} done
  */
-function ask(app, { title, content, action, isDangerous = false, sql }, done) {
+function confirmStatement(app, { title, content, action, isDangerous = false, sql }, done) {
   const shown = h('div', {});
   const update = () => fill(shown, definition(sql()));
   const dialog = openDialog(title, [...content, shown], {
@@ -136,7 +136,7 @@ function ask(app, { title, content, action, isDangerous = false, sql }, done) {
     run: async () => {
       const { database } = app;
       let error = '';
-      const end = (/** @type {import('./answer.js').Summary} */ summary) => {
+      const end = (/** @type {import('./response.js').Summary} */ summary) => {
         error ||= summary.error ?? '';
       };
       const summary = await app.api.run({ database, sql: sql() }, { columns: () => {}, row: () => {}, end });
@@ -159,7 +159,7 @@ function ask(app, { title, content, action, isDangerous = false, sql }, done) {
 function renameTable(app, { name }) {
   const { input, element } = field('New name', name);
   const sql = () => `ALTER TABLE ${identifier(name)} RENAME TO ${identifier(input.value)}`;
-  ask(app, { title: `Rename ${name}`, content: [element], action: 'Rename', sql }, () => app.openTable(input.value));
+  confirmStatement(app, { title: `Rename ${name}`, content: [element], action: 'Rename', sql }, () => app.openTable(input.value));
 }
 
 /**
@@ -175,7 +175,7 @@ function dropTable(app, relation) {
     children.size > 0 && h('p', { class: 'busy' }, `These tables have foreign keys to it: ${[...children].join(', ')}.`),
   ];
   const sql = () => `DROP TABLE ${identifier(name)}`;
-  ask(app, { title: `Drop ${name}?`, content, action: 'Drop', isDangerous: true, sql }, () => {
+  confirmStatement(app, { title: `Drop ${name}?`, content, action: 'Drop', isDangerous: true, sql }, () => {
     location.hash = '#query';
   });
 }
@@ -189,7 +189,7 @@ function addColumn(app, { name }) {
   const kind = types();
   const sql = () => `ALTER TABLE ${identifier(name)} ADD COLUMN ${identifier(column.input.value)} ${kind.value}`;
   const content = [column.element, h('label', { class: 'field' }, h('span', {}, 'Type'), kind)];
-  ask(app, { title: `New column in ${name}`, content, action: 'Add', sql }, () => app.route());
+  confirmStatement(app, { title: `New column in ${name}`, content, action: 'Add', sql }, () => app.route());
 }
 
 /**
@@ -200,7 +200,7 @@ function addColumn(app, { name }) {
 function renameColumn(app, { name }, column) {
   const { input, element } = field('New name', column);
   const sql = () => `ALTER TABLE ${identifier(name)} RENAME COLUMN ${identifier(column)} TO ${identifier(input.value)}`;
-  ask(app, { title: `Rename ${column}`, content: [element], action: 'Rename', sql }, () => app.route());
+  confirmStatement(app, { title: `Rename ${column}`, content: [element], action: 'Rename', sql }, () => app.route());
 }
 
 /**
@@ -211,7 +211,7 @@ function renameColumn(app, { name }, column) {
 function dropColumn(app, { name }, column) {
   const content = [h('p', {}, `All values of ${column} in ${name} will be deleted.`)];
   const sql = () => `ALTER TABLE ${identifier(name)} DROP COLUMN ${identifier(column)}`;
-  ask(app, { title: `Drop ${column}?`, content, action: 'Drop', isDangerous: true, sql }, () => app.route());
+  confirmStatement(app, { title: `Drop ${column}?`, content, action: 'Drop', isDangerous: true, sql }, () => app.route());
 }
 
 function types() {
@@ -223,7 +223,7 @@ function types() {
  * @param {App} app
  */
 export function createTable(app) {
-  if (app.moment) {
+  if (app.snapshot) {
     notify('This snapshot is read-only. Choose “Back to current data” first.');
     return;
   }
@@ -250,7 +250,7 @@ export function createTable(app) {
   };
   const more = button('plus', 'Add column', () => {
     add().focus();
-    // The SQL is shown anew.
+    // Updates the SQL preview.
     columns.dispatchEvent(new Event('input', { bubbles: true }));
   });
   const content = [
@@ -259,5 +259,5 @@ export function createTable(app) {
     columns,
     more,
   ];
-  ask(app, { title: 'New table', content, action: 'Create', sql }, () => app.openTable(table.input.value));
+  confirmStatement(app, { title: 'New table', content, action: 'Create', sql }, () => app.openTable(table.input.value));
 }

@@ -6,10 +6,10 @@ import { button, fill, h } from './dom.js';
 /** @typedef {import('./dom.js').Child} Child */
 
 /**
- * What the main button of a dialog does. It may throw: the dialog stays, and says why.
+ * What the main button of a dialog does. It may throw: the dialog stays, and shows the error.
  * @typedef {object} Action
  * @property {string} text
- * @property {(say: (text: string) => void, signal: AbortSignal) => unknown} run `say` shows how far it is
+ * @property {(report: (text: string) => void, signal: AbortSignal) => unknown} run `report` shows progress
  * @property {boolean} [isDangerous]
  * @property {string} [confirm] what has to be typed first
  */

@@ -1,4 +1,4 @@
-// What differs between two moments of a database, in words and as tables of rows with old and new values.
+// What differs between two states of a database, in words and as tables of rows with old and new values.
 
 import { button, h } from './dom.js';
 import { shown } from './grid.js';
@@ -40,7 +40,7 @@ function became({ was, is }) {
  * @param {{ inserted: number, updated: number, deleted: number, schema?: string, sql?: { was: string | null, is: string | null } }} counts
  * @param {Words} [words]
  */
-export function inWords({ inserted, updated, deleted, schema, sql }, words = DONE) {
+export function describeCounts({ inserted, updated, deleted, schema, sql }, words = DONE) {
   const parts = [
     schema ?? (sql && became(sql)),
     deleted > 0 && `${deleted.toLocaleString('en')} ${words.deleted}`,
@@ -57,7 +57,7 @@ export function inWords({ inserted, updated, deleted, schema, sql }, words = DON
  * @param {number} [skipped] how many rows are left out, if `without` has only the first
  * @returns {Difference}
  */
-export function turned(difference, without, skipped = without.length) {
+export function inverted(difference, without, skipped = without.length) {
   const { inserted, updated, deleted, rows, sql } = difference;
   if (difference.table === undefined) return { ...difference, was: difference.is, is: difference.was };
   const isLeft = (/** @type {ChangedRow} */ { key }) => !without.some((one) => one.join('\n') === key?.join('\n'));
@@ -125,7 +125,7 @@ function tableOf(difference, onundo, words) {
     h(
       'header',
       { class: 'bar' },
-      h('h3', {}, table, ' ', h('small', {}, inWords(difference, words))),
+      h('h3', {}, table, ' ', h('small', {}, describeCounts(difference, words))),
       canUndo && button('undo', `Undo in ${table}`, () => onundo(table, null)),
     ),
     rows.length > 0 && list,

@@ -98,7 +98,7 @@ const ICONS = {
 /** @typedef {keyof typeof ICONS} IconName */
 
 /**
- * A small picture. It says nothing that isn't also said in words.
+ * A decorative icon, hidden from screen readers.
  * @param {IconName} name
  */
 export function icon(name) {

@@ -10,9 +10,9 @@ import { KEYWORDS, tokens } from './sql.js';
 /** @typedef {import('./split.js').Span} Span */
 
 /** Longer texts have no colours, so that typing stays quick. */
-const MOST_COLOURED = 60_000;
+const MAX_COLOURED = 60_000;
 /** More lines can't be undone when they are indented or commented out at once: browsers take the square of their number. */
-const MOST_UNDONE = 300;
+const MAX_UNDONE = 300;
 const INDENT = '  ';
 
 export class Editor {
@@ -102,7 +102,7 @@ export class Editor {
   }
 
   /**
-   * Types a text at the cursor, or in the place of a part. The browser can undo it.
+   * Types a text at the cursor, or over a range. The browser can undo it.
    * @param {string} text
    * @param {number} [from]
    * @param {number} [to]
@@ -111,7 +111,7 @@ export class Editor {
     this.field.focus();
     this.field.setSelectionRange(from, to);
     // The one way to change a text field that can be undone.
-    const isLong = lineOf(text, text.length) > MOST_UNDONE;
+    const isLong = lineOf(text, text.length) > MAX_UNDONE;
     const isDone =
       !isLong && (text === '' ? document.execCommand('delete') : document.execCommand('insertText', false, text));
     if (!isDone) {
@@ -122,7 +122,7 @@ export class Editor {
 
   typed() {
     this.onchange(this.text);
-    // A browser may tell of each line of a long text.
+    // A browser may fire an event for each line of a long text.
     if (this.isWaiting) return;
     this.isWaiting = true;
     requestAnimationFrame(() => {
@@ -134,10 +134,10 @@ export class Editor {
     });
   }
 
-  /** Draws text and line numbers anew. */
+  /** Redraws text and line numbers. */
   draw() {
     const text = this.text;
-    const isColoured = text.length <= MOST_COLOURED;
+    const isColoured = text.length <= MAX_COLOURED;
     this.element.classList.toggle('plain', !isColoured);
     // Without a line behind the last line end, the layers would scroll apart.
     fill(this.colours, ...(isColoured ? coloured(text) : []), '\n');
@@ -225,12 +225,12 @@ export class Editor {
 
   /**
    * Offers what can come next.
-   * @param {boolean} isAsked
+   * @param {boolean} isExplicit
    */
-  offer(isAsked) {
+  offer(isExplicit) {
     const { selectionStart: from, selectionEnd: to } = this.field;
-    const isTyping = from === to && this.text.length <= MOST_COLOURED;
-    const found = isTyping ? complete(this.text, from, this.schema(), isAsked) : null;
+    const isTyping = from === to && this.text.length <= MAX_COLOURED;
+    const found = isTyping ? complete(this.text, from, this.schema(), isExplicit) : null;
     if (!found) {
       this.close();
       return;
@@ -258,12 +258,12 @@ export class Editor {
       ),
     );
     this.popup.hidden = false;
-    this.place();
+    this.position();
     this.point(0);
   }
 
   /** Puts the list below the word that it completes. */
-  place() {
+  position() {
     const line = this.text.lastIndexOf('\n', this.start - 1) + 1;
     this.ruler.textContent = this.text.slice(line, this.start);
     const style = getComputedStyle(this.field);
@@ -326,13 +326,13 @@ export class Editor {
 }
 
 /**
- * The line of a place, from 0.
+ * The line of an offset, from 0.
  * @param {string} text
- * @param {number} place
+ * @param {number} position
  */
-function lineOf(text, place) {
+function lineOf(text, position) {
   let lines = 0;
-  for (let at = text.indexOf('\n'); at >= 0 && at < place; at = text.indexOf('\n', at + 1)) lines += 1;
+  for (let at = text.indexOf('\n'); at >= 0 && at < position; at = text.indexOf('\n', at + 1)) lines += 1;
   return lines;
 }
 

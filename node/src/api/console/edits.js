@@ -53,7 +53,7 @@ export class Edits {
   }
 
   /**
-   * The row was read anew: its values may be others by now, which the user sees before saving.
+   * The row was reloaded: its values may have changed, which the user sees before saving.
    * @param {Value[]} keys
    * @param {(column: string) => Value} valueOf
    */

@@ -1,65 +1,65 @@
-// When the node has died: finds a member that answers, and has the browser open that node's console, with all texts.
-// node/src/api/console.rs says why it isn't simply asked from here.
+// When the node has died: finds a member that responds, and opens its console with all queries.
+// node/src/api/console.rs explains why this page can't send its requests there.
 
 import { notify, openDialog } from './dialog.js';
 import { h } from './dom.js';
-import { readDesk, readPast, writePast } from './store.js';
+import { readWorkspace, readRecent, writeRecent } from './store.js';
 
 /** @typedef {import('./store.js').Sheet} Sheet */
-/** @typedef {import('./store.js').Past} Past */
+/** @typedef {import('./store.js').RecentStatement} RecentStatement */
 
 /**
- * What goes along.
- * @typedef {object} Luggage
+ * What is passed to the other console. Its keys must stay compatible with other versions.
+ * @typedef {object} Handoff
  * @property {Sheet[]} sheets the shown one first
- * @property {Past[]} past
+ * @property {RecentStatement[]} past
  * @property {string} database
- * @property {string} view the part of the address that says what is shown
+ * @property {string} view the URL fragment
  * @property {string} notice
  */
 
 const KEY = '#from=';
 /** Browsers cut longer addresses off, or refuse them. */
-const MOST = 1_500_000;
+const MAX_URL_LENGTH = 1_500_000;
 /** More isn't unpacked, in characters: an address may come from anywhere. */
-const MOST_UNPACKED = 50_000_000;
-/** How long a member may take to answer, in milliseconds. */
-const PATIENCE = 2000;
+const MAX_UNPACKED = 50_000_000;
+/** How long a member may take to respond, in milliseconds. */
+const PROBE_TIMEOUT = 2000;
 
 /**
- * The first member that answers, of those at these addresses.
+ * The first member that responds, of those at these addresses.
  * @param {string[]} nodes
  * @returns {Promise<string | null>}
  */
 export async function findOther(nodes) {
   const others = nodes.filter((address) => new URL(address).host !== location.host);
-  const ask = async (/** @type {string} */ address) => {
-    // The answer can't be read; that there is one says enough. No password goes along.
+  const probe = async (/** @type {string} */ address) => {
+    // The response is opaque, but proves that the node is up. No credentials are sent.
     await fetch(`${address}/console/icon.svg`, {
       mode: 'no-cors',
       credentials: 'omit',
       cache: 'no-store',
-      signal: AbortSignal.timeout(PATIENCE),
+      signal: AbortSignal.timeout(PROBE_TIMEOUT),
     });
     return address;
   };
-  return Promise.any(others.map(ask)).catch(() => null);
+  return Promise.any(others.map(probe)).catch(() => null);
 }
 
 /**
  * Opens the console of another node.
  * @param {string} address
- * @param {Pick<Luggage, 'database' | 'view' | 'notice'>} luggage
+ * @param {Pick<Handoff, 'database' | 'view' | 'notice'>} handoff
  * @returns {Promise<boolean>} whether the texts could go along
  */
-export async function moveTo(address, luggage) {
-  const desk = readDesk();
-  const sheets = [...desk.sheets].sort(
-    (one, other) => Number(other.id === desk.current) - Number(one.id === desk.current),
+export async function moveTo(address, handoff) {
+  const workspace = readWorkspace();
+  const sheets = [...workspace.sheets].sort(
+    (one, other) => Number(other.id === workspace.current) - Number(one.id === workspace.current),
   );
-  for (const past of [readPast().slice(0, 100), []]) {
-    const packed = await pack({ ...luggage, sheets, past });
-    if (packed.length <= MOST) {
+  for (const past of [readRecent().slice(0, 100), []]) {
+    const packed = await pack({ ...handoff, sheets, past });
+    if (packed.length <= MAX_URL_LENGTH) {
       location.assign(`${address}/console/${KEY}${packed}`);
       return true;
     }
@@ -67,9 +67,9 @@ export async function moveTo(address, luggage) {
   return false;
 }
 
-/** @param {Luggage} luggage */
-async function pack(luggage) {
-  const stream = new Blob([JSON.stringify(luggage)]).stream().pipeThrough(new CompressionStream('deflate-raw'));
+/** @param {Handoff} handoff */
+async function pack(handoff) {
+  const stream = new Blob([JSON.stringify(handoff)]).stream().pipeThrough(new CompressionStream('deflate-raw'));
   const bytes = new Uint8Array(await new Response(stream).arrayBuffer());
   let text = '';
   for (let at = 0; at < bytes.length; at += 8192) text += String.fromCharCode(...bytes.subarray(at, at + 8192));
@@ -78,7 +78,7 @@ async function pack(luggage) {
 
 /**
  * @param {string} packed
- * @returns {Promise<Luggage>}
+ * @returns {Promise<Handoff>}
  */
 async function unpack(packed) {
   const bytes = Uint8Array.from(atob(packed.replaceAll('-', '+').replaceAll('_', '/')), (char) => char.charCodeAt(0));
@@ -92,7 +92,7 @@ async function unpack(packed) {
     const { done, value } = await reader.read();
     if (done) break;
     text += value;
-    if (text.length > MOST_UNPACKED) throw new Error('too long');
+    if (text.length > MAX_UNPACKED) throw new Error('too long');
   }
   const found = JSON.parse(text);
   const string = (/** @type {unknown} */ value) => (typeof value === 'string' ? value : '');
@@ -120,7 +120,7 @@ async function unpack(packed) {
 
 /**
  * Takes what another console has handed over, out of the address.
- * @returns {Promise<Luggage | null>}
+ * @returns {Promise<Handoff | null>}
  */
 export async function arrived() {
   if (!location.hash.startsWith(KEY)) return null;
@@ -138,27 +138,27 @@ export async function arrived() {
 }
 
 /**
- * Has texts taken in: at once if they come from a member's page, else if the user says so, as any page can make such an address.
- * @param {Luggage} luggage
+ * Accepts queries from a member's page at once, and others on confirmation, as any page can build such a URL.
+ * @param {Handoff} handoff
  * @param {string[]} nodes addresses of the members
- * @param {(luggage: Luggage) => void} take
+ * @param {(handoff: Handoff) => void} take
  */
-export function admit(luggage, nodes, take) {
+export function admit(handoff, nodes, take) {
   const from = document.referrer === '' ? '' : new URL(document.referrer).origin;
   const accept = () => {
-    const known = new Set(readPast().map(({ sql, at }) => `${at} ${sql}`));
-    writePast(
-      [...readPast(), ...luggage.past.filter(({ sql, at }) => !known.has(`${at} ${sql}`))].sort(
+    const known = new Set(readRecent().map(({ sql, at }) => `${at} ${sql}`));
+    writeRecent(
+      [...readRecent(), ...handoff.past.filter(({ sql, at }) => !known.has(`${at} ${sql}`))].sort(
         (one, other) => other.at - one.at,
       ),
     );
-    take(luggage);
+    take(handoff);
   };
   if (nodes.some((address) => new URL(address).origin === from)) {
     accept();
     return;
   }
-  const text = h('pre', { class: 'sql-text' }, luggage.sheets[0]?.text.slice(0, 2000) ?? '');
+  const text = h('pre', { class: 'sql-text' }, handoff.sheets[0]?.text.slice(0, 2000) ?? '');
   openDialog(
     'Import queries from another page?',
     [

@@ -8,7 +8,7 @@ import { Failure } from './api.js';
 /** @typedef {Record<string, unknown>} Row */
 /** @typedef {{ op: string, table: string, before?: Row | string | null, after?: Row | string | null }} Event */
 
-/** So many log entries are looked through. */
+/** Log entries to scan. */
 const ENTRIES = 1000;
 /** So many rows of each table in a commit are kept. */
 const ROWS = 100;

@@ -6,7 +6,7 @@ import { button, fill, h, icon } from './dom.js';
 /** @typedef {import('./browse.js').Filter} Filter */
 
 /** A filter is applied so long after the last key, in milliseconds. */
-const TYPING = 250;
+const DEBOUNCE = 250;
 
 export class Filters {
   /**
@@ -67,7 +67,7 @@ export class Filters {
       oninput: () => {
         filter.value = value.value;
         clearTimeout(this.timer);
-        this.timer = setTimeout(() => this.onchange(), TYPING);
+        this.timer = setTimeout(() => this.onchange(), DEBOUNCE);
       },
     });
     const drop = () => {

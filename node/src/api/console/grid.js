@@ -1,4 +1,4 @@
-// A table of any length. Only the cells that can be seen are elements: rows and columns are drawn anew as one scrolls.
+// A table of any length. Only the cells that can be seen are elements: rows and columns are redrawn as one scrolls.
 // Cells are selected with the mouse or the keyboard, and copied as text that spreadsheets take. typing.js has the field in
 // which a cell is changed.
 
@@ -8,12 +8,12 @@ import { Typing } from './typing.js';
 import { hex, kindOf, plain, size } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
-/** @typedef {{ row: number, column: number }} Place */
+/** @typedef {{ row: number, column: number }} CellPosition */
 /** @typedef {{ column: number, isDown: boolean }} Order */
 /** @typedef {{ name: string, type: string, isKey?: boolean }} Heading */
 
 /**
- * What a grid shows, and who is told what its user does.
+ * What a grid shows, and its callbacks.
  * @typedef {object} Source
  * @property {string} label for screen readers
  * @property {Heading[]} columns
@@ -22,19 +22,19 @@ import { hex, kindOf, plain, size } from './value.js';
  * @property {Order | null} [order] by which column the rows are sorted
  * @property {number} [first] the number of the first row, 1 by default
  * @property {(column: number) => void} [onsort]
- * @property {(place: Place) => void} [onopen] Enter, or a double click
+ * @property {(position: CellPosition) => void} [onopen] Enter, or a double click
  * @property {string[]} [links] by column, the table whose rows its values name; empty if there is none
- * @property {(place: Place) => void} [onfollow] goes to such a row
+ * @property {(position: CellPosition) => void} [onfollow] goes to such a row
  * @property {Changing} [changing] if cells can be changed
  */
 
 /**
- * What a grid asks and tells while its user changes cells.
+ * The callbacks for editing cells.
  * @typedef {object} Changing
- * @property {(place: Place) => boolean} can whether this cell can be changed
- * @property {(place: Place) => boolean} isLong whether its value needs more room than a cell has
- * @property {(place: Place) => boolean} isChanged
- * @property {(place: Place, text: string | null) => void} put another value was typed; `null`: it is to be NULL
+ * @property {(position: CellPosition) => boolean} can whether this cell can be changed
+ * @property {(position: CellPosition) => boolean} isLong whether its value needs more space than a cell has
+ * @property {(position: CellPosition) => boolean} isChanged
+ * @property {(position: CellPosition, text: string | null) => void} put another value was typed; `null`: it is to be NULL
  * @property {() => void} undo takes the last change back
  */
 
@@ -42,16 +42,16 @@ const HEIGHT = 28;
 /** The headings, as the style sheet has them. */
 const HEADS = 30;
 /** Browsers have no taller elements than some 17 million pixels; beyond this, scrolling skips rows. */
-const TALLEST = 12_000_000;
+const MAX_HEIGHT = 12_000_000;
 /** Rows that decide how wide columns are. */
 const SAMPLE = 60;
-const NARROWEST = 56;
-const WIDEST = 420;
+const MIN_WIDTH = 56;
+const MAX_WIDTH = 420;
 const CHARACTER = 7.7;
 /** Longer texts are cut in a cell. */
-const LONGEST = 300;
+const MAX_CELL_LENGTH = 300;
 /** More cells are not copied at once. */
-const MOST_COPIED = 2_000_000;
+const MAX_COPIED = 2_000_000;
 /** The clipboard type for cells without the apostrophes that spreadsheets need. */
 const EXACT_CELLS = 'application/x-quire-cells';
 
@@ -77,8 +77,8 @@ export class Grid {
         onscroll: () => this.later(),
         onkeydown: (/** @type {KeyboardEvent} */ event) => this.key(event),
         onmousedown: (/** @type {MouseEvent} */ event) => this.press(event),
-        // Not `dblclick`: there is none where the first click had the cell drawn anew.
-        onmouseup: (/** @type {MouseEvent} */ event) => event.detail === 2 && this.open(this.placeOf(event)),
+        // Not `dblclick`: there is none where the first click had the cell redrawn.
+        onmouseup: (/** @type {MouseEvent} */ event) => event.detail === 2 && this.open(this.positionOf(event)),
         oncopy: (/** @type {ClipboardEvent} */ event) => this.copy(event),
         onpaste: (/** @type {ClipboardEvent} */ event) => this.paste(event),
       },
@@ -127,7 +127,7 @@ export class Grid {
     for (let row = 0; row < sample; row += 1) {
       longest = Math.max(longest, shown(this.source.row(row)?.[column] ?? null).length + 1);
     }
-    return Math.round(Math.max(NARROWEST, Math.min(WIDEST, longest * CHARACTER + 18)));
+    return Math.round(Math.max(MIN_WIDTH, Math.min(MAX_WIDTH, longest * CHARACTER + 18)));
   }
 
   /** Draws before the next frame. */
@@ -153,14 +153,14 @@ export class Grid {
     return Math.max(44, this.number(this.length - 1).length * CHARACTER + 20);
   }
 
-  /** Makes room for all rows and columns: one can't scroll to what has none. */
+  /** Sizes the scrollable area for all rows and columns. */
   stretch() {
     this.lefts = [this.numbers];
     for (const width of this.widths) this.lefts.push(/** @type {number} */ (this.lefts[this.lefts.length - 1]) + width);
     const width = /** @type {number} */ (this.lefts[this.lefts.length - 1]);
     this.head.style.width = `${width}px`;
     this.body.style.width = `${width}px`;
-    this.body.style.height = `${Math.min(this.length * HEIGHT, TALLEST)}px`;
+    this.body.style.height = `${Math.min(this.length * HEIGHT, MAX_HEIGHT)}px`;
   }
 
   draw() {
@@ -180,7 +180,7 @@ export class Grid {
       h('div', { class: 'cell number', role: 'columnheader' }, h('span', { class: 'unseen' }, 'Row')),
       ...columns.map((at) => this.heading(at)),
     );
-    place(this.head.firstElementChild, 0, this.numbers);
+    position(this.head.firstElementChild, 0, this.numbers);
     const shift = this.element.scrollTop - top;
     /** @type {HTMLElement[]} */
     const rows = [];
@@ -199,8 +199,8 @@ export class Grid {
   get top() {
     const height = this.length * HEIGHT;
     const { scrollTop, clientHeight } = this.element;
-    if (height <= TALLEST) return scrollTop;
-    return scrollTop * ((height - clientHeight) / Math.max(1, TALLEST - clientHeight));
+    if (height <= MAX_HEIGHT) return scrollTop;
+    return scrollTop * ((height - clientHeight) / Math.max(1, MAX_HEIGHT - clientHeight));
   }
 
   /**
@@ -216,7 +216,7 @@ export class Grid {
     return this.lefts[column] ?? 0;
   }
 
-  /** @param {Place} place */
+  /** @param {CellPosition} position */
   idOf({ row, column }) {
     return `${this.id}-${row}-${column}`;
   }
@@ -241,7 +241,7 @@ export class Grid {
       h('small', {}, order ? (order.isDown ? '▼' : '▲') : type.toLowerCase()),
       h('span', { class: 'edge', onmousedown: (/** @type {MouseEvent} */ event) => this.resize(event, at) }),
     );
-    place(cell, this.left(at), this.widths[at] ?? 0);
+    position(cell, this.left(at), this.widths[at] ?? 0);
     return cell;
   }
 
@@ -253,7 +253,7 @@ export class Grid {
     const values = this.source.row(at) ?? [];
     const [from, to] = this.selected;
     const number = h('div', { class: 'cell number', role: 'rowheader' }, this.number(at));
-    place(number, 0, this.numbers);
+    position(number, 0, this.numbers);
     const cells = columns.map((column) => {
       const value = values[column] ?? null;
       const isSelected = at >= from.row && at <= to.row && column >= from.column && column <= to.column;
@@ -272,7 +272,7 @@ export class Grid {
         shown(value),
         !!this.source.links?.[column] && value !== null && follow(this.source.links[column] ?? ''),
       );
-      place(cell, this.left(column), this.widths[column] ?? 0);
+      position(cell, this.left(column), this.widths[column] ?? 0);
       return cell;
     });
     return h('div', { class: 'row', role: 'row', 'aria-rowindex': at + 2, 'data-row': at }, number, ...cells);
@@ -280,7 +280,7 @@ export class Grid {
 
   /**
    * The corners of what is selected, the upper left first.
-   * @returns {[Place, Place]}
+   * @returns {[CellPosition, CellPosition]}
    */
   get selected() {
     const { active, corner } = this;
@@ -292,7 +292,7 @@ export class Grid {
 
   /**
    * Goes to a cell.
-   * @param {Place} to
+   * @param {CellPosition} to
    * @param {boolean} isExtending what is selected goes up to there
    */
   go(to, isExtending) {
@@ -308,11 +308,11 @@ export class Grid {
     this.stretch();
     const { row, column } = this.active;
     const { element } = this;
-    const room = element.clientHeight - HEIGHT;
+    const visibleHeight = element.clientHeight - HEIGHT;
     const height = this.length * HEIGHT;
-    const scale = height <= TALLEST ? 1 : (TALLEST - element.clientHeight) / (height - element.clientHeight);
+    const scale = height <= MAX_HEIGHT ? 1 : (MAX_HEIGHT - element.clientHeight) / (height - element.clientHeight);
     if (row * HEIGHT < this.top) element.scrollTop = row * HEIGHT * scale;
-    else if ((row + 1) * HEIGHT > this.top + room) element.scrollTop = ((row + 1) * HEIGHT - room) * scale;
+    else if ((row + 1) * HEIGHT > this.top + visibleHeight) element.scrollTop = ((row + 1) * HEIGHT - visibleHeight) * scale;
     const [left, right] = [this.left(column), this.left(column + 1)];
     if (left - this.numbers < element.scrollLeft) element.scrollLeft = left - this.numbers;
     else if (right > element.scrollLeft + element.clientWidth) element.scrollLeft = right - element.clientWidth;
@@ -323,7 +323,7 @@ export class Grid {
     const { row, column } = this.active;
     const page = Math.max(1, Math.floor(this.element.clientHeight / HEIGHT) - 2);
     const isFar = event.ctrlKey || event.metaKey;
-    /** @type {Record<string, Place>} */
+    /** @type {Record<string, CellPosition>} */
     const moves = {
       ArrowDown: { row: row + 1, column },
       ArrowUp: { row: row - 1, column },
@@ -364,9 +364,9 @@ export class Grid {
   /**
    * The cell that an event is about.
    * @param {Event} event
-   * @returns {Place | null}
+   * @returns {CellPosition | null}
    */
-  placeOf(event) {
+  positionOf(event) {
     const cell = event.target instanceof Element ? event.target.closest('[data-column]') : null;
     const row = cell?.closest('[data-row]');
     if (!(cell instanceof HTMLElement) || !(row instanceof HTMLElement)) return null;
@@ -380,7 +380,7 @@ export class Grid {
       if (event.button === 0) this.source.onsort?.(Number(heading.dataset.column));
       return;
     }
-    const from = this.placeOf(event);
+    const from = this.positionOf(event);
     if (!from || event.button !== 0) return;
     if (event.target instanceof Element && event.target.closest('.follow')) {
       this.source.onfollow?.(from);
@@ -388,21 +388,21 @@ export class Grid {
     }
     this.go(from, event.shiftKey);
     const drag = (/** @type {MouseEvent} */ moved) => {
-      const to = this.placeOf(moved);
+      const to = this.positionOf(moved);
       if (to && (to.row !== this.active.row || to.column !== this.active.column)) this.go(to, true);
     };
     this.element.addEventListener('mousemove', drag);
     addEventListener('mouseup', () => this.element.removeEventListener('mousemove', drag), { once: true });
   }
 
-  /** @param {Place | null} at */
+  /** @param {CellPosition | null} at */
   open(at) {
     if (at && at.row < this.length && !this.typing.open(at)) this.source.onopen?.(at);
   }
 
   /**
    * Calls `take` with each selected cell that can be changed.
-   * @param {(place: Place) => void} take
+   * @param {(position: CellPosition) => void} take
    */
   eachSelected(take) {
     const [from, to] = this.selected;
@@ -448,7 +448,7 @@ export class Grid {
     event.stopPropagation();
     const width = (this.widths[column] ?? 0) - event.clientX;
     const drag = (/** @type {MouseEvent} */ moved) => {
-      this.widths[column] = Math.max(NARROWEST, width + moved.clientX);
+      this.widths[column] = Math.max(MIN_WIDTH, width + moved.clientX);
       this.later();
     };
     addEventListener('mousemove', drag);
@@ -459,7 +459,7 @@ export class Grid {
   copy(event) {
     if (this.length === 0) return;
     const [from, to] = this.selected;
-    const last = Math.min(to.row, from.row + Math.floor(MOST_COPIED / (to.column - from.column + 1)));
+    const last = Math.min(to.row, from.row + Math.floor(MAX_COPIED / (to.column - from.column + 1)));
     const rows = Array.from({ length: last - from.row + 1 }, (_, at) =>
       (this.source.row(from.row + at) ?? []).slice(from.column, to.column + 1),
     );
@@ -508,7 +508,7 @@ export function cellsOf(text) {
  * @param {number} left
  * @param {number} width
  */
-function place(cell, left, width) {
+function position(cell, left, width) {
   if (!(cell instanceof HTMLElement)) return;
   cell.style.left = `${left}px`;
   cell.style.width = `${width}px`;
@@ -522,7 +522,7 @@ export function shown(value) {
   if (value === null) return 'NULL';
   if (value instanceof Uint8Array)
     return `BLOB ${size(value.length)}${value.length > 0 ? ` · ${hex(value, 8)}${value.length > 8 ? '…' : ''}` : ''}`;
-  const text = plain(typeof value === 'string' ? value.slice(0, LONGEST + 1) : value);
+  const text = plain(typeof value === 'string' ? value.slice(0, MAX_CELL_LENGTH + 1) : value);
   const line = text.replace(/\r?\n|\r/g, '↵').replaceAll('\t', '⇥');
-  return line.length > LONGEST ? `${line.slice(0, LONGEST)}…` : line;
+  return line.length > MAX_CELL_LENGTH ? `${line.slice(0, MAX_CELL_LENGTH)}…` : line;
 }

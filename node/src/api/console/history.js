@@ -1,10 +1,10 @@
-// The view of a database's past: its commits, what each has changed, and the ways back.
+// The History view: a database's commits, their changes, and undo, fork and restore.
 
 import { Failure, reason } from './api.js';
-import { differenceList, inWords } from './differences.js';
+import { differenceList, describeCounts } from './differences.js';
 import { button, fill, h, icon } from './dom.js';
 import { recentCommits } from './feed.js';
-import { atTime, copyState } from './past.js';
+import { formatTime, forkSnapshot } from './snapshot.js';
 import { restore } from './restore.js';
 import { formatSearch, isLargeDeletion, matches, parseSearch, searchForm } from './search.js';
 import { canUndo, rangeOf, undo } from './undo.js';
@@ -261,9 +261,9 @@ export class HistoryView {
   /**
    * Shows what a commit has done.
    * @param {Commit} commit
-   * @param {boolean} [isAsked] the user wants to see it
+   * @param {boolean} [isExplicit] the user wants to see it
    */
-  async choose(commit, isAsked = false) {
+  async choose(commit, isExplicit = false) {
     this.chosen = commit;
     this.until = '';
     for (const item of this.list.querySelectorAll('button')) {
@@ -272,13 +272,13 @@ export class HistoryView {
     }
     await this.showDetail();
     // On a phone it is below the list.
-    if (isAsked && this.detail.offsetTop > this.list.offsetTop) this.detail.scrollIntoView({ block: 'start' });
+    if (isExplicit && this.detail.offsetTop > this.list.offsetTop) this.detail.scrollIntoView({ block: 'start' });
   }
 
   async showDetail() {
     const commit = /** @type {Commit} */ (this.chosen);
     const { app } = this;
-    const heading = h('h2', {}, atTime(commit.commit_timestamp), ' ', h('small', {}, `log entry ${commit.index}`));
+    const heading = h('h2', {}, formatTime(commit.commit_timestamp), ' ', h('small', {}, `log entry ${commit.index}`));
     if (commit.differences) {
       fill(this.detail, heading, h('div', { class: 'differences' }, ...differenceList(commit.differences, null)));
       return;
@@ -297,10 +297,10 @@ export class HistoryView {
       h('option', { value: '' }, 'in this commit'),
       h('option', { value: 'now', selected: this.until === 'now' }, 'from this commit until now'),
       ...later.map(({ index, commit_timestamp: time }) =>
-        h('option', { value: index, selected: this.until === String(index) }, `until ${atTime(time)}`),
+        h('option', { value: index, selected: this.until === String(index) }, `until ${formatTime(time)}`),
       ),
     );
-    /** @type {import('./undo.js').Undoing} */
+    /** @type {import('./undo.js').UndoRange} */
     const range = { database: this.database, from: String(commit.index - 1), to: this.until || String(commit.index) };
     if (this.rowKey && this.isRowOnly) {
       const { table } = this.search;
@@ -319,19 +319,19 @@ export class HistoryView {
     const isUndoable = canUndo(app);
     const undoAll = button('undo', 'Undo…', () => undo(app, range), { class: 'primary', disabled: true });
     const side = h('select', {}, h('option', { value: -1 }, 'before this commit'), h('option', { value: 0 }, 'after this commit'));
-    const moment = () => ({
+    const snapshot = () => ({
       index: String(commit.index + Number(side.value)),
       time: commit.commit_timestamp + Number(side.value),
     });
-    const ways = h(
+    const snapshotActions = h(
       'footer',
       { class: 'bar' },
       h('label', {}, `Snapshot of ${this.database}`, side),
-      button('table', 'Browse', () => app.setMoment(moment(), mostly)),
-      app.api.may('load') && button('copy', 'Fork…', () => copyState(app, moment())),
+      button('table', 'Browse', () => app.setSnapshot(snapshot(), mostly)),
+      app.api.may('load') && button('copy', 'Fork…', () => forkSnapshot(app, snapshot())),
       app.api.may('load') &&
         button('history', 'Restore…', () =>
-          restore(app, { database: this.database, index: moment().index, when: atTime(moment().time) }),
+          restore(app, { database: this.database, index: snapshot().index, when: formatTime(snapshot().time) }),
         ),
     );
     fill(
@@ -339,7 +339,7 @@ export class HistoryView {
       heading,
       h('div', { class: 'bar' }, h('label', {}, 'Changes', until), rowOnly, isUndoable && undoAll),
       found,
-      ways,
+      snapshotActions,
     );
     try {
       const { differences } = await app.api.json(`/db/diff?${rangeOf(range)}&paired&limit=${ROWS}`);
@@ -352,7 +352,7 @@ export class HistoryView {
       undoAll.disabled = differences.length === 0;
     } catch (why) {
       const isFirst = why instanceof Failure && why.status === 404;
-      ways.hidden = isFirst;
+      snapshotActions.hidden = isFirst;
       undoAll.hidden = isFirst;
       fill(
         found,
@@ -375,7 +375,7 @@ function summary({ tables, dropped }) {
   const sorted = [...tables.filter(isLargeDeletion), ...tables.filter((table) => !isLargeDeletion(table))];
   const named = sorted.slice(0, NAMED).map((table) => {
     const isLarge = isLargeDeletion(table);
-    return h('span', { class: isLarge ? 'error' : null }, isLarge && icon('warning'), h('b', {}, table.table), ` ${inWords(table)}`);
+    return h('span', { class: isLarge ? 'error' : null }, isLarge && icon('warning'), h('b', {}, table.table), ` ${describeCounts(table)}`);
   });
   const more = tables.length - NAMED;
   return more > 0 ? [...named, h('span', { class: 'faint' }, `and ${more} more`)] : named;

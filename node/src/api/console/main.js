@@ -2,12 +2,12 @@
 //
 // | what | files |
 // |---|---|
-// | asking the node | api.js, answer.js (results as they come), watch.js (again and again), failover.js (another node) |
+// | requests | api.js, response.js (streamed results), watch.js (polling), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
 // | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
 // | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js and apps.js; tree.js at the side |
 // | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
-// | history | history.js (commits) with search.js and feed.js, past.js (a historical view), undo.js, restore.js |
+// | history | history.js (commits) with search.js and feed.js, snapshot.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
 // | between visits | store.js |
 
@@ -20,7 +20,7 @@ import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { admit, arrived, findOther, moveTo } from './failover.js';
 import { HistoryView } from './history.js';
-import { sayMoment } from './past.js';
+import { showSnapshotBanner } from './snapshot.js';
 import { QueryView } from './query.js';
 import { readSchema } from './schema.js';
 import { readSettings, writeSettings } from './store.js';
@@ -33,7 +33,7 @@ import { Watch } from './watch.js';
 
 const THEMES = /** @type {const} */ (['system', 'light', 'dark']);
 /** Between two attempts to find another node, in milliseconds. */
-const SEARCH = 1000;
+const FAILOVER_RETRY_DELAY = 1000;
 
 /** What the views share. */
 export class App {
@@ -46,8 +46,8 @@ export class App {
     /** @type {Schema | null} */
     this.schema = null;
     this.schemaError = '';
-    /** What the page shows, if that isn't the present. @type {import('./past.js').Moment | null} */
-    this.moment = null;
+    /** The snapshot that the page shows, if any. @type {import('./snapshot.js').PointInTime | null} */
+    this.snapshot = null;
     /** By database and table. @type {Map<string, Edits>} */
     this.edits = new Map();
     /** The table that is shown, if one is. */
@@ -59,12 +59,12 @@ export class App {
     this.health = h('a', { class: 'health', href: '#cluster' });
     this.banner = h('div', { class: 'banner', role: 'alert', hidden: true });
     this.leaderBanner = h('div', { class: 'banner no-leader', role: 'alert', hidden: true });
-    this.pastBanner = h('div', { class: 'banner', role: 'status', hidden: true });
-    this.place = h('main', { id: 'main', tabindex: -1, onclick: () => document.body.classList.remove('with-side') });
+    this.snapshotBanner = h('div', { class: 'banner', role: 'status', hidden: true });
+    this.main = h('main', { id: 'main', tabindex: -1, onclick: () => document.body.classList.remove('with-side') });
     this.watch = new Watch(
       api,
       () => this.watched(),
-      () => this.moveOn(),
+      () => this.failOver(),
     );
     this.tree = new Tree(this);
     this.query = new QueryView(this);
@@ -76,8 +76,8 @@ export class App {
         ['history', 'History', 'history'],
         ['databases', 'Databases', 'database'],
         ['cluster', 'Cluster', 'cluster'],
-      ].map(([view, text, picture]) =>
-        h('a', { href: `#${view}` }, icon(/** @type {any} */ (picture)), h('span', {}, text)),
+      ].map(([view, text, clusterStatus]) =>
+        h('a', { href: `#${view}` }, icon(/** @type {any} */ (clusterStatus)), h('span', {}, text)),
       ),
     );
     fill(
@@ -89,15 +89,15 @@ export class App {
           href: '#main',
           onclick: (/** @type {Event} */ event) => {
             event.preventDefault();
-            this.place.focus();
+            this.main.focus();
           },
         },
         'Skip to content',
       ),
       this.top(),
-      h('div', { class: 'banners' }, this.banner, this.leaderBanner, this.pastBanner),
+      h('div', { class: 'banners' }, this.banner, this.leaderBanner, this.snapshotBanner),
       this.tree.element,
-      this.place,
+      this.main,
       h('div', { id: 'notices' }),
     );
     addEventListener('hashchange', () => {
@@ -117,7 +117,7 @@ export class App {
       session.has_users &&
       session.user === null &&
       button('user', 'Log in', async () => {
-        // Without the mark, so that the browser asks for name and password.
+        // Without the console's header, so that the browser asks for name and password.
         const response = await fetch('/console/session?login');
         if (response.ok) location.reload();
       });
@@ -171,7 +171,7 @@ export class App {
     notify(`Theme: ${theme}.`);
   }
 
-  /** Shows what the address says. */
+  /** Shows the view that the URL names. */
   route() {
     const { view, database, table, filter, query } = parseRoute();
     document.body.classList.remove('with-side');
@@ -210,8 +210,8 @@ export class App {
   show(view) {
     this.view?.close?.();
     this.view = view;
-    // Put in its place anew, it would lose the focus.
-    if (this.place.firstChild !== view.element) fill(this.place, view.element);
+    // Reinserting it would lose the focus.
+    if (this.main.firstChild !== view.element) fill(this.main, view.element);
     document.title = `${this.shownTable || this.database} · Quire`;
   }
 
@@ -266,12 +266,12 @@ export class App {
 
   /**
    * Shows the database as it was, or as it is.
-   * @param {import('./past.js').Moment | null} moment
+   * @param {import('./snapshot.js').PointInTime | null} snapshot
    * @param {string} [table] the one to show
    */
-  async setMoment(moment, table = '') {
-    this.turnTo(moment);
-    if (!moment || !(this.view instanceof HistoryView)) {
+  async setSnapshot(snapshot, table = '') {
+    this.applySnapshot(snapshot);
+    if (!snapshot || !(this.view instanceof HistoryView)) {
       await this.reload();
       return;
     }
@@ -281,12 +281,12 @@ export class App {
     if (shown) this.openTable(shown.name);
   }
 
-  /** @param {import('./past.js').Moment | null} moment */
-  turnTo(moment) {
-    this.moment = moment;
-    this.api.at = moment?.index ?? '';
-    this.pastBanner.hidden = !moment;
-    sayMoment(this, this.pastBanner, moment);
+  /** @param {import('./snapshot.js').PointInTime | null} snapshot */
+  applySnapshot(snapshot) {
+    this.snapshot = snapshot;
+    this.api.at = snapshot?.index ?? '';
+    this.snapshotBanner.hidden = !snapshot;
+    showSnapshotBanner(this, this.snapshotBanner, snapshot);
   }
 
   /** @param {string} name */
@@ -294,7 +294,7 @@ export class App {
     // A URL that names the previous database would switch back to it.
     const { view, database } = parseRoute();
     if (database !== '' && database !== name) history.replaceState(null, '', view === 'history' ? '#history' : '#query');
-    this.turnTo(null);
+    this.applySnapshot(null);
     this.database = name;
     this.schema = null;
     writeSettings({ database: name });
@@ -302,7 +302,7 @@ export class App {
   }
 
   /**
-   * The database to open: that of the last visit, or else the largest. `main` is made by whoever asks for it, and may be
+   * The database to open: that of the last visit, or else the largest. `main` is created by any request for it, and may be
    * empty for good.
    */
   get ownDatabase() {
@@ -339,7 +339,7 @@ export class App {
     if (!this.api.may('query')) {
       this.schemaError = 'Reading databases requires the query permission.';
     } else if (database === 'main' && !this.databases.some(({ name }) => name === database)) {
-      // To ask for it would make it.
+      // Querying it would create it.
       this.schema = { database, relations: [] };
       this.schemaError = '';
     } else {
@@ -352,7 +352,7 @@ export class App {
         // Nobody can save what was changed in a table that is gone.
         const isThere = (/** @type {string} */ table) => schema.relations.some(({ name }) => name === table);
         for (const [name, { relation }] of this.edits) {
-          if (!this.moment && name.startsWith(`${database}/`) && !isThere(relation.name)) this.edits.delete(name);
+          if (!this.snapshot && name.startsWith(`${database}/`) && !isThere(relation.name)) this.edits.delete(name);
         }
       } catch (why) {
         this.schemaError = reason(why);
@@ -363,28 +363,28 @@ export class App {
 
   /** There is news of the cluster. */
   watched() {
-    const { picture, isAnswering } = this.watch;
-    if (isAnswering && !this.banner.hidden) {
+    const { clusterStatus, isResponding } = this.watch;
+    if (isResponding && !this.banner.hidden) {
       this.banner.hidden = true;
       this.reload();
     }
     if (this.view instanceof ClusterView) this.view.update();
-    const outage = isAnswering && picture && !picture.leader ? picture.nodes.text : '';
+    const outage = isResponding && clusterStatus && !clusterStatus.leader ? clusterStatus.nodes.text : '';
     this.leaderBanner.hidden = !outage;
     // Screen readers announce each change of an alert.
     if (this.leaderBanner.textContent !== outage) fill(this.leaderBanner, icon('warning'), outage);
-    if (!isAnswering) {
+    if (!isResponding) {
       fill(this.health, dot('bad'), h('span', {}, 'Node not responding'));
       return;
     }
-    if (!picture) {
+    if (!clusterStatus) {
       fill(this.health, dot('good'), h('span', {}, `Node ${this.api.session.node}`));
       return;
     }
-    const { nodes, copies, archive, leader, members } = picture;
-    const isArchived = archive?.mood !== 'bad';
-    const failing = picture.apps.find((app) => app.state !== 'running');
-    const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived || failing ? 'bad' : copies.mood;
+    const { nodes, replicas, archive, leader, members } = clusterStatus;
+    const isArchived = archive?.severity !== 'bad';
+    const failing = clusterStatus.apps.find((app) => app.state !== 'running');
+    const severity = [nodes.severity, replicas.severity].includes('bad') || !isArchived || failing ? 'bad' : replicas.severity;
     const isRemoved = members.some(({ details }) => details?.removed);
     const short = leader ? `Leader: node ${leader.id}` : isRemoved ? 'Removed from the cluster' : 'No leader';
     const down = members.filter(({ reachable }) => !reachable).length;
@@ -392,18 +392,18 @@ export class App {
       good: 'replicas in sync',
       busy: down === 0 ? 'replicas catching up' : `${down} of ${members.length} nodes unreachable`,
       bad: 'a replica is unavailable',
-    }[copies.mood];
-    this.health.title = `${nodes.text} ${copies.text} ${archive?.why ?? ''}`.trim();
+    }[replicas.severity];
+    this.health.title = `${nodes.text} ${replicas.text} ${archive?.why ?? ''}`.trim();
     const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'archive failing';
-    const state = !leader ? 'writes unavailable' : copies.mood === 'good' && fault ? fault : agree;
-    fill(this.health, dot(mood), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
+    const state = !leader ? 'writes unavailable' : replicas.severity === 'good' && fault ? fault : agree;
+    fill(this.health, dot(severity), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 
   /** The node is dead: goes on at another one. */
-  async moveOn() {
+  async failOver() {
     const { session } = this.api;
     this.banner.hidden = false;
-    while (!this.watch.isAnswering) {
+    while (!this.watch.isResponding) {
       const links = session.nodes
         .filter((address) => new URL(address).host !== location.host)
         .flatMap((address) => [' ', h('a', { href: `${address}/console/` }, address.replace(/^.*:\/\//, ''))]);
@@ -414,7 +414,7 @@ export class App {
         ...links,
       );
       const other = await findOther(session.nodes);
-      if (this.watch.isAnswering) return;
+      if (this.watch.isResponding) return;
       if (other) {
         this.query.save();
         const lost = this.lost
@@ -433,7 +433,7 @@ export class App {
         return;
       }
       await new Promise((resolve) => {
-        setTimeout(resolve, SEARCH);
+        setTimeout(resolve, FAILOVER_RETRY_DELAY);
       });
     }
   }
@@ -509,11 +509,11 @@ function showKeys() {
 async function start() {
   document.documentElement.dataset.theme = readSettings().theme;
   const api = new Api();
-  const luggage = await arrived();
-  await api.meet();
+  const handoff = await arrived();
+  await api.loadSession();
   const app = new App(api);
-  if (luggage) {
-    admit(luggage, api.session.nodes, ({ sheets, database, view, notice }) => {
+  if (handoff) {
+    admit(handoff, api.session.nodes, ({ sheets, database, view, notice }) => {
       for (const { text, name } of [...sheets].reverse()) if (text.trim() !== '') app.query.add(text, name);
       if (notice) notify(notice, 'error');
       if (database) app.database = database;

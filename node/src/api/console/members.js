@@ -1,16 +1,16 @@
-// What the nodes of the cluster say of themselves, and what follows from it: who leads, who is behind, whether all copies
-// agree. Each node checks its copy at every commit and stops serving one that differs, so copies agree unless a node says
+// Derives the cluster's status from the nodes' reports: the leader, lag, and whether all replicas
+// are in sync. Each node checks its replica at every commit and stops serving one that differs, so they are unless a node reports
 // otherwise. Where two nodes have a database as of the same entry, their checksums are compared as well.
 
 import { count, size } from './value.js';
 
 /** An archive that is less behind is up to date, in milliseconds. */
-const BEHIND = 5000;
+const MAX_ARCHIVE_LAG = 5000;
 
 /** @typedef {{ received: number, total: number }} Progress in pages */
 
 /**
- * @typedef {object} Copy a database on a node
+ * @typedef {object} Replica a database on a node
  * @property {string} name
  * @property {number} id
  * @property {number} index the last entry that changed it
@@ -36,11 +36,11 @@ const BEHIND = 5000;
  * @property {number | null} [complete_until] the time before which it has every commit; null until that is verified
  * @property {number} delay_ms
  * @property {number} size in bytes
- * @property {number | null} oldest its first moment, in milliseconds since 1970
+ * @property {number | null} oldest its earliest point in time, in milliseconds since 1970
  */
 
 /**
- * @typedef {object} Details what a node says of itself
+ * @typedef {object} Details a node's own report
  * @property {number | null} commit_index
  * @property {number | null} applied_index
  * @property {boolean} ready
@@ -49,7 +49,7 @@ const BEHIND = 5000;
  * @property {string | null} [removed] the cluster goes on without this node
  * @property {Archive | null} [archive]
  * @property {number} database_count
- * @property {Copy[]} databases
+ * @property {Replica[]} databases
  * @property {{ name: string, transfer: Progress }[]} arriving
  * @property {string[]} awaited
  */
@@ -69,17 +69,17 @@ const BEHIND = 5000;
  * @property {string} [details_error]
  */
 
-/** @typedef {'good' | 'busy' | 'bad'} Mood */
-/** `checksum`: of a copy that agrees. @typedef {{ mood: Mood, text: string, why?: string, checksum?: string }} Finding */
+/** @typedef {'good' | 'busy' | 'bad'} Severity */
+/** `checksum`: of a replica that is in sync. @typedef {{ severity: Severity, text: string, why?: string, checksum?: string }} Finding */
 
 /**
- * @typedef {object} Picture
+ * @typedef {object} ClusterStatus
  * @property {Member[]} members
  * @property {Member | null} leader
  * @property {number} commit the newest entry that any node knows to be committed
  * @property {Map<string, number>} behind entries that a node lacks, by its id
  * @property {Map<string, Map<string, Finding>>} databases findings by database, and node id
- * @property {Finding} copies whether all agree
+ * @property {Finding} replicas whether all are in sync
  * @property {Finding} nodes whether all are there, and who leads
  * @property {Finding | null} archive how far the archive is, if there is one
  * @property {import('./apps.js').AppStatus[]} apps
@@ -89,11 +89,11 @@ const BEHIND = 5000;
 /**
  * Draws conclusions.
  * @param {Member[]} members
- * @param {number} before what was committed when they were last asked: a node that has that much isn't behind
+ * @param {number} before what was committed when they were last polled: a node that has that much isn't behind
  * @param {import('./apps.js').AppStatus[]} apps
- * @returns {Picture}
+ * @returns {ClusterStatus}
  */
-export function picture(members, before, apps = []) {
+export function clusterStatus(members, before, apps = []) {
   const voters = members.filter(({ voter }) => voter);
   const hasQuorum = voters.filter(({ reachable }) => reachable).length * 2 > voters.length;
   // A leader without a majority can't commit, even before it steps down.
@@ -104,15 +104,15 @@ export function picture(members, before, apps = []) {
       .filter(({ details }) => details)
       .map((member) => [member.id, Math.max(0, before - (member.details?.applied_index ?? 0))]),
   );
-  const databases = compareCopies(members);
+  const databases = compareReplicas(members);
   return {
     members,
     leader,
     commit,
     behind,
     databases,
-    copies: judgeCopies(members, databases, behind),
-    nodes: judgeNodes(members, leader),
+    replicas: checkReplicas(members, databases, behind),
+    nodes: checkNodes(members, leader),
     archive: describeArchive(members),
     apps,
     work: work(members),
@@ -123,29 +123,29 @@ export function picture(members, before, apps = []) {
  * @param {Member[]} members
  * @returns {Map<string, Map<string, Finding>>}
  */
-function compareCopies(members) {
-  const asked = members.filter((member) => member.details);
-  const all = [...new Set(asked.flatMap((member) => (member.details?.databases ?? []).map(({ name }) => name)))];
+function compareReplicas(members) {
+  const reporting = members.filter((member) => member.details);
+  const all = [...new Set(reporting.flatMap((member) => (member.details?.databases ?? []).map(({ name }) => name)))];
   all.sort((one, other) => (one < other ? -1 : 1));
   return new Map(
     all.map((name) => {
-      const copies = asked.map((member) => ({
+      const replicas = reporting.map((member) => ({
         member,
-        copy: member.details?.databases.find((one) => one.name === name),
+        replica: member.details?.databases.find((one) => one.name === name),
       }));
-      const newest = Math.max(...copies.map(({ copy }) => copy?.index ?? 0));
+      const newest = Math.max(...replicas.map(({ replica }) => replica?.index ?? 0));
       /** The checksum that most nodes have at an entry. @param {number} index */
       const usual = (index) => {
-        const sums = copies
-          .filter(({ copy }) => copy?.index === index && !copy.fenced)
-          .map(({ copy }) => copy?.checksum ?? '');
+        const sums = replicas
+          .filter(({ replica }) => replica?.index === index && !replica.fenced)
+          .map(({ replica }) => replica?.checksum ?? '');
         return sums.sort(
           (one, other) => sums.filter((sum) => sum === other).length - sums.filter((sum) => sum === one).length,
         )[0];
       };
       return [
         name,
-        new Map(copies.map(({ member, copy }) => [member.id, judgeCopy(member, copy, name, newest, usual)])),
+        new Map(replicas.map(({ member, replica }) => [member.id, checkReplica(member, replica, name, newest, usual)])),
       ];
     }),
   );
@@ -153,29 +153,29 @@ function compareCopies(members) {
 
 /**
  * @param {Member} member
- * @param {Copy | undefined} copy
+ * @param {Replica | undefined} replica
  * @param {string} name
  * @param {number} newest
  * @param {(index: number) => string | undefined} usual
  * @returns {Finding}
  */
-function judgeCopy(member, copy, name, newest, usual) {
+function checkReplica(member, replica, name, newest, usual) {
   const details = /** @type {Details} */ (member.details);
-  if (!copy) {
+  if (!replica) {
     const arriving = details.arriving.find((one) => one.name === name);
-    if (arriving) return { mood: 'busy', text: `receiving ${percent(arriving.transfer)}` };
+    if (arriving) return { severity: 'busy', text: `receiving ${percent(arriving.transfer)}` };
     // Not all are listed where there are very many.
-    if (details.database_count > details.databases.length) return { mood: 'good', text: 'not listed' };
-    return { mood: 'busy', text: 'not received yet' };
+    if (details.database_count > details.databases.length) return { severity: 'good', text: 'not listed' };
+    return { severity: 'busy', text: 'not received yet' };
   }
-  if (copy.transfer) return { mood: 'busy', text: `receiving ${percent(copy.transfer)}` };
-  if (copy.fenced) return { mood: 'bad', text: 'being repaired', why: copy.fenced };
-  if (copy.unreadable) return { mood: 'bad', text: 'unreadable', why: copy.unreadable };
-  if (copy.lagging) return { mood: 'bad', text: 'stalled', why: copy.lagging };
-  const { checksum, index } = copy;
+  if (replica.transfer) return { severity: 'busy', text: `receiving ${percent(replica.transfer)}` };
+  if (replica.fenced) return { severity: 'bad', text: 'being repaired', why: replica.fenced };
+  if (replica.unreadable) return { severity: 'bad', text: 'unreadable', why: replica.unreadable };
+  if (replica.lagging) return { severity: 'bad', text: 'stalled', why: replica.lagging };
+  const { checksum, index } = replica;
   if (checksum !== usual(index))
-    return { mood: 'bad', text: 'checksum mismatch', why: `checksum ${checksum} at entry ${index}` };
-  return { mood: 'good', text: index < newest ? 'applying' : 'in sync', checksum };
+    return { severity: 'bad', text: 'checksum mismatch', why: `checksum ${checksum} at entry ${index}` };
+  return { severity: 'good', text: index < newest ? 'applying' : 'in sync', checksum };
 }
 
 /** @param {Progress} progress */
@@ -189,25 +189,25 @@ function percent({ received, total }) {
  * @param {Map<string, number>} behind
  * @returns {Finding}
  */
-function judgeCopies(members, databases, behind) {
-  const all = [...databases].flatMap(([name, copies]) => [...copies].map(([id, finding]) => ({ name, id, finding })));
-  const bad = all.find(({ finding }) => finding.mood === 'bad');
+function checkReplicas(members, databases, behind) {
+  const all = [...databases].flatMap(([name, replicas]) => [...replicas].map(([id, finding]) => ({ name, id, finding })));
+  const bad = all.find(({ finding }) => finding.severity === 'bad');
   if (bad)
     return {
-      mood: 'bad',
+      severity: 'bad',
       text: `The replica of ${bad.name} on node ${bad.id} is unavailable: ${bad.finding.text}.`,
       why: bad.finding.why,
     };
   const missing = members.filter((member) => !member.details);
-  if (missing.length === members.length) return { mood: 'busy', text: 'No node reports the state of its replicas.' };
+  if (missing.length === members.length) return { severity: 'busy', text: 'No node reports the state of its replicas.' };
   const late = [...behind].find(([, entries]) => entries > 0);
-  const busy = all.find(({ finding }) => finding.mood === 'busy');
-  if (busy) return { mood: 'busy', text: `Node ${busy.id} is receiving a snapshot of ${busy.name}.` };
+  const busy = all.find(({ finding }) => finding.severity === 'busy');
+  if (busy) return { severity: 'busy', text: `Node ${busy.id} is receiving a snapshot of ${busy.name}.` };
   if (late)
-    return { mood: 'busy', text: `Node ${late[0]} is catching up: ${count(late[1], 'entry', 'entries')} behind.` };
+    return { severity: 'busy', text: `Node ${late[0]} is catching up: ${count(late[1], 'entry', 'entries')} behind.` };
   if (missing.length > 0)
-    return { mood: 'busy', text: `Reachable replicas are in sync; no status from ${names(missing)}.` };
-  return { mood: 'good', text: members.length === 1 ? 'The replica is healthy.' : 'All replicas are in sync.' };
+    return { severity: 'busy', text: `Reachable replicas are in sync; no status from ${names(missing)}.` };
+  return { severity: 'good', text: members.length === 1 ? 'The replica is healthy.' : 'All replicas are in sync.' };
 }
 
 /**
@@ -215,21 +215,21 @@ function judgeCopies(members, databases, behind) {
  * @param {Member | null} leader
  * @returns {Finding}
  */
-function judgeNodes(members, leader) {
+function checkNodes(members, leader) {
   const removed = members.find(({ details }) => details?.removed);
   if (removed && !leader) {
     const others = members.length > 1 ? ', which continues without it' : '';
-    return { mood: 'bad', text: `Node ${removed.id} was removed from the cluster${others}. Open the console of another node.` };
+    return { severity: 'bad', text: `Node ${removed.id} was removed from the cluster${others}. Open the console of another node.` };
   }
   const gone = members.filter((member) => !member.reachable);
   if (!leader) {
     const unreachable = gone.length > 0 ? ` Unreachable: ${names(gone)}.` : '';
-    return { mood: 'bad', text: `No leader: writes are unavailable until a majority of nodes is up.${unreachable}` };
+    return { severity: 'bad', text: `No leader: writes are unavailable until a majority of nodes is up.${unreachable}` };
   }
   const lead = `Node ${leader.id} is the leader`;
-  if (gone.length > 0) return { mood: 'bad', text: `${lead}. Unreachable: ${names(gone)}.` };
+  if (gone.length > 0) return { severity: 'bad', text: `${lead}. Unreachable: ${names(gone)}.` };
   return {
-    mood: 'good',
+    severity: 'good',
     text: members.length === 1 ? `${lead} and the only node.` : `${lead}. All ${members.length} nodes are up.`,
   };
 }
@@ -239,8 +239,8 @@ function judgeNodes(members, leader) {
  * @returns {Finding | null}
  */
 function describeArchive(members) {
-  const asked = members.filter(({ details }) => details?.archive);
-  const archive = (asked.find(({ leader }) => leader) ?? asked[0])?.details?.archive;
+  const reporting = members.filter(({ details }) => details?.archive);
+  const archive = (reporting.find(({ leader }) => leader) ?? reporting[0])?.details?.archive;
   if (!archive) return null;
   const faults = archiveFaults(members);
   const { size: bytes, oldest, holes = 0 } = archive;
@@ -249,17 +249,17 @@ function describeArchive(members) {
   const behind = `${count(Math.round(delay / 1000), 'second')} behind`;
   const isVerified = archive.complete_until !== null;
   const current = isVerified ? 'Up to date' : 'Not verified yet';
-  const state = delay >= BEHIND ? behind : faults.length > 0 ? 'Not up to date' : current;
-  // A new one is yet to be looked at.
+  const state = delay >= MAX_ARCHIVE_LAG ? behind : faults.length > 0 ? 'Not up to date' : current;
+  // A new one has not been inspected yet.
   const since = oldest === null ? '' : `, back to ${new Date(oldest).toLocaleString()}, ${size(bytes)}`;
   const gaps = holes > 0 ? `, with ${count(holes, 'gap')}` : '';
   const text = `${state}${since}${gaps}`;
-  if (faults.length > 0) return { mood: 'bad', text, why: faults.join(' ') };
-  return { mood: delay < BEHIND && isVerified ? 'good' : 'busy', text };
+  if (faults.length > 0) return { severity: 'bad', text, why: faults.join(' ') };
+  return { severity: delay < MAX_ARCHIVE_LAG && isVerified ? 'good' : 'busy', text };
 }
 
 /**
- * What is wrong with the archive. The other nodes repeat what the leader says.
+ * What is wrong with the archive. The other nodes repeat the leader's report.
  * @param {Member[]} members
  */
 function archiveFaults(members) {
@@ -284,12 +284,12 @@ function work(members) {
       .filter((name) => !details.arriving.some((one) => one.name === name))
       .map((name) => `Node ${id} is waiting for ${name} from another node`);
     const full = [details.disk_full, details.disk_stalled].flatMap((why) => (why ? [`Node ${id}: ${why}`] : []));
-    const copies = details.databases.flatMap(({ name, transfer, fenced, scrub_page: at, pages }) => {
+    const replicas = details.databases.flatMap(({ name, transfer, fenced, scrub_page: at, pages }) => {
       if (transfer) return [`Node ${id} is receiving ${name}: ${percent(transfer)}`];
       if (fenced) return [`Node ${id} is repairing ${name}: ${fenced}`];
       return at > 0 ? [`Node ${id} is scrubbing ${name}: ${percent({ received: at, total: pages })}`] : [];
     });
-    return [...full, ...arriving, ...awaited, ...copies];
+    return [...full, ...arriving, ...awaited, ...replicas];
   });
   return [...archiveFaults(members), ...each];
 }

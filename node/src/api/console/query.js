@@ -1,5 +1,5 @@
 // The view to write SQL in and run it. Statements run one after another, up to the first that fails, each as a request of
-// its own, so that results come while they are read. What only lasts as long as a request, and what is to happen as a whole,
+// its own, so that results come while they are read. What only lasts as long as a request, and what must be atomic,
 // goes in one.
 
 import { Failure, isCancelled, reason } from './api.js';
@@ -10,14 +10,14 @@ import { Result, ResultView } from './result.js';
 import { isEmpty, split } from './split.js';
 import { changesSchema } from './sql.js';
 import { canUndo, commitOf, undo } from './undo.js';
-import { readDesk, readPast, readSettings, remember, writeDesk, writePast, writeSettings } from './store.js';
+import { readWorkspace, readRecent, readSettings, remember, writeWorkspace, writeRecent, writeSettings } from './store.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./store.js').Sheet} Sheet */
 /** @typedef {import('./api.js').Level} Level */
 
 /** The text is written to the browser's storage so long after the last key, in milliseconds. */
-const SAVE = 300;
+const SAVE_DELAY = 300;
 const TIMES = { 30: '30 s', 300: '5 min', 3600: '1 h' };
 /** @type {[Level, string][]} */
 const LEVELS = [
@@ -31,7 +31,7 @@ export class QueryView {
   /** @param {App} app */
   constructor(app) {
     this.app = app;
-    this.desk = readDesk();
+    this.workspace = readWorkspace();
     this.editor = new Editor(
       () => app.schema,
       (text) => this.changed(text),
@@ -59,7 +59,7 @@ export class QueryView {
       hidden: true,
       title: 'Cancel the running query (Escape)',
     });
-    this.whole = h('input', { type: 'checkbox' });
+    this.transaction = h('input', { type: 'checkbox' });
     /** @type {HTMLSelectElement} */
     this.level = h(
       'select',
@@ -95,12 +95,12 @@ export class QueryView {
           h(
             'label',
             { title: 'Run the statements in one transaction: if one fails, nothing is changed' },
-            this.whole,
+            this.transaction,
             'Transaction',
           ),
         h('label', { title: 'Read consistency level' }, 'Consistency', this.level),
         h('label', { title: 'Time limit for each statement' }, 'Timeout', this.time),
-        button('sql', 'Recent', () => this.showPast(), { title: 'Recently run statements' }),
+        button('sql', 'Recent', () => this.showRecent(), { title: 'Recently run statements' }),
       ),
       this.tabs,
       this.output,
@@ -113,7 +113,7 @@ export class QueryView {
   /** The text that is shown. @returns {Sheet} */
   get sheet() {
     return /** @type {Sheet} */ (
-      this.desk.sheets.find((sheet) => sheet.id === this.desk.current) ?? this.desk.sheets[0]
+      this.workspace.sheets.find((sheet) => sheet.id === this.workspace.current) ?? this.workspace.sheets[0]
     );
   }
 
@@ -121,17 +121,17 @@ export class QueryView {
   changed(text) {
     this.sheet.text = text;
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.save(), SAVE);
+    this.timer = setTimeout(() => this.save(), SAVE_DELAY);
   }
 
   save() {
     clearTimeout(this.timer);
-    if (!writeDesk(this.desk))
+    if (!writeWorkspace(this.workspace))
       notify('The query is too large for the browser’s storage and would be lost on reload. Save it elsewhere.', 'error');
   }
 
   showSheets() {
-    const { sheets } = this.desk;
+    const { sheets } = this.workspace;
     fill(
       this.sheets,
       ...sheets.map((sheet) => {
@@ -160,8 +160,8 @@ export class QueryView {
 
   /** @param {number} id */
   turnTo(id) {
-    if (id === this.desk.current) return;
-    this.desk.current = id;
+    if (id === this.workspace.current) return;
+    this.workspace.current = id;
     this.editor.show(this.sheet.text);
     this.save();
     this.showSheets();
@@ -169,7 +169,7 @@ export class QueryView {
 
   /** @param {Sheet} sheet */
   rename(sheet) {
-    const tab = [...this.sheets.querySelectorAll('.name')][this.desk.sheets.indexOf(sheet)];
+    const tab = [...this.sheets.querySelectorAll('.name')][this.workspace.sheets.indexOf(sheet)];
     const field = h('input', { value: sheet.name, 'aria-label': 'Name', maxlength: 60 });
     const end = () => {
       sheet.name = field.value.trim() || sheet.name;
@@ -191,7 +191,7 @@ export class QueryView {
    * @param {string} [name]
    */
   add(text, name) {
-    const { sheets } = this.desk;
+    const { sheets } = this.workspace;
     const same = sheets.find((sheet) => sheet.text === text && text !== '');
     if (same) {
       this.turnTo(same.id);
@@ -204,7 +204,7 @@ export class QueryView {
     const sheet = /** @type {Sheet} */ (sheets.find((one) => one.id === id));
     sheet.text = text;
     sheet.name = name ?? sheet.name;
-    this.desk.current = id;
+    this.workspace.current = id;
     this.editor.show(text);
     this.save();
     this.showSheets();
@@ -213,11 +213,11 @@ export class QueryView {
 
   /** @param {Sheet} sheet */
   closeSheet(sheet) {
-    const at = this.desk.sheets.indexOf(sheet);
-    this.desk.sheets.splice(at, 1);
-    if (sheet.text.trim() !== '') this.past(sheet.text, 'Closed', false);
-    if (this.desk.current === sheet.id)
-      this.desk.current = /** @type {Sheet} */ (this.desk.sheets[Math.max(0, at - 1)]).id;
+    const at = this.workspace.sheets.indexOf(sheet);
+    this.workspace.sheets.splice(at, 1);
+    if (sheet.text.trim() !== '') this.recent(sheet.text, 'Closed', false);
+    if (this.workspace.current === sheet.id)
+      this.workspace.current = /** @type {Sheet} */ (this.workspace.sheets[Math.max(0, at - 1)]).id;
     this.editor.show(this.sheet.text);
     this.save();
     this.showSheets();
@@ -262,10 +262,10 @@ export class QueryView {
     this.save();
     this.results = [];
     this.stopButton.hidden = false;
-    const isWhole = this.whole.checked || (statements.length > 1 && statements.some(lastsOnlyForItsRequest));
+    const isOneRequest = this.transaction.checked || (statements.length > 1 && statements.some(lastsOnlyForItsRequest));
     const isCurrent = () => this.running === running;
     try {
-      if (isWhole) await this.runTogether(statements, running.signal);
+      if (isOneRequest) await this.runTogether(statements, running.signal);
       else await this.runEach(statements, running.signal);
     } finally {
       if (isCurrent()) {
@@ -327,7 +327,7 @@ export class QueryView {
   }
 
   /**
-   * One request; `of` says which result what comes belongs to, the next one if so.
+   * One request; `of` returns the current result, or starts the next one.
    * @param {string} sql
    * @param {boolean} isScript
    * @param {AbortSignal} signal
@@ -349,7 +349,7 @@ export class QueryView {
           database,
           sql,
           isScript,
-          isTransaction: this.whole.checked && this.app.api.may('execute'),
+          isTransaction: this.transaction.checked && this.app.api.may('execute'),
           signal: either,
           level: /** @type {Level} */ (this.level.value),
           timeout: Number(this.time.value),
@@ -391,19 +391,19 @@ export class QueryView {
       }
     }
     const result = of(false);
-    this.past(sql, result.outcome, result.state !== 'done');
+    this.recent(sql, result.outcome, result.state !== 'done');
   }
 
   /**
    * Offers to undo what a request has changed.
    * @param {Result[]} results
    * @param {boolean} isScript unless it is all or nothing, it may have several commits
-   * @param {import('./undo.js').Undoing | null} commit
+   * @param {import('./undo.js').UndoRange | null} commit
    */
   offerUndo(results, isScript, commit) {
     const hasChanged = results.some(({ summary, sql }) => summary.rows_affected || /^\s*drop\s+table\b/i.test(sql));
     const last = results[results.length - 1];
-    if (!commit || !last || !hasChanged || (isScript && !this.whole.checked) || !canUndo(this.app)) return;
+    if (!commit || !last || !hasChanged || (isScript && !this.transaction.checked) || !canUndo(this.app)) return;
     last.undo = () => undo(this.app, commit);
     last.grown();
   }
@@ -413,7 +413,7 @@ export class QueryView {
    * @param {string} outcome
    * @param {boolean} isError
    */
-  past(sql, outcome, isError) {
+  recent(sql, outcome, isError) {
     remember({ sql, database: this.app.database, at: Date.now(), outcome, isError });
   }
 
@@ -449,7 +449,7 @@ export class QueryView {
   }
 
   /** Statements that were run, to be taken up again. */
-  showPast() {
+  showRecent() {
     this.shown = null;
     const search = h('input', {
       type: 'search',
@@ -460,10 +460,10 @@ export class QueryView {
     const found = h('ul', { class: 'past' });
     const list = () => {
       const wanted = search.value.toLowerCase();
-      const past = readPast().filter(({ sql }) => sql.toLowerCase().includes(wanted));
+      const recent = readRecent().filter(({ sql }) => sql.toLowerCase().includes(wanted));
       fill(
         found,
-        ...past.map(({ sql, database, at, outcome, isError }) =>
+        ...recent.map(({ sql, database, at, outcome, isError }) =>
           h(
             'li',
             {},
@@ -479,12 +479,12 @@ export class QueryView {
             ),
           ),
         ),
-        past.length === 0 && h('li', { class: 'faint' }, 'No statements.'),
+        recent.length === 0 && h('li', { class: 'faint' }, 'No statements.'),
       );
     };
     list();
     const clear = button('trash', 'Clear', () => {
-      writePast([]);
+      writeRecent([]);
       list();
     });
     fill(

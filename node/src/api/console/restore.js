@@ -1,7 +1,7 @@
 // Restores a database or one table to a point in time, after showing which rows that loses or overwrites.
 
 import { reason } from './api.js';
-import { differenceList, turned } from './differences.js';
+import { differenceList, inverted } from './differences.js';
 import { notify, openDialog, setReady } from './dialog.js';
 import { fill, h } from './dom.js';
 import { count } from './value.js';
@@ -25,12 +25,12 @@ export async function restore(app, { database, index, when, table }) {
   const dialog = openDialog(`Restore ${name}?`, [h('p', {}, intro), preview], {
     text: 'Restore',
     isDangerous: true,
-    run: async (say) => {
-      say('Restoring…');
+    run: async (report) => {
+      report('Restoring…');
       const path = table === undefined ? '/db/revert' : '/db/revert/tables';
-      await app.api.ask(`${path}?${new URLSearchParams({ ...scope, at: index })}`, { method: 'POST' });
+      await app.api.request(`${path}?${new URLSearchParams({ ...scope, at: index })}`, { method: 'POST' });
       notify(`Restored ${name} to ${when}.`);
-      await app.setMoment(null);
+      await app.setSnapshot(null);
     },
   });
   dialog.classList.add('broad');
@@ -41,7 +41,7 @@ export async function restore(app, { database, index, when, table }) {
     const query = new URLSearchParams({ ...scope, from: index, limit: String(PREVIEW_ROWS) });
     /** @type {{ differences: Difference[] }} */
     const { differences } = await app.api.json(`/db/diff?${query}&paired`, { signal: closed.signal });
-    const changes = differences.filter((one) => app.isOwn(one)).map((one) => turned(one, []));
+    const changes = differences.filter((one) => app.isOwn(one)).map((one) => inverted(one, []));
     const total = (/** @type {'deleted' | 'updated' | 'inserted'} */ kind) =>
       changes.reduce((sum, one) => sum + (one[kind] ?? 0), 0);
     const [lost, overwritten, restored] = [total('deleted'), total('updated'), total('inserted')];

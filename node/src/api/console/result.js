@@ -1,6 +1,6 @@
 // Results of statements as they come: rows in a grid, plans as a tree, errors in words.
 
-import { breathe } from './api.js';
+import { yieldToBrowser } from './api.js';
 import { showValue } from './cell.js';
 import { button, fill, h } from './dom.js';
 import { notify } from './dialog.js';
@@ -11,12 +11,12 @@ import { changesRows } from './sql.js';
 import { compare, count } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
-/** @typedef {import('./answer.js').Summary} Summary */
+/** @typedef {import('./response.js').Summary} Summary */
 /** @typedef {import('./grid.js').Order} Order */
 
 /** More of one result isn't kept, in rows and about in bytes: the browser would run out of memory. */
-const MOST_ROWS = 1_000_000;
-const MOST_BYTES = 512 * 1024 * 1024;
+const MAX_ROWS = 1_000_000;
+const MAX_BYTES = 512 * 1024 * 1024;
 /** About what a value takes beside its text or bytes. */
 const CELL = 32;
 
@@ -24,7 +24,7 @@ const CELL = 32;
 export class Result {
   /**
    * @param {string} sql
-   * @param {() => void} ongrown is told at most once a frame
+   * @param {() => void} ongrown is called at most once a frame
    */
   constructor(sql, ongrown) {
     this.sql = sql;
@@ -43,7 +43,7 @@ export class Result {
     this.state = 'running';
     /** There were more rows than are kept. */
     this.isCut = false;
-    this.isTold = false;
+    this.isUpdateScheduled = false;
     /** Undoes what the statement has changed, if that can be done. @type {(() => void) | null} */
     this.undo = null;
   }
@@ -61,7 +61,7 @@ export class Result {
   /**
    * Keeps a row.
    * @param {Value[]} row
-   * @returns {boolean} whether there is room for more
+   * @returns {boolean} whether more rows fit
    */
   add(row) {
     this.rows.push(row);
@@ -69,7 +69,7 @@ export class Result {
     for (const value of row) {
       this.bytes += CELL + (typeof value === 'string' || value instanceof Uint8Array ? value.length : 0);
     }
-    this.isCut = this.rows.length >= MOST_ROWS || this.bytes >= MOST_BYTES;
+    this.isCut = this.rows.length >= MAX_ROWS || this.bytes >= MAX_BYTES;
     return !this.isCut;
   }
 
@@ -86,10 +86,10 @@ export class Result {
   }
 
   grown() {
-    if (this.isTold) return;
-    this.isTold = true;
+    if (this.isUpdateScheduled) return;
+    this.isUpdateScheduled = true;
     requestAnimationFrame(() => {
-      this.isTold = false;
+      this.isUpdateScheduled = false;
       this.ongrown();
     });
   }
@@ -187,7 +187,7 @@ export class ResultView {
     source.order =
       order?.column !== column ? { column, isDown: false } : order.isDown ? null : { column, isDown: true };
     const sign = source.order?.isDown ? -1 : 1;
-    await breathe();
+    await yieldToBrowser();
     this.sorted = source.order
       ? [...this.result.rows].sort((one, other) => sign * compare(one[column] ?? null, other[column] ?? null))
       : null;

@@ -1,6 +1,6 @@
 // Exports rows as files: CSV for spreadsheets, and CSV and JSON that preserve every value.
 
-import { breathe } from './api.js';
+import { yieldToBrowser } from './api.js';
 import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { spreadsheetText } from './spreadsheet.js';
@@ -109,13 +109,13 @@ export function exportRows(file, names, read) {
   const group = h('div', { class: 'fields', role: 'radiogroup', 'aria-label': 'Format' }, ...choices);
   openDialog(`Export ${file}`, [group], {
     text: 'Download',
-    run: async (say, signal) => {
+    run: async (report, signal) => {
       const format = /** @type {Format} */ (group.querySelector(':checked')?.getAttribute('value'));
-      say('Exporting…');
+      report('Exporting…');
       const parts = [];
       for (const piece of written(format, names, await read(signal))) {
         parts.push(new Blob([piece]));
-        await breathe();
+        await yieldToBrowser();
         signal.throwIfAborted();
       }
       save(parts, `${file}.${format === 'json' ? 'json' : 'csv'}`);

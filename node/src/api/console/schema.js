@@ -114,7 +114,7 @@ export async function readSchema(api, database) {
       named.get(String(of).toLowerCase())?.columns.push(column(row));
     }
   } catch {
-    // One view that names what isn't there spoils the answer for all.
+    // One view that names what isn't there fails the query for all.
     await Promise.all(
       relations.map(async (relation) => {
         try {

@@ -5,7 +5,7 @@
 /** @typedef {'plain' | 'word' | 'dash' | 'slash' | 'line' | 'block' | 'star' | 'quote'} Lex */
 /** @typedef {'nothing' | 'normal' | 'explain' | 'create' | 'trigger' | 'semicolon' | 'end'} Seen */
 
-/** A statement's place in a text, without the space around it. @typedef {{ start: number, end: number }} Span */
+/** A statement's range in a text, without the space around it. @typedef {{ start: number, end: number }} Span */
 
 /**
  * What has been seen after the next word: the table of `sqlite3_complete`, but for semicolons and white space.
@@ -50,7 +50,7 @@ export function isWordCode(code) {
 }
 
 /**
- * The end of the statement that begins at a place: behind its semicolon, or the end of the text.
+ * The end of the statement that begins at an offset: behind its semicolon, or the end of the text.
  * @param {string} text
  * @param {number} from
  */

@@ -2,14 +2,14 @@
 // survive a reload; a new tab begins with those that were last changed anywhere.
 
 /** @typedef {{ id: number, name: string, text: string }} Sheet a text in the editor */
-/** @typedef {{ sheets: Sheet[], current: number }} Desk all texts of a tab, and the id of the one that is shown */
-/** @typedef {{ sql: string, database: string, at: number, outcome: string, isError: boolean }} Past a statement that was run */
+/** @typedef {{ sheets: Sheet[], current: number }} Workspace all texts of a tab, and the id of the one that is shown */
+/** @typedef {{ sql: string, database: string, at: number, outcome: string, isError: boolean }} RecentStatement a statement that was run */
 /** @typedef {{ theme: 'system' | 'light' | 'dark', level: import('./api.js').Level, database: string }} Settings */
 
 const PREFIX = 'quire.console.';
-const MOST_PAST = 300;
+const MAX_RECENT = 300;
 /** Statements that are longer are kept as their beginning. */
-const LONGEST_PAST = 20_000;
+const MAX_RECENT_LENGTH = 20_000;
 
 /**
  * @template T
@@ -29,7 +29,7 @@ function read(storage, key) {
  * @param {Storage} storage
  * @param {string} key
  * @param {unknown} value
- * @returns {boolean} whether there was room
+ * @returns {boolean} whether it fit
  */
 function write(storage, key, value) {
   try {
@@ -40,42 +40,42 @@ function write(storage, key, value) {
   }
 }
 
-/** @returns {Desk} */
-export function readDesk() {
-  /** @type {Desk | null} */
-  const desk = read(sessionStorage, 'desk') ?? read(localStorage, 'desk');
-  const sheets = (desk?.sheets ?? []).filter((sheet) => typeof sheet?.text === 'string' && Number.isInteger(sheet.id));
+/** @returns {Workspace} */
+export function readWorkspace() {
+  /** @type {Workspace | null} */
+  const workspace = read(sessionStorage, 'desk') ?? read(localStorage, 'desk');
+  const sheets = (workspace?.sheets ?? []).filter((sheet) => typeof sheet?.text === 'string' && Number.isInteger(sheet.id));
   if (sheets.length === 0) return { sheets: [{ id: 1, name: 'Query 1', text: '' }], current: 1 };
-  const current = sheets.find((sheet) => sheet.id === desk?.current) ?? sheets[0];
+  const current = sheets.find((sheet) => sheet.id === workspace?.current) ?? sheets[0];
   return { sheets, current: /** @type {Sheet} */ (current).id };
 }
 
 /**
- * @param {Desk} desk
+ * @param {Workspace} workspace
  * @returns {boolean} whether a reload will find it
  */
-export function writeDesk(desk) {
-  write(localStorage, 'desk', desk);
-  return write(sessionStorage, 'desk', desk);
+export function writeWorkspace(workspace) {
+  write(localStorage, 'desk', workspace);
+  return write(sessionStorage, 'desk', workspace);
 }
 
-/** The statements that were run, the newest first. @returns {Past[]} */
-export function readPast() {
+/** The statements that were run, the newest first. @returns {RecentStatement[]} */
+export function readRecent() {
   return read(localStorage, 'past') ?? [];
 }
 
-/** @param {Past[]} all */
-export function writePast(all) {
-  let kept = all.slice(0, MOST_PAST).map((past) => ({ ...past, sql: past.sql.slice(0, LONGEST_PAST) }));
+/** @param {RecentStatement[]} all */
+export function writeRecent(all) {
+  let kept = all.slice(0, MAX_RECENT).map((statement) => ({ ...statement, sql: statement.sql.slice(0, MAX_RECENT_LENGTH) }));
   while (!write(localStorage, 'past', kept) && kept.length > 0) kept = kept.slice(0, kept.length >> 1);
 }
 
 /**
  * Adds a statement; one that was run before moves to the top.
- * @param {Past} past
+ * @param {RecentStatement} statement
  */
-export function remember(past) {
-  writePast([past, ...readPast().filter((old) => old.sql !== past.sql || old.database !== past.database)]);
+export function remember(statement) {
+  writeRecent([statement, ...readRecent().filter((old) => old.sql !== statement.sql || old.database !== statement.database)]);
 }
 
 /** @returns {Settings} */

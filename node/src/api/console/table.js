@@ -1,7 +1,7 @@
 // The view of a table: its rows by page, which can be changed where they are, and how it is defined.
 
 import { isCancelled, reason } from './api.js';
-import { forColumn, identity, insert, page, place, total, typeWarning, typed } from './browse.js';
+import { forColumn, identity, insert, page, rowOffset, total, typeWarning, typed } from './browse.js';
 import { showValue } from './cell.js';
 import { exportTable, importRows } from './csv.js';
 import { definitionOf } from './definition.js';
@@ -22,7 +22,7 @@ import { count, plain } from './value.js';
 
 const PAGE = 200;
 /** How long counting all rows may take, in seconds. */
-const COUNTING = 5;
+const COUNT_TIMEOUT = 5;
 /** Longer texts are changed in a dialog. */
 const LONG = 300;
 
@@ -37,9 +37,9 @@ export class TableView {
     this.relation = relation;
     this.database = app.database;
     this.keys = identity(relation).length;
-    this.canChange = this.keys > 0 && app.api.may('execute') && !app.moment;
-    // Those of the present are none of the past.
-    this.edits = app.moment ? new Edits(relation) : app.editsOf(relation);
+    this.canChange = this.keys > 0 && app.api.may('execute') && !app.snapshot;
+    // Unsaved edits don't apply to a snapshot.
+    this.edits = app.snapshot ? new Edits(relation) : app.editsOf(relation);
     this.from = 0;
     /** @type {Value[][]} */
     this.rows = [];
@@ -84,10 +84,10 @@ export class TableView {
         icon(relation.type),
         h('h1', {}, relation.name),
         this.tabs,
-        !!app.moment &&
+        !!app.snapshot &&
           canUndo(app) &&
           relation.type === 'table' &&
-          button('undo', 'Restore these rows…', () => this.putBack(), { class: 'primary' }),
+          button('undo', 'Restore these rows…', () => this.restoreRows(), { class: 'primary' }),
         button('sql', 'Query', () => app.openQuery(`SELECT * FROM ${identifier(relation.name)} LIMIT 100;`), {
           title: 'Query this table',
         }),
@@ -245,7 +245,7 @@ export class TableView {
     }
   }
 
-  /** Says what is yet to be saved. */
+  /** Shows the unsaved changes. */
   showUnsaved() {
     const { edits } = this;
     this.unsaved.hidden = edits.all.size === 0;
@@ -290,7 +290,7 @@ export class TableView {
   }
 
   /**
-   * Says what was done, with a way back.
+   * Reports a change, and offers to undo it.
    * @param {string} text
    * @param {bigint | undefined} index its log entry
    */
@@ -300,10 +300,10 @@ export class TableView {
     notify(text, 'info', done && canUndo(app) ? { text: 'Undo…', run: () => undo(app, done) } : undefined);
   }
 
-  /** Puts the rows back that are shown, all of them. */
-  putBack() {
+  /** Restores all of the table's rows from the snapshot. */
+  restoreRows() {
     const { app, relation } = this;
-    if (app.moment) undo(app, { database: this.database, from: app.moment.index, tables: [relation.name] });
+    if (app.snapshot) undo(app, { database: this.database, from: app.snapshot.index, tables: [relation.name] });
   }
 
   /**
@@ -338,7 +338,7 @@ export class TableView {
   /**
    * Shows the rows from there on.
    * @param {number} from
-   * @param {boolean} [isSame] the same rows as before, so the user stays at their place
+   * @param {boolean} [isSame] the same rows as before, so the selection is kept
    */
   async load(from, isSame = false) {
     this.running?.abort();
@@ -382,7 +382,7 @@ export class TableView {
    */
   async count(signal) {
     const { sql, params } = total(this.relation, this.filters.all);
-    const late = AbortSignal.timeout(COUNTING * 1000);
+    const late = AbortSignal.timeout(COUNT_TIMEOUT * 1000);
     try {
       const [row] = await this.app.api.rows(this.database, sql, params, AbortSignal.any([signal, late]));
       return Number(row?.[0] ?? 0).toLocaleString('en');
@@ -397,11 +397,11 @@ export class TableView {
    * @param {bigint} number
    */
   async reveal(number) {
-    const before = place(this.relation, number);
+    const before = rowOffset(this.relation, number);
     if (!before) return;
     const find = () => this.rows.findIndex(([key]) => String(key) === String(number));
     if (find() < 0) {
-      const late = AbortSignal.timeout(COUNTING * 1000);
+      const late = AbortSignal.timeout(COUNT_TIMEOUT * 1000);
       const [row] = await this.app.api.rows(this.database, before.sql, before.params, late);
       this.filters.set([]);
       this.storeFilters();

@@ -9,7 +9,7 @@ import { count } from './value.js';
 /** @typedef {import('./schema.js').Relation} Relation */
 
 /** More are found with the filter. */
-const MOST = 500;
+const MAX_TABLES = 500;
 
 export class Tree {
   /** @param {App} app */
@@ -45,7 +45,7 @@ export class Tree {
     );
   }
 
-  /** Shows the databases and the schema anew. */
+  /** Redraws the databases and the schema. */
   update() {
     const { database, databases, schema, shownTable } = this.app;
     const names = [...new Set([database, ...databases.map(({ name }) => name)])].sort();
@@ -53,7 +53,7 @@ export class Tree {
     const wanted = this.filter.value.toLowerCase();
     const has = (/** @type {string} */ name) => name.toLowerCase().includes(wanted);
     const relations = (schema?.relations ?? []).filter(
-      // Those of a full-text index are nobody's own, but can be looked for.
+      // Shadow tables appear only when searched for.
       ({ name, columns, isShadow }) =>
         isShadow ? wanted !== '' && has(name) : has(name) || columns.some((column) => has(column.name)),
     );
@@ -61,11 +61,11 @@ export class Tree {
     const focused = document.activeElement instanceof HTMLElement ? document.activeElement.dataset.key : undefined;
     fill(
       this.list,
-      ...relations.slice(0, MOST).map((relation) => this.item(relation, relation.name === shownTable, wanted)),
+      ...relations.slice(0, MAX_TABLES).map((relation) => this.item(relation, relation.name === shownTable, wanted)),
     );
     if (focused)
       /** @type {HTMLElement | null} */ (this.list.querySelector(`[data-key="${CSS.escape(focused)}"]`))?.focus();
-    const more = relations.length > MOST ? `${count(relations.length - MOST, 'more table')}: use the filter` : '';
+    const more = relations.length > MAX_TABLES ? `${count(relations.length - MAX_TABLES, 'more table')}: use the filter` : '';
     fill(
       this.status,
       this.app.schemaError ||

@@ -5,17 +5,17 @@ import { h } from './dom.js';
 import { plain } from './value.js';
 
 /** @typedef {import('./grid.js').Grid} Grid */
-/** @typedef {import('./grid.js').Place} Place */
+/** @typedef {import('./grid.js').CellPosition} CellPosition */
 
 /** The field is at least so wide, in pixels. */
-const NARROWEST = 140;
+const MIN_WIDTH = 140;
 
 export class Typing {
   /** @param {Grid} grid */
   constructor(grid) {
     this.grid = grid;
-    /** The cell that is being changed. @type {Place | null} */
-    this.place = null;
+    /** The cell that is being changed. @type {CellPosition | null} */
+    this.position = null;
     this.before = '';
     this.field = h('input', {
       class: 'typing',
@@ -48,7 +48,7 @@ export class Typing {
     if (event.key === 'z' && isFar) {
       changing.undo();
     } else if ((event.key === 'Delete' || event.key === 'Backspace') && !isFar) {
-      grid.eachSelected((place) => changing.put(place, null));
+      grid.eachSelected((position) => changing.put(position, null));
       grid.later();
     } else if (event.key === 'F2') {
       if (!this.open(grid.active)) return false;
@@ -64,36 +64,36 @@ export class Typing {
   }
 
   /**
-   * Lets the user change a value where it is. False: it needs more room, or can't be changed.
-   * @param {Place} place
+   * Lets the user change a value where it is. False: it needs more space, or can't be changed.
+   * @param {CellPosition} position
    */
-  open(place) {
+  open(position) {
     const { changing, row } = this.grid.source;
-    if (!changing?.can(place) || changing.isLong(place)) return false;
-    this.begin(place, plain(row(place.row)?.[place.column] ?? null));
+    if (!changing?.can(position) || changing.isLong(position)) return false;
+    this.begin(position, plain(row(position.row)?.[position.column] ?? null));
     this.field.select();
     return true;
   }
 
   /**
-   * @param {Place} place
+   * @param {CellPosition} position
    * @param {string} text
    */
-  begin(place, text) {
+  begin(position, text) {
     const { grid, field } = this;
-    this.place = place;
+    this.position = position;
     this.before = text;
     field.value = text;
-    field.setAttribute('aria-label', `New value of ${grid.source.columns[place.column]?.name ?? ''}`);
-    this.element.style.transform = `translate(${grid.left(place.column)}px, ${grid.topOf(place.row)}px)`;
-    field.style.width = `${Math.max(NARROWEST, grid.widths[place.column] ?? 0)}px`;
+    field.setAttribute('aria-label', `New value of ${grid.source.columns[position.column]?.name ?? ''}`);
+    this.element.style.transform = `translate(${grid.left(position.column)}px, ${grid.topOf(position.row)}px)`;
+    field.style.width = `${Math.max(MIN_WIDTH, grid.widths[position.column] ?? 0)}px`;
     grid.element.append(this.element);
     field.focus({ preventScroll: true });
   }
 
   /** Other rows come: keeps what was typed so far. */
   finish() {
-    if (!this.place) return;
+    if (!this.position) return;
     this.end(true);
     this.grid.element.focus({ preventScroll: true });
   }
@@ -107,14 +107,14 @@ export class Typing {
     }
     event.stopPropagation();
     // Enter also ends a word that is being composed, as in Chinese.
-    if (event.isComposing || !this.place) return;
-    const { row, column } = this.place;
+    if (event.isComposing || !this.position) return;
+    const { row, column } = this.position;
     const sign = event.shiftKey ? -1 : 1;
     if (event.key === 'Enter' && event.altKey) {
-      // There is room for more lines.
-      const { place } = this;
+      // The dialog takes several lines.
+      const { position } = this;
       this.end(true);
-      this.grid.source.onopen?.(place);
+      this.grid.source.onopen?.(position);
     } else if (event.key === 'Escape') this.end(false);
     else if (event.key === 'Enter') this.end(true, { row: row + sign, column });
     else if (event.key === 'Tab') this.end(true, { row, column: column + sign });
@@ -125,14 +125,14 @@ export class Typing {
 
   /**
    * @param {boolean} isKept
-   * @param {Place} [next]
+   * @param {CellPosition} [next]
    */
   end(isKept, next) {
-    const { place, field, grid } = this;
-    if (!place) return;
-    this.place = null;
+    const { position, field, grid } = this;
+    if (!position) return;
+    this.position = null;
     // Typed over a value, an empty text is one; left as it was, it is none.
-    if (isKept && field.value !== this.before) grid.source.changing?.put(place, field.value);
+    if (isKept && field.value !== this.before) grid.source.changing?.put(position, field.value);
     this.element.remove();
     if (next) grid.go(next, false);
     grid.later();

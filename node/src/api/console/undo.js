@@ -1,7 +1,7 @@
 // Undoes what was changed, after showing what that means. It takes an archive.
 
 import { Failure, reason } from './api.js';
-import { UNDONE, differenceList, turned } from './differences.js';
+import { UNDONE, differenceList, inverted } from './differences.js';
 import { button, fill, h } from './dom.js';
 import { notify, openDialog, setReady } from './dialog.js';
 import { restore } from './restore.js';
@@ -12,7 +12,7 @@ import { count } from './value.js';
 
 /**
  * What is to be undone: all that was changed after the entry `from`, up to `to`, which is now by default.
- * @typedef {object} Undoing
+ * @typedef {object} UndoRange
  * @property {string} database
  * @property {string} from
  * @property {string} [to]
@@ -36,7 +36,7 @@ import { count } from './value.js';
 /** Rows of each table that the preview shows. */
 const PREVIEW_ROWS = 20;
 
-/** @param {Undoing} undoing */
+/** @param {UndoRange} undoing */
 export function rangeOf({ database, from, to, tables, key, isForced }) {
   const query = new URLSearchParams({ db: database, from });
   if (to) query.set('to', to);
@@ -58,16 +58,16 @@ export function canUndo({ api }) {
  * What a commit has done, for `undo`.
  * @param {string} database
  * @param {bigint | undefined} index its log entry
- * @returns {Undoing | null}
+ * @returns {UndoRange | null}
  */
 export function commitOf(database, index) {
   return index ? { database, from: String(index - 1n), to: String(index) } : null;
 }
 
 /**
- * Shows what would be undone, and does it if the user says so.
+ * Shows what would be undone, and does it on confirmation.
  * @param {App} app
- * @param {Undoing} undoing
+ * @param {UndoRange} undoing
  */
 export async function undo(app, undoing) {
   const { api } = app;
@@ -76,8 +76,8 @@ export async function undo(app, undoing) {
   const own = (/** @type {UndoResult} */ { tables }) => tables.filter((table) => app.isOwn(table));
   const dialog = openDialog('Undo these changes?', [preview], {
     text: 'Undo',
-    run: async (say) => {
-      say('Undoing…');
+    run: async (report) => {
+      report('Undoing…');
       /** @type {UndoResult} */
       const result = await api.json(path, { method: 'POST' });
       const skipped = total(own(result), 'kept');
@@ -97,7 +97,7 @@ export async function undo(app, undoing) {
     const [tables, notes] = [own(result), result.notes ?? []];
     const changes = differences.flatMap((one) => {
       const table = tables.find(({ table: name }) => name === one.table);
-      return table && table.rows > 0 ? [turned(one, table.kept_keys, table.kept)] : [];
+      return table && table.rows > 0 ? [inverted(one, table.kept_keys, table.kept)] : [];
     });
     const hasEffect = total(result.tables, 'rows') > 0 || notes.length > 0;
     const rows = total(tables, 'rows');

@@ -1,42 +1,42 @@
-// Asks the node again and again how the cluster is, and notices when the node no longer answers. A user without the
-// permission for it gets no picture, but the page still learns that its node has died.
+// Polls the cluster's status, and notices when the node stops responding. A user without the
+// permission for it gets no status, but the page still learns that its node has died.
 
-import { MARK } from './api.js';
-import { picture } from './members.js';
+import { CONSOLE_HEADER } from './api.js';
+import { clusterStatus } from './members.js';
 
 /** @typedef {import('./api.js').Api} Api */
-/** @typedef {import('./members.js').Picture} Picture */
+/** @typedef {import('./members.js').ClusterStatus} ClusterStatus */
 /** @typedef {{ at: number, rate: number }} Point commits per second */
 
-/** Between two questions, in milliseconds; for pages that nobody sees. */
-const PAUSE = 1500;
-const PAUSE_HIDDEN = 15_000;
-/** Between two questions to a node that doesn't answer. */
-const RETRY = 400;
-/** How long the node may take to answer. It waits 1.5 s for others. */
-const PATIENCE = 6000;
-/** The node counts as dead when it hasn't answered for so long, and not three times. */
-const DEAD = 1500;
-const MOST_POINTS = 80;
+/** In milliseconds; hidden pages poll less often. */
+const POLL_INTERVAL = 1500;
+const HIDDEN_POLL_INTERVAL = 15_000;
+/** Between polls of a node that doesn't respond. */
+const RETRY_DELAY = 400;
+/** How long the node may take to respond. It waits 1.5 s for others. */
+const POLL_TIMEOUT = 6000;
+/** The node counts as dead when it hasn't responded for this long, and has missed three polls. */
+const FAILOVER_TIMEOUT = 1500;
+const MAX_POINTS = 80;
 
 export class Watch {
   /**
    * @param {Api} api
    * @param {() => void} onchange
-   * @param {() => void} ondead is told once, until the node answers again
+   * @param {() => void} ondead is called once per outage
    */
   constructor(api, onchange, ondead) {
     this.api = api;
     this.onchange = onchange;
     this.ondead = ondead;
-    /** @type {Picture | null} */
-    this.picture = null;
+    /** @type {ClusterStatus | null} */
+    this.clusterStatus = null;
     /** @type {Point[]} */
     this.points = [];
-    this.isAnswering = true;
+    this.isResponding = true;
     this.silentSince = 0;
     this.misses = 0;
-    this.askedAt = 0;
+    this.polledAt = 0;
     /** @type {() => void} */
     this.wake = () => {};
     document.addEventListener('visibilitychange', () => this.wake());
@@ -46,10 +46,10 @@ export class Watch {
 
   async go() {
     for (;;) {
-      await this.ask();
+      await this.poll();
       await new Promise((resolve) => {
-        const pause = this.misses > 0 ? RETRY : document.hidden ? PAUSE_HIDDEN : PAUSE;
-        const timer = setTimeout(resolve, pause);
+        const delay = this.misses > 0 ? RETRY_DELAY : document.hidden ? HIDDEN_POLL_INTERVAL : POLL_INTERVAL;
+        const timer = setTimeout(resolve, delay);
         this.wake = () => {
           clearTimeout(timer);
           resolve(undefined);
@@ -58,29 +58,29 @@ export class Watch {
     }
   }
 
-  async ask() {
-    const signal = AbortSignal.timeout(this.misses > 0 ? DEAD : PATIENCE);
+  async poll() {
+    const signal = AbortSignal.timeout(this.misses > 0 ? FAILOVER_TIMEOUT : POLL_TIMEOUT);
     const seesCluster = this.api.may('status');
     try {
       const path = seesCluster ? '/nodes?ver=2&nonvoters&details&timeout=1500ms' : '/console/session';
-      // Not by `Api.ask`, which would wake this up.
-      const response = await fetch(path, { signal, headers: MARK });
-      const answer = response.ok ? await response.json() : null;
-      this.answered();
-      if (seesCluster && answer) this.draw(answer.nodes, answer.apps);
+      // Not by `Api.poll`, which would wake this up.
+      const response = await fetch(path, { signal, headers: CONSOLE_HEADER });
+      const body = response.ok ? await response.json() : null;
+      this.markResponding();
+      if (seesCluster && body) this.draw(body.nodes, body.apps);
     } catch {
       this.misses += 1;
       this.silentSince ||= Date.now();
-      if (this.isAnswering && this.misses >= 3 && Date.now() - this.silentSince >= DEAD) {
-        this.isAnswering = false;
+      if (this.isResponding && this.misses >= 3 && Date.now() - this.silentSince >= FAILOVER_TIMEOUT) {
+        this.isResponding = false;
         this.ondead();
       }
     }
     this.onchange();
   }
 
-  answered() {
-    this.isAnswering = true;
+  markResponding() {
+    this.isResponding = true;
     this.misses = 0;
     this.silentSince = 0;
   }
@@ -90,12 +90,12 @@ export class Watch {
    * @param {import('./apps.js').AppStatus[]} apps
    */
   draw(members, apps) {
-    const before = this.picture;
+    const before = this.clusterStatus;
     const now = performance.now();
-    this.picture = picture(members, before?.commit ?? 0, apps);
-    const commits = this.picture.commit - (before?.commit ?? this.picture.commit);
-    if (before && commits >= 0) this.points.push({ at: Date.now(), rate: commits / ((now - this.askedAt) / 1000) });
-    if (this.points.length > MOST_POINTS) this.points.shift();
-    this.askedAt = now;
+    this.clusterStatus = clusterStatus(members, before?.commit ?? 0, apps);
+    const commits = this.clusterStatus.commit - (before?.commit ?? this.clusterStatus.commit);
+    if (before && commits >= 0) this.points.push({ at: Date.now(), rate: commits / ((now - this.polledAt) / 1000) });
+    if (this.points.length > MAX_POINTS) this.points.shift();
+    this.polledAt = now;
   }
 }

@@ -1,11 +1,11 @@
-// Reads the answer of the HTTP API to SQL while it comes: `{"results":[{"columns":…,"values":[[…],…]},…],…}`. Rows are
-// handed over one by one, so an answer of any size takes no more memory than what is kept of it. JSON.parse would
+// Parses an SQL response of the HTTP API as it streams in: `{"results":[{"columns":…,"values":[[…],…]},…],…}`. Rows are
+// handed over one by one, so a response of any size needs no more memory than the caller keeps. JSON.parse would
 // round integers beyond 2^53, and take 1.0 for 1; here the digits decide (see value.js).
 
 /** @typedef {import('./value.js').Value} Value */
 
 /**
- * What there is to say of a result besides its rows.
+ * A result's metadata.
  * @typedef {object} Summary
  * @property {string} [error]
  * @property {string[]} [columns]
@@ -17,8 +17,8 @@
  */
 
 /**
- * Who takes what comes.
- * @typedef {object} Taker
+ * Receives results as they are parsed.
+ * @typedef {object} ResultSink
  * @property {(columns: string[], types: string[]) => void} columns a result with rows begins
  * @property {(row: Value[]) => void} row
  * @property {(summary: Summary) => void} end a result has ended
@@ -40,18 +40,18 @@ const BACKSLASH = 92;
 /** What may come between two tokens: space, comma, colon. */
 const BETWEEN = new Set([32, 10, 13, 9, 44, 58]);
 
-export class Answer {
-  /** @param {Taker} taker */
-  constructor(taker) {
-    this.taker = taker;
+export class ResponseParser {
+  /** @param {ResultSink} sink */
+  constructor(sink) {
+    this.sink = sink;
     this.text = '';
-    /** What has come since, until it is worth another look. @type {string[]} */
+    /** Chunks that are buffered until parsing is worthwhile. @type {string[]} */
     this.later = [];
     this.laterLength = 0;
     /** @type {Open[]} */
     this.open = [];
-    /** What stands beside the results, once all has come. @type {Summary | null} */
-    this.whole = null;
+    /** The top-level fields, once the response is complete. @type {Summary | null} */
+    this.trailer = null;
     this.hasColumns = false;
   }
 
@@ -62,18 +62,18 @@ export class Answer {
   take(piece) {
     this.later.push(piece);
     this.laterLength += piece.length;
-    // A long value comes in many pieces. Looking at it anew for each would take the square of its length.
+    // A long value comes in many pieces. Rescanning it for each would take quadratic time.
     if (this.laterLength >= this.text.length) this.read();
   }
 
   /**
    * There is nothing more.
-   * @returns {Summary} what stands beside the results
+   * @returns {Summary} the top-level fields
    */
   finish() {
     this.read();
-    if (!this.whole) throw new Error('The response was cut off before the last row. Try again.');
-    return this.whole;
+    if (!this.trailer) throw new Error('The response was cut off before the last row. Try again.');
+    return this.trailer;
   }
 
   read() {
@@ -91,7 +91,7 @@ export class Answer {
   }
 
   /**
-   * Takes the token at a place, if all of it is there.
+   * Takes the token at an offset, if all of it is there.
    * @param {string} text
    * @param {number} at
    * @returns {number} where it ends
@@ -163,17 +163,17 @@ export class Answer {
     if (!ended) throw new Error('Malformed response from the node: unbalanced brackets.');
     switch (ended.role) {
       case 'row':
-        this.taker.row(/** @type {Value[]} */ (ended.items));
+        this.sink.row(/** @type {Value[]} */ (ended.items));
         break;
       case 'blob':
         this.put(Uint8Array.from(/** @type {number[]} */ (ended.items)));
         break;
       case 'result':
         this.announce(ended.fields);
-        this.taker.end(summary(ended.fields));
+        this.sink.end(summary(ended.fields));
         break;
       default:
-        if (this.open.length === 0) this.whole = summary(ended.fields);
+        if (this.open.length === 0) this.trailer = summary(ended.fields);
         else this.put(ended.items ?? ended.fields);
     }
     const parent = this.open[this.open.length - 1];
@@ -181,13 +181,13 @@ export class Answer {
   }
 
   /**
-   * Says which columns the rows have, before the first one.
+   * Reports the columns before the first row.
    * @param {Fields} fields
    */
   announce(fields) {
     if (this.hasColumns || !fields.columns) return;
     this.hasColumns = true;
-    this.taker.columns(/** @type {string[]} */ (fields.columns), /** @type {string[]} */ (fields.types ?? []));
+    this.sink.columns(/** @type {string[]} */ (fields.columns), /** @type {string[]} */ (fields.types ?? []));
   }
 
   /** @param {unknown} value */
