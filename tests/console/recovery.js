@@ -107,7 +107,7 @@ function skippedRows({ browser }) {
     await page.getByRole('link', { name: 'History' }).click();
     await shows(page, '.detail', 'index names dropped');
     await click(page, 'Undo…');
-    await shows(page, 'dialog', /index.*names/i);
+    await shows(page, 'dialog', 'The index names is restored.');
     await submit(page);
     assert.deepEqual(await values("SELECT name FROM sqlite_schema WHERE type = 'index'"), [['names']]);
   });
@@ -129,6 +129,21 @@ function restores({ browser }) {
     await shows(page, 'dialog tr', /overwritten\s*1\s*new\s*old/);
     await shows(page, 'dialog', 'index by_v dropped');
     await suits(page, 'the preview of a restore');
+    await submit(page);
+    assert.deepEqual(await values('SELECT v FROM t ORDER BY id'), [['old'], ['gone']]);
+
+    // An altered table is restored instead of undone, which here leaves an orphan.
+    await page.getByRole('link', { name: 'Query' }).click();
+    await values('ALTER TABLE t DROP COLUMN v');
+    await values('INSERT INTO t VALUES(9)');
+    await values('CREATE TABLE child(t REFERENCES t)');
+    await values('INSERT INTO child VALUES(9)');
+    await page.goto(`http://${first}/console/#history/restores?table=t&kind=schema`);
+    await shows(page, '.detail', 't altered');
+    await click(page, 'Undo…');
+    await click(page, 'Restore table t…');
+    await click(page, 'Restore anyway…');
+    await shows(page, 'dialog', '1 row will be lost');
     await submit(page);
     assert.deepEqual(await values('SELECT v FROM t ORDER BY id'), [['old'], ['gone']]);
   });

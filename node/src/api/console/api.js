@@ -57,6 +57,7 @@ export class Failure extends Error {
     /** Why an undo was refused, and in which table. */
     this.code = '';
     this.table = '';
+    this.canForce = false;
   }
 }
 
@@ -378,6 +379,7 @@ export async function refusal(path, status, text, retry = null) {
   failure.oldest = fields?.oldest ?? null;
   failure.code = fields?.code ?? '';
   failure.table = fields?.table ?? '';
+  failure.canForce = fields?.can_force === true;
   failure.status = status;
   return failure;
 }

@@ -18,7 +18,7 @@ import { count } from './value.js';
  * @property {string} [to]
  * @property {string[]} [tables] only in these
  * @property {string[] | null} [key] only the row with this primary key
- * @property {boolean} [isForced] though rows may then refer to nothing
+ * @property {boolean} [isForced] overrides the node's checks
  */
 
 /**
@@ -28,10 +28,10 @@ import { count } from './value.js';
  * @property {number} rows how many are reverted
  * @property {number} kept how many are skipped
  * @property {string[][]} kept_keys
- * @property {{ key: string[], reason: string }[]} [skipped] the first of those
+ * @property {{ key: string[], reason: string }[]} skipped the first of those
  */
 
-/** `notes` describe changes other than rows, such as a recreated index. @typedef {{ tables: TableResult[], notes?: string[] }} UndoResult */
+/** `notes` describe changes other than rows, such as a recreated index. @typedef {{ tables: TableResult[], notes: string[] }} UndoResult */
 
 /** Rows of each table that the preview shows. */
 const PREVIEW_ROWS = 20;
@@ -82,7 +82,7 @@ export async function undo(app, undoing) {
       const result = await api.json(path, { method: 'POST' });
       const skipped = total(own(result), 'kept');
       const rest = skipped > 0 ? `, ${skipped.toLocaleString('en')} skipped` : '';
-      notify(`Undo complete: ${count(total(own(result), 'rows'), 'row')} reverted${rest}.`);
+      notify(`Undo complete: ${count(total(own(result), 'rows'), 'row')} reverted${rest}. ${result.notes.join(' ')}`.trim());
       await app.reload();
     },
   });
@@ -94,7 +94,7 @@ export async function undo(app, undoing) {
       api.json(`/db/diff?${rangeOf(undoing)}&paired&limit=${PREVIEW_ROWS}`),
       api.json(`${path}&preview`, { method: 'POST' }),
     ]);
-    const [tables, notes] = [own(result), result.notes ?? []];
+    const [tables, notes] = [own(result), result.notes];
     const changes = differences.flatMap((one) => {
       const table = tables.find(({ table: name }) => name === one.table);
       return table && table.rows > 0 ? [inverted(one, table.kept_keys, table.kept)] : [];
@@ -113,7 +113,7 @@ export async function undo(app, undoing) {
     );
     setReady(dialog, hasEffect);
   } catch (why) {
-    const { code, table } = refusalOf(why);
+    const { code, table, canForce } = why instanceof Failure ? why : { code: '', table: '', canForce: false };
     const instead = (/** @type {string} */ text, /** @type {() => unknown} */ run) =>
       h(
         'p',
@@ -127,20 +127,13 @@ export async function undo(app, undoing) {
     fill(
       preview,
       h('p', { class: 'error' }, reason(why)),
-      code === 'foreign_key' &&
-        !undoing.isForced &&
-        instead('Undo and ignore foreign keys…', () => undo(app, { ...undoing, isForced: true })),
+      canForce &&
+        instead(code === 'foreign_key' ? 'Undo and ignore foreign keys…' : 'Undo anyway…', () =>
+          undo(app, { ...undoing, isForced: true }),
+        ),
       code === 'altered' && api.may('load') && instead(`Restore table ${table}…`, () => restore(app, target)),
     );
   }
-}
-
-/** @param {unknown} why */
-function refusalOf(why) {
-  if (why instanceof Failure && why.code) return why;
-  if (/would refer to rows that aren't there/.test(reason(why))) return { code: 'foreign_key', table: '' };
-  const table = /: (.+) was altered in that time/.exec(reason(why))?.[1] ?? '';
-  return { code: table && 'altered', table };
 }
 
 /**
@@ -155,7 +148,7 @@ function total(tables, field) {
  * Names the rows that the undo leaves unchanged, and why.
  * @param {TableResult} result
  */
-function skippedRows({ table, kept, skipped = [] }) {
+function skippedRows({ table, kept, skipped }) {
   const heads = ['Row key', 'Reason'].map((text) => h('th', { scope: 'col' }, text));
   const rows = skipped.map((row) => h('tr', {}, h('th', { scope: 'row' }, row.key.join(', ')), h('td', {}, row.reason)));
   return h(
