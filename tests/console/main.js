@@ -430,7 +430,7 @@ async function past({ page }) {
   await page.keyboard.press('Enter');
   await shows(page, '.changed tr', /updated\s*2\s*milk\s*6\s*0/);
   await suits(page, 'the history');
-  await page.getByLabel('Changes').selectOption('now');
+  await page.locator('.detail').getByLabel('Changes').selectOption('now');
   await shows(page, '.difference', 'goods 3 updated, 1 inserted');
   await page.getByRole('button', { name: 'Undo updated row 2' }).click();
   await page.getByRole('button', { name: 'Undo', exact: true }).click();

@@ -3,7 +3,7 @@
 // Browser tests of History: finding a commit, undoing it, and restoring a snapshot.
 
 const assert = require('node:assert/strict');
-const { click, first, inDatabase, shows, sql, submit, suits } = require('./browser.js');
+const { click, first, inDatabase, run, shows, sql, submit, suits } = require('./browser.js');
 
 const series = (length) => `WITH RECURSIVE s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < ${length})`;
 
@@ -52,9 +52,10 @@ function search({ browser }) {
     await visit('table=orders&from=2001-01-01T00:00:00Z&to=2099-01-01T00:00:00Z&kind=delete');
     await finds(2);
     await visit('to=2001-01-01T00:00:00Z');
-    await finds(0);
+    await shows(page, '.progress .error', '2001-01-01');
 
     await visit('table=orders');
+    await finds(3);
     await page.getByLabel('Row key').fill('250');
     await finds(2);
     await shows(page, '.detail .changed', /deleted\s*250\s*250/);
@@ -103,9 +104,7 @@ function skippedRows({ browser }) {
     assert.deepEqual(await values('SELECT name FROM users ORDER BY id'), [['a'], ['later']]);
 
     await page.getByRole('link', { name: 'Query' }).click();
-    await values('DROP INDEX names');
-    await page.getByRole('link', { name: 'History' }).click();
-    await shows(page, '.detail', 'index names dropped');
+    await run(page, 'DROP INDEX names|');
     await click(page, 'Undo…');
     await shows(page, 'dialog', 'The index names is restored.');
     await submit(page);

@@ -401,7 +401,7 @@ export class QueryView {
    * @param {import('./undo.js').UndoRange | null} commit
    */
   offerUndo(results, isScript, commit) {
-    const hasChanged = results.some(({ summary, sql }) => summary.rows_affected || /^\s*drop\s+table\b/i.test(sql));
+    const hasChanged = results.some(({ summary, sql }) => summary.rows_affected || /^\s*drop\s/i.test(sql));
     const last = results[results.length - 1];
     if (!commit || !last || !hasChanged || (isScript && !this.transaction.checked) || !canUndo(this.app)) return;
     last.undo = () => undo(this.app, commit);
