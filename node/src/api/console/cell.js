@@ -9,9 +9,9 @@ import { hex, kindOf, plain, size, unhex } from './value.js';
 /** @typedef {import('./value.js').Kind} Kind */
 
 /** Longer values are shown as their beginning, and can only be saved. */
-const MOST_SHOWN = 500_000;
+const MAX_SHOWN = 500_000;
 /** Bytes of a BLOB that are shown. */
-const MOST_BYTES = 16_384;
+const MAX_BYTES = 16_384;
 /** @type {Kind[]} */
 const KINDS = ['text', 'integer', 'real', 'blob', 'null'];
 
@@ -19,13 +19,13 @@ const KINDS = ['text', 'integer', 'real', 'blob', 'null'];
  * Shows a value.
  * @param {string} column
  * @param {Value} value
- * @param {((value: Value) => Promise<unknown>) | null} store takes another one in its place, if the user may do that
+ * @param {((value: Value) => Promise<unknown>) | null} store replaces the value, if the user may
  */
 export function showValue(column, value, store) {
   const isBlob = value instanceof Uint8Array;
   const text = isBlob ? '' : plain(value);
-  const isWhole = isBlob ? value.length <= MOST_BYTES : text.length <= MOST_SHOWN;
-  const canChange = store !== null && isWhole;
+  const isComplete = isBlob ? value.length <= MAX_BYTES : text.length <= MAX_SHOWN;
+  const canChange = store !== null && isComplete;
   const length = isBlob ? size(value.length) : `${text.length.toLocaleString('en')} characters`;
   const before = isBlob ? hex(value) : text;
   const field = h('textarea', {
@@ -41,7 +41,7 @@ export function showValue(column, value, store) {
       field.form?.requestSubmit();
     },
   });
-  field.value = isBlob && !canChange ? dump(value) : before.slice(0, MOST_SHOWN);
+  field.value = isBlob && !canChange ? dump(value) : before.slice(0, MAX_SHOWN);
   const shown = field.value;
   const kinds = h(
     'select',
@@ -55,7 +55,7 @@ export function showValue(column, value, store) {
       return h(
         'option',
         { value: kind, selected: kind === kindOf(value) },
-        kind === 'blob' ? 'BLOB, in hexadecimal' : kind.toUpperCase(),
+        kind === 'blob' ? 'BLOB (hex)' : kind.toUpperCase(),
       );
     }),
   );
@@ -75,10 +75,10 @@ export function showValue(column, value, store) {
     { class: 'row-of-buttons' },
     !isBlob &&
       pretty(before) !== null &&
-      button('json', 'Indent', indent, { title: 'Show JSON with a line for each part' }),
+      button('json', 'Format JSON', indent),
     !!navigator.clipboard &&
       button('copy', 'Copy', () => navigator.clipboard.writeText(plain(value)).then(() => notify('Copied.'))),
-    button('download', 'Save as a file', () =>
+    button('download', 'Download', () =>
       save([isBlob ? /** @type {Uint8Array<ArrayBuffer>} */ (value) : text], `${column}.${isBlob ? 'bin' : 'txt'}`),
     ),
   );
@@ -88,11 +88,11 @@ export function showValue(column, value, store) {
       { class: 'faint' },
       canChange ? kinds : h('span', { class: `tag is-${kindOf(value)}` }, kindOf(value).toUpperCase()),
       ' ',
-      value === null ? 'There is no value.' : length,
-      !isWhole && '; this is the beginning',
-      canChange && ' · Enter applies it, Shift+Enter begins a new line',
+      value === null ? 'No value' : length,
+      !isComplete && ' (truncated; download it to see all)',
+      canChange && ' · Enter to apply, Shift+Enter for a new line',
     ),
-    isBlob && picture(value),
+    isBlob && imagePreview(value),
     field,
     value !== null && tools,
   ];
@@ -136,8 +136,8 @@ export function pretty(text) {
     .join('');
 }
 
-/** How the files of pictures begin, in hexadecimal. @type {[RegExp, string][]} */
-const PICTURES = [
+/** The magic numbers of image formats, in hexadecimal. @type {[RegExp, string][]} */
+const IMAGE_SIGNATURES = [
   [/^89504e470d0a1a0a/, 'image/png'],
   [/^ffd8ff/, 'image/jpeg'],
   [/^47494638/, 'image/gif'],
@@ -145,11 +145,11 @@ const PICTURES = [
 ];
 
 /**
- * The picture that a BLOB is, if it is one.
+ * Shows a BLOB as an image, if it is one.
  * @param {Uint8Array} bytes
  */
-function picture(bytes) {
-  const kind = PICTURES.find(([begin]) => begin.test(hex(bytes, 12)))?.[1];
+function imagePreview(bytes) {
+  const kind = IMAGE_SIGNATURES.find(([begin]) => begin.test(hex(bytes, 12)))?.[1];
   if (!kind) return null;
   const blob = new Blob([/** @type {Uint8Array<ArrayBuffer>} */ (bytes)], { type: kind });
   const address = URL.createObjectURL(blob);
@@ -157,7 +157,7 @@ function picture(bytes) {
   return h('img', {
     class: 'picture',
     src: address,
-    alt: `The picture in this value (${kind})`,
+    alt: `Image preview (${kind})`,
     onload: drop,
     onerror: drop,
   });
@@ -180,18 +180,18 @@ export function parse(kind, text) {
       const integer = /^[+-]?\d+$/.test(bare) ? BigInt(bare) : null;
       if (integer !== null && BigInt.asIntN(64, integer) === integer) return integer;
       throw new Error(
-        `${bare || 'Nothing'} is no INTEGER: give a whole number of at most 64 bits, or choose another type.`,
+        `“${bare}” is not a valid INTEGER. Enter a 64-bit integer, or choose another type.`,
       );
     }
     case 'real': {
       const number = Number(bare);
       if (bare !== '' && !Number.isNaN(number)) return number;
-      throw new Error(`${bare || 'Nothing'} is no REAL: give a number such as 1.5, or choose another type.`);
+      throw new Error(`“${bare}” is not a valid REAL. Enter a number such as 1.5, or choose another type.`);
     }
     case 'blob': {
       const bytes = unhex(bare.replace(/\s/g, ''));
       if (bytes) return bytes;
-      throw new Error('This is no BLOB: give two hexadecimal digits for each byte, such as 00ff.');
+      throw new Error('This is not a valid BLOB. Enter two hex digits per byte, such as 00ff.');
     }
   }
 }
@@ -202,7 +202,7 @@ export function parse(kind, text) {
  */
 function dump(bytes) {
   const lines = [];
-  for (let at = 0; at < Math.min(bytes.length, MOST_BYTES); at += 16) {
+  for (let at = 0; at < Math.min(bytes.length, MAX_BYTES); at += 16) {
     const line = bytes.subarray(at, at + 16);
     const digits = hex(line).replace(/../g, '$& ').padEnd(48);
     const letters = String.fromCharCode(...line).replace(/[^ -~]/g, '·');

@@ -1,6 +1,7 @@
 // The view of all databases: create, import, back up, restore, drop.
 
-import { Failure, MARK, reason, refusal } from './api.js';
+import { Failure, CONSOLE_HEADER, reason, refusal } from './api.js';
+import { hasRows, importRows } from './csv.js';
 import { button, fill, h, icon } from './dom.js';
 import { nameField, notify, openDialog } from './dialog.js';
 import { save } from './save.js';
@@ -10,7 +11,7 @@ import { size } from './value.js';
 /** @typedef {{ name: string, id: number, page_size: number, pages: number, bytes: number, index: number, fenced: string | null }} Database */
 
 /** Larger backups go straight to the browser's downloads, without passing through the page. */
-const MOST_IN_PAGE = 512 * 1024 * 1024;
+const MAX_BUFFERED_BYTES = 512 * 1024 * 1024;
 
 export class DatabasesView {
   /** @param {App} app */
@@ -50,7 +51,7 @@ export class DatabasesView {
         h(
           'td',
           {},
-          one.fenced ? h('span', { class: 'error' }, `not served by this node: ${one.fenced}`) : 'in service',
+          one.fenced ? h('span', { class: 'error' }, `unavailable on this node: ${one.fenced}`) : 'available',
         ),
         h(
           'td',
@@ -73,8 +74,8 @@ export class DatabasesView {
             'p',
             { class: 'empty' },
             api.may('query')
-              ? 'There is no database yet. Create one, or import a file.'
-              : 'You may not list the databases: it takes the permission query.',
+              ? 'No databases yet. Create one or import a file.'
+              : 'Listing databases requires the query permission.',
           )
         : h('table', {}, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...rows)),
     );
@@ -85,7 +86,7 @@ export class DatabasesView {
     openDialog('New database', [h('label', { class: 'field' }, h('span', {}, 'Name'), name)], {
       text: 'Create',
       run: async () => {
-        await this.app.api.ask(`/db/create?${new URLSearchParams({ db: name.value })}`, { method: 'POST' });
+        await this.app.api.request(`/db/create?${new URLSearchParams({ db: name.value })}`, { method: 'POST' });
         await this.app.setDatabase(name.value);
       },
     });
@@ -96,14 +97,14 @@ export class DatabasesView {
   drop({ name, id }) {
     openDialog(
       `Drop ${name}?`,
-      [h('p', {}, 'The database and all that is in it will be deleted on every node. Only a backup brings it back.')],
+      [h('p', {}, 'The database will be deleted on every node. It can only be restored from a backup or the archive.')],
       {
         text: 'Drop',
         isDangerous: true,
         confirm: name,
         run: async () => {
-          await this.app.api.ask(`/db/drop?${new URLSearchParams({ db: name, id: String(id) })}`, { method: 'POST' });
-          notify(`${name} was dropped.`);
+          await this.app.api.request(`/db/drop?${new URLSearchParams({ db: name, id: String(id) })}`, { method: 'POST' });
+          notify(`Dropped ${name}.`);
           await this.app.readDatabases();
           await this.app.leaveDropped();
         },
@@ -123,20 +124,20 @@ export class DatabasesView {
     openDialog(
       `Back up ${name}`,
       [
-        h('p', {}, 'The copy has everything that is committed by now. Others go on writing meanwhile.'),
+        h('p', {}, 'The backup is a consistent snapshot of all committed data. It doesn’t block writes.'),
         h('label', { class: 'field' }, h('span', {}, 'Format'), format),
       ],
       {
         text: 'Download',
-        run: async (say, signal) => {
+        run: async (report, signal) => {
           const file = `${name}.${format.value === 'sql' ? 'sql' : 'db'}`;
-          if (bytes > MOST_IN_PAGE) {
+          if (bytes > MAX_BUFFERED_BYTES) {
             h('a', { href: address(), download: file }).click();
-            notify('The browser downloads the backup. If it reports an error, the file is incomplete.');
+            notify('Download started. If the browser reports an error, the file is incomplete.');
             return;
           }
-          const response = await this.app.api.ask(address(), { signal });
-          save(await received(response, say), file);
+          const response = await this.app.api.request(address(), { signal });
+          save(await received(response, report), file);
         },
       },
     );
@@ -151,7 +152,7 @@ export class DatabasesView {
       type: 'file',
       required: true,
       'aria-label': 'File',
-      onchange: () => {
+      onchange: async () => {
         const chosen = file.files?.[0];
         // The file's name, as far as it can be a database's.
         if (chosen && !into)
@@ -160,6 +161,10 @@ export class DatabasesView {
             .replace(/[^\w.-]+/g, '_')
             .replace(/^[.-]+|\.(?=\.)/g, '')
             .slice(0, 64);
+        if (!into && chosen && file.files && (await hasRows(chosen))) {
+          importRows(this.app, { files: file.files });
+          dialog.close();
+        }
       },
     });
     const name = nameField(into?.name ?? '');
@@ -167,31 +172,38 @@ export class DatabasesView {
     const mode = h(
       'select',
       {},
-      !into && h('option', { value: 'noreplace' }, 'fill it, if it is empty or new'),
-      h('option', { value: 'replace' }, 'replace all that is in it'),
-      h('option', { value: '' }, 'run the script on what is in it'),
+      !into && h('option', { value: 'noreplace' }, 'load only if the database is new or empty'),
+      h('option', { value: 'replace' }, 'replace the database'),
+      h('option', { value: '' }, 'run the script on the existing data'),
     );
-    openDialog(
+    const dialog = openDialog(
       into ? `Restore ${into.name}` : 'Import a database',
       [
-        h('p', {}, 'A SQLite file or an SQL script, also with gzip. It is loaded as a whole, or not at all.'),
+        h(
+          'p',
+          {},
+          'Choose a SQLite file or an SQL script, optionally gzipped. It is loaded in one transaction.',
+          !into && ' A CSV file becomes a table.',
+        ),
         h('label', { class: 'field' }, h('span', {}, 'File'), file),
         h('label', { class: 'field' }, h('span', {}, 'Database'), name),
-        h('label', { class: 'field' }, h('span', {}, 'What to do'), mode),
+        h('label', { class: 'field' }, h('span', {}, 'Mode'), mode),
       ],
       {
         text: into ? 'Restore' : 'Import',
         isDangerous: into !== null,
         ...(into ? { confirm: into.name } : {}),
-        run: async (say, signal) => {
+        run: async (report, signal) => {
           const chosen = file.files?.[0];
           if (!chosen) throw new Error('Choose a file first.');
+          if (await hasRows(chosen))
+            throw new Error(`${chosen.name} is not a SQLite file or an SQL script. To load CSV, use “New table from a CSV file”.`);
           if (mode.value === '' && (await isSqlite(chosen)))
-            throw new Error('This is a SQLite file, which can only replace a database. Choose so, or another file.');
+            throw new Error('A SQLite file can’t be run as a script. Choose another mode.');
           const query = new URLSearchParams({ db: name.value });
           if (mode.value) query.set(mode.value, '');
-          await send(`/db/load?${query}`, chosen, say, signal);
-          notify(`${chosen.name} is in ${name.value}.`);
+          await send(`/db/load?${query}`, chosen, report, signal);
+          notify(`Loaded ${chosen.name} into ${name.value}.`);
           await this.app.setDatabase(name.value);
         },
       },
@@ -207,9 +219,9 @@ async function isSqlite(file) {
 /**
  * A body, with how far it has come.
  * @param {Response} response
- * @param {(text: string) => void} say
+ * @param {(text: string) => void} report
  */
-async function received(response, say) {
+async function received(response, report) {
   const total = Number(response.headers.get('x-quire-size') ?? 0);
   const reader = /** @type {ReadableStream<Uint8Array<ArrayBuffer>>} */ (response.body).getReader();
   /** @type {Blob[]} */
@@ -218,31 +230,31 @@ async function received(response, say) {
   for (;;) {
     const { done, value } = await reader.read().catch((why) => {
       throw new Failure(
-        `The node ended the backup before it was complete; nothing was saved. Try again. (${reason(why)})`,
+        `The backup was interrupted, and nothing was saved. Try again. (${reason(why)})`,
         'other',
       );
     });
     if (done) return parts;
     parts.push(new Blob([value]));
     length += value.length;
-    say(total > 0 ? `${size(length)} of ${size(total)}` : size(length));
+    report(total > 0 ? `${size(length)} of ${size(total)}` : size(length));
   }
 }
 
 /**
- * Uploads a file. `fetch` doesn't say how far it is; this does.
+ * Uploads a file. `fetch` reports no upload progress; XMLHttpRequest does.
  * @param {string} path
  * @param {File} file
- * @param {(text: string) => void} say
+ * @param {(text: string) => void} report
  * @param {AbortSignal} signal
  */
-function send(path, file, say, signal) {
+function send(path, file, report, signal) {
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
     request.open('POST', path);
-    for (const [name, value] of Object.entries(MARK)) request.setRequestHeader(name, value);
-    request.upload.onprogress = ({ loaded, total }) => say(`${size(loaded)} of ${size(total)} sent`);
-    request.upload.onload = () => say('All is sent. The node checks and loads it…');
+    for (const [name, value] of Object.entries(CONSOLE_HEADER)) request.setRequestHeader(name, value);
+    request.upload.onprogress = ({ loaded, total }) => report(`${size(loaded)} of ${size(total)} sent`);
+    request.upload.onload = () => report('Uploaded. Validating and loading…');
     request.onload = async () => {
       if (request.status === 200) resolve(undefined);
       else reject(await refusal(path, request.status, request.responseText, request.getResponseHeader('retry-after')));
@@ -250,7 +262,7 @@ function send(path, file, say, signal) {
     request.onerror = () =>
       reject(
         new Failure(
-          'The connection to the node broke. Look whether the file was loaded before you repeat it.',
+          'The connection to the node was lost. Check whether the file was loaded before you retry.',
           'other',
         ),
       );

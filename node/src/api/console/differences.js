@@ -1,4 +1,4 @@
-// What differs between two moments of a database, in words and as tables of rows with old and new values.
+// What differs between two states of a database, in words and as tables of rows with old and new values.
 
 import { button, h } from './dom.js';
 import { shown } from './grid.js';
@@ -25,9 +25,9 @@ import { count, kindOf, literal } from './value.js';
 /** How what happened to rows is called. @typedef {{ deleted: string, changed: string, added: string }} Words */
 
 /** @type {Words} */
-const DONE = { deleted: 'deleted', changed: 'changed', added: 'added' };
+const DONE = { deleted: 'deleted', changed: 'updated', added: 'inserted' };
 /** Of what undoing does. @type {Words} */
-export const UNDONE = { deleted: 'removed', changed: 'changed', added: 'back' };
+export const UNDONE = { deleted: 'removed', changed: 'reverted', added: 'restored' };
 
 /** @param {{ was?: string | null, is?: string | null }} sql */
 function became({ was, is }) {
@@ -36,11 +36,11 @@ function became({ was, is }) {
 }
 
 /**
- * `12 deleted, 1 changed`
+ * `12 deleted, 1 updated`
  * @param {{ inserted: number, updated: number, deleted: number, schema?: string, sql?: { was: string | null, is: string | null } }} counts
  * @param {Words} [words]
  */
-export function inWords({ inserted, updated, deleted, schema, sql }, words = DONE) {
+export function describeCounts({ inserted, updated, deleted, schema, sql }, words = DONE) {
   const parts = [
     schema ?? (sql && became(sql)),
     deleted > 0 && `${deleted.toLocaleString('en')} ${words.deleted}`,
@@ -54,12 +54,14 @@ export function inWords({ inserted, updated, deleted, schema, sql }, words = DON
  * The same, the other way round, without the rows that have one of these keys.
  * @param {Difference} difference
  * @param {string[][]} without
+ * @param {number} [skipped] how many rows are left out, if `without` has only the first
  * @returns {Difference}
  */
-export function turned(difference, without) {
+export function inverted(difference, without, skipped = without.length) {
   const { inserted, updated, deleted, rows, sql } = difference;
+  if (difference.table === undefined) return { ...difference, was: difference.is, is: difference.was };
   const isLeft = (/** @type {ChangedRow} */ { key }) => !without.some((one) => one.join('\n') === key?.join('\n'));
-  const left = (rows ?? []).filter(isLeft).map(({ key, was, is }) => ({ key, was: is, is: was }));
+  const left = rows.filter(isLeft).map(({ key, was, is }) => ({ key, was: is, is: was }));
   const found = { ...difference, inserted: deleted, deleted: inserted, rows: left };
   if (sql) found.sql = { was: sql.is, is: sql.was };
   // Otherwise there are more rows than these, and only all together are counted.
@@ -67,6 +69,9 @@ export function turned(difference, without) {
     found.inserted = left.filter(({ was }) => !was).length;
     found.deleted = left.filter(({ is }) => !is).length;
     found.updated = left.length - found.inserted - found.deleted;
+  } else {
+    const kinds = /** @type {const} */ (['inserted', 'updated', 'deleted']).filter((kind) => found[kind] > 0);
+    if (kinds[0] && kinds.length === 1) found[kinds[0]] -= skipped;
   }
   return found;
 }
@@ -78,7 +83,7 @@ export function turned(difference, without) {
  * @param {Words} [words]
  */
 export function differenceList(differences, onundo, words = DONE) {
-  if (differences.length === 0) return [h('p', { class: 'empty' }, 'Nothing differs.')];
+  if (differences.length === 0) return [h('p', { class: 'empty' }, 'No differences.')];
   return differences.map((one) => (one.table === undefined ? otherObject(one) : tableOf(one, onundo, words)));
 }
 
@@ -106,7 +111,7 @@ function tableOf(difference, onundo, words) {
     h(
       'table',
       { class: 'changed' },
-      h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'What happened')), ...heads)),
+      h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'Change')), ...heads)),
       h(
         'tbody',
         {},
@@ -120,12 +125,12 @@ function tableOf(difference, onundo, words) {
     h(
       'header',
       { class: 'bar' },
-      h('h3', {}, table, ' ', h('small', {}, inWords(difference, words))),
+      h('h3', {}, table, ' ', h('small', {}, describeCounts(difference, words))),
       canUndo && button('undo', `Undo in ${table}`, () => onundo(table, null)),
     ),
     rows.length > 0 && list,
     rows.length < all &&
-      h('p', { class: 'faint' }, `The first ${count(rows.length, 'row')} of ${all.toLocaleString('en')}.`),
+      h('p', { class: 'faint' }, `Showing the first ${count(rows.length, 'row')} of ${all.toLocaleString('en')}.`),
   );
 }
 
@@ -142,7 +147,7 @@ function changedRow({ key, was, is }, onundo, words) {
     return h('td', {}, value('span', is ? after : before));
   });
   const undo =
-    onundo && key ? button('undo', `Undo ${kind} row ${key.join(', ')}`, () => onundo(key), { bare: true }) : null;
+    onundo && key ? button('undo', `Undo ${words[kind]} row ${key.join(', ')}`, () => onundo(key), { bare: true }) : null;
   return h('tr', { class: `was-${kind}` }, h('th', { scope: 'row' }, undo, h('span', {}, words[kind])), ...cells);
 }
 

@@ -6,7 +6,7 @@ import { button, fill, h, icon } from './dom.js';
 /** @typedef {import('./browse.js').Filter} Filter */
 
 /** A filter is applied so long after the last key, in milliseconds. */
-const TYPING = 250;
+const DEBOUNCE = 250;
 
 export class Filters {
   /**
@@ -31,7 +31,7 @@ export class Filters {
   }
 
   add() {
-    this.set([...this.all, { column: this.columns[0] ?? '', operator: '=', value: '' }]);
+    this.set([...this.all, { column: this.columns[0] ?? '', operator: 'is', value: '' }]);
     /** @type {HTMLElement | null} */ (this.element.querySelector('.filter:last-child select'))?.focus();
   }
 
@@ -67,7 +67,7 @@ export class Filters {
       oninput: () => {
         filter.value = value.value;
         clearTimeout(this.timer);
-        this.timer = setTimeout(() => this.onchange(), TYPING);
+        this.timer = setTimeout(() => this.onchange(), DEBOUNCE);
       },
     });
     const drop = () => {
@@ -86,7 +86,7 @@ export class Filters {
       select('Condition', Object.entries(OPERATORS), 'operator'),
       value,
       at === 0
-        ? button('plus', 'Another filter', () => this.add(), { bare: true })
+        ? button('plus', 'Add filter', () => this.add(), { bare: true })
         : button('cross', `Remove filter ${at + 1}`, drop, { bare: true }),
     );
   }

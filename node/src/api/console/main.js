@@ -2,12 +2,12 @@
 //
 // | what | files |
 // |---|---|
-// | asking the node | api.js, answer.js (results as they come), watch.js (again and again), failover.js (another node) |
+// | requests | api.js, response.js (streamed results), watch.js (polling), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
-// | values | value.js, save.js (CSV, JSON) |
+// | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
 // | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js and apps.js; tree.js at the side |
-// | changing a table | typing.js (cells), edits.js (what isn't saved yet), definition.js (columns), csv.js, filters.js |
-// | the past | history.js (commits) with feed.js, past.js (a state that the whole page shows), undo.js |
+// | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
+// | history | history.js (commits) with search.js and feed.js, snapshot.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
 // | between visits | store.js |
 
@@ -20,7 +20,7 @@ import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { admit, arrived, findOther, moveTo } from './failover.js';
 import { HistoryView } from './history.js';
-import { sayMoment } from './past.js';
+import { showSnapshotBanner } from './snapshot.js';
 import { QueryView } from './query.js';
 import { readSchema } from './schema.js';
 import { readSettings, writeSettings } from './store.js';
@@ -29,11 +29,11 @@ import { Tree } from './tree.js';
 import { Watch } from './watch.js';
 
 /** @typedef {import('./schema.js').Schema} Schema */
-/** @typedef {{ element: HTMLElement, update?: () => void }} View */
+/** @typedef {{ element: HTMLElement, update?: () => void, close?: () => void }} View */
 
 const THEMES = /** @type {const} */ (['system', 'light', 'dark']);
 /** Between two attempts to find another node, in milliseconds. */
-const SEARCH = 1000;
+const FAILOVER_RETRY_DELAY = 1000;
 
 /** What the views share. */
 export class App {
@@ -46,8 +46,8 @@ export class App {
     /** @type {Schema | null} */
     this.schema = null;
     this.schemaError = '';
-    /** What the page shows, if that isn't the present. @type {import('./past.js').Moment | null} */
-    this.moment = null;
+    /** The snapshot that the page shows, if any. @type {import('./snapshot.js').PointInTime | null} */
+    this.snapshot = null;
     /** By database and table. @type {Map<string, Edits>} */
     this.edits = new Map();
     /** The table that is shown, if one is. */
@@ -58,12 +58,13 @@ export class App {
     this.view = null;
     this.health = h('a', { class: 'health', href: '#cluster' });
     this.banner = h('div', { class: 'banner', role: 'alert', hidden: true });
-    this.pastBanner = h('div', { class: 'banner', role: 'status', hidden: true });
-    this.place = h('main', { id: 'main', tabindex: -1, onclick: () => document.body.classList.remove('with-side') });
+    this.leaderBanner = h('div', { class: 'banner no-leader', role: 'alert', hidden: true });
+    this.snapshotBanner = h('div', { class: 'banner', role: 'status', hidden: true });
+    this.main = h('main', { id: 'main', tabindex: -1, onclick: () => document.body.classList.remove('with-side') });
     this.watch = new Watch(
       api,
       () => this.watched(),
-      () => this.moveOn(),
+      () => this.failOver(),
     );
     this.tree = new Tree(this);
     this.query = new QueryView(this);
@@ -75,8 +76,8 @@ export class App {
         ['history', 'History', 'history'],
         ['databases', 'Databases', 'database'],
         ['cluster', 'Cluster', 'cluster'],
-      ].map(([view, text, picture]) =>
-        h('a', { href: `#${view}` }, icon(/** @type {any} */ (picture)), h('span', {}, text)),
+      ].map(([view, text, clusterStatus]) =>
+        h('a', { href: `#${view}` }, icon(/** @type {any} */ (clusterStatus)), h('span', {}, text)),
       ),
     );
     fill(
@@ -88,15 +89,15 @@ export class App {
           href: '#main',
           onclick: (/** @type {Event} */ event) => {
             event.preventDefault();
-            this.place.focus();
+            this.main.focus();
           },
         },
-        'Skip to the content',
+        'Skip to content',
       ),
       this.top(),
-      h('div', { class: 'banners' }, this.banner, this.pastBanner),
+      h('div', { class: 'banners' }, this.banner, this.leaderBanner, this.snapshotBanner),
       this.tree.element,
-      this.place,
+      this.main,
       h('div', { id: 'notices' }),
     );
     addEventListener('hashchange', () => {
@@ -116,7 +117,7 @@ export class App {
       session.has_users &&
       session.user === null &&
       button('user', 'Log in', async () => {
-        // Without the mark, so that the browser asks for name and password.
+        // Without the console's header, so that the browser asks for name and password.
         const response = await fetch('/console/session?login');
         if (response.ok) location.reload();
       });
@@ -145,8 +146,8 @@ export class App {
           h('span', {}, session.user),
         ),
       login,
-      button('theme', 'Light, dark, or as the system', () => this.turnTheme(), { bare: true }),
-      button('help', 'Keys', showKeys, { bare: true }),
+      button('theme', 'Switch theme', () => this.turnTheme(), { bare: true }),
+      button('help', 'Keyboard shortcuts', showKeys, { bare: true }),
     );
   }
 
@@ -167,28 +168,29 @@ export class App {
     const theme = THEMES[(now + 1) % THEMES.length] ?? 'system';
     writeSettings({ theme });
     document.documentElement.dataset.theme = theme;
-    notify(theme === 'system' ? 'Colours as the system has them.' : `Colours: ${theme}.`);
+    notify(`Theme: ${theme}.`);
   }
 
-  /** Shows what the address says. */
+  /** Shows the view that the URL names. */
   route() {
-    const [view = '', database = '', table = '', ...filter] = location.hash.slice(1).split('/').map(decodeURIComponent);
+    const { view, database, table, filter, query } = parseRoute();
     document.body.classList.remove('with-side');
     this.shownTable = '';
+    if (database !== '' && database !== this.database) {
+      // Once the database is read, this runs again.
+      this.view?.close?.();
+      this.view = null;
+      this.setDatabase(database);
+      return;
+    }
     if (view === 'table') {
-      if (database !== this.database) {
-        // Once the database is read, this comes again.
-        this.view = null;
-        this.setDatabase(database);
-        return;
-      }
       const relation = this.schema?.relations.find(({ name }) => name === table);
       this.shownTable = table;
-      const missing = `There is no table ${table} in ${database}. It may have been dropped or renamed.`;
+      const missing = `Table ${table} was not found in ${database}. It may have been dropped or renamed.`;
       if (relation) this.show(new TableView(this, relation, filtersOf(filter)));
       else this.show({ element: h('p', { class: 'empty' }, this.schemaError || (this.schema && missing)) });
     } else if (view === 'history') {
-      this.show(new HistoryView(this));
+      this.show(new HistoryView(this, query));
     } else if (view === 'databases') {
       this.show(new DatabasesView(this));
     } else if (view === 'cluster') {
@@ -206,9 +208,10 @@ export class App {
 
   /** @param {View} view */
   show(view) {
+    this.view?.close?.();
     this.view = view;
-    // Put in its place anew, it would lose the focus.
-    if (this.place.firstChild !== view.element) fill(this.place, view.element);
+    // Reinserting it would lose the focus.
+    if (this.main.firstChild !== view.element) fill(this.main, view.element);
     document.title = `${this.shownTable || this.database} · Quire`;
   }
 
@@ -217,10 +220,19 @@ export class App {
    * @param {import('./browse.js').Filter[]} [filters] which rows are shown at first
    */
   openTable(name, filters = []) {
-    const parts = [this.database, name, ...filters.flatMap(({ column, operator, value }) => [column, operator, value])];
-    const hash = `#table/${parts.map(encodeURIComponent).join('/')}`;
+    const hash = this.tableHash(name, filters);
     if (location.hash === hash) this.route();
     else location.hash = hash;
+  }
+
+  /**
+   * The URL fragment of a table with its filters.
+   * @param {string} name
+   * @param {import('./browse.js').Filter[]} filters
+   */
+  tableHash(name, filters) {
+    const parts = [this.database, name, ...filters.flatMap(({ column, operator, value }) => [column, operator, value])];
+    return `#table/${parts.map(encodeURIComponent).join('/')}`;
   }
 
   /**
@@ -254,12 +266,12 @@ export class App {
 
   /**
    * Shows the database as it was, or as it is.
-   * @param {import('./past.js').Moment | null} moment
+   * @param {import('./snapshot.js').PointInTime | null} snapshot
    * @param {string} [table] the one to show
    */
-  async setMoment(moment, table = '') {
-    this.turnTo(moment);
-    if (!moment || !(this.view instanceof HistoryView)) {
+  async setSnapshot(snapshot, table = '') {
+    this.applySnapshot(snapshot);
+    if (!snapshot || !(this.view instanceof HistoryView)) {
       await this.reload();
       return;
     }
@@ -269,17 +281,20 @@ export class App {
     if (shown) this.openTable(shown.name);
   }
 
-  /** @param {import('./past.js').Moment | null} moment */
-  turnTo(moment) {
-    this.moment = moment;
-    this.api.at = moment?.index ?? '';
-    this.pastBanner.hidden = !moment;
-    sayMoment(this, this.pastBanner, moment);
+  /** @param {import('./snapshot.js').PointInTime | null} snapshot */
+  applySnapshot(snapshot) {
+    this.snapshot = snapshot;
+    this.api.at = snapshot?.index ?? '';
+    this.snapshotBanner.hidden = !snapshot;
+    showSnapshotBanner(this, this.snapshotBanner, snapshot);
   }
 
   /** @param {string} name */
   async setDatabase(name) {
-    this.turnTo(null);
+    // A URL that names the previous database would switch back to it.
+    const { view, database } = parseRoute();
+    if (database !== '' && database !== name) history.replaceState(null, '', view === 'history' ? '#history' : '#query');
+    this.applySnapshot(null);
     this.database = name;
     this.schema = null;
     writeSettings({ database: name });
@@ -287,7 +302,7 @@ export class App {
   }
 
   /**
-   * The database to open: that of the last visit, or else the largest. `main` is made by whoever asks for it, and may be
+   * The database to open: that of the last visit, or else the largest. `main` is created by any request for it, and may be
    * empty for good.
    */
   get ownDatabase() {
@@ -322,9 +337,9 @@ export class App {
   async readSchema() {
     const { database } = this;
     if (!this.api.may('query')) {
-      this.schemaError = 'You may not read databases: it takes the permission query.';
+      this.schemaError = 'Reading databases requires the query permission.';
     } else if (database === 'main' && !this.databases.some(({ name }) => name === database)) {
-      // To ask for it would make it.
+      // Querying it would create it.
       this.schema = { database, relations: [] };
       this.schemaError = '';
     } else {
@@ -337,7 +352,7 @@ export class App {
         // Nobody can save what was changed in a table that is gone.
         const isThere = (/** @type {string} */ table) => schema.relations.some(({ name }) => name === table);
         for (const [name, { relation }] of this.edits) {
-          if (!this.moment && name.startsWith(`${database}/`) && !isThere(relation.name)) this.edits.delete(name);
+          if (!this.snapshot && name.startsWith(`${database}/`) && !isThere(relation.name)) this.edits.delete(name);
         }
       } catch (why) {
         this.schemaError = reason(why);
@@ -348,76 +363,94 @@ export class App {
 
   /** There is news of the cluster. */
   watched() {
-    const { picture, isAnswering } = this.watch;
-    if (isAnswering && !this.banner.hidden) {
+    const { clusterStatus, isResponding } = this.watch;
+    if (isResponding && !this.banner.hidden) {
       this.banner.hidden = true;
       this.reload();
     }
     if (this.view instanceof ClusterView) this.view.update();
-    if (!isAnswering) {
-      fill(this.health, dot('bad'), h('span', {}, 'Node doesn’t answer'));
+    const outage = isResponding && clusterStatus && !clusterStatus.leader ? clusterStatus.nodes.text : '';
+    this.leaderBanner.hidden = !outage;
+    // Screen readers announce each change of an alert.
+    if (this.leaderBanner.textContent !== outage) fill(this.leaderBanner, icon('warning'), outage);
+    if (!isResponding) {
+      fill(this.health, dot('bad'), h('span', {}, 'Node not responding'));
       return;
     }
-    if (!picture) {
+    if (!clusterStatus) {
       fill(this.health, dot('good'), h('span', {}, `Node ${this.api.session.node}`));
       return;
     }
-    const { nodes, copies, archive, leader, members } = picture;
-    const isArchived = archive?.mood !== 'bad';
-    const failing = picture.apps.find((app) => app.state !== 'running');
-    const mood = [nodes.mood, copies.mood].includes('bad') || !isArchived || failing ? 'bad' : copies.mood;
+    const { nodes, replicas, archive, leader, members } = clusterStatus;
+    const isArchived = archive?.severity !== 'bad';
+    const failing = clusterStatus.apps.find((app) => app.state !== 'running');
+    const severity = [nodes.severity, replicas.severity].includes('bad') || !isArchived || failing ? 'bad' : replicas.severity;
     const isRemoved = members.some(({ details }) => details?.removed);
-    const short = leader ? `Node ${leader.id} leads` : isRemoved ? 'Removed from the cluster' : 'No leader';
-    const isComplete = members.every(({ reachable }) => reachable);
+    const short = leader ? `Leader: node ${leader.id}` : isRemoved ? 'Removed from the cluster' : 'No leader';
+    const down = members.filter(({ reachable }) => !reachable).length;
     const agree = {
-      good: 'all copies agree',
-      busy: isComplete ? 'copies catching up' : 'a node can’t be reached',
-      bad: 'a copy is out of service',
-    }[copies.mood];
-    this.health.title = `${nodes.text} ${copies.text} ${archive?.why ?? ''}`.trim();
-    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'the archive fails';
-    const state = copies.mood === 'good' && fault ? fault : agree;
-    fill(this.health, dot(mood), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
+      good: 'replicas in sync',
+      busy: down === 0 ? 'replicas catching up' : `${down} of ${members.length} nodes unreachable`,
+      bad: 'a replica is unavailable',
+    }[replicas.severity];
+    this.health.title = `${nodes.text} ${replicas.text} ${archive?.why ?? ''}`.trim();
+    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'archive failing';
+    const state = !leader ? 'writes unavailable' : replicas.severity === 'good' && fault ? fault : agree;
+    fill(this.health, dot(severity), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 
   /** The node is dead: goes on at another one. */
-  async moveOn() {
+  async failOver() {
     const { session } = this.api;
     this.banner.hidden = false;
-    while (!this.watch.isAnswering) {
+    while (!this.watch.isResponding) {
       const links = session.nodes
         .filter((address) => new URL(address).host !== location.host)
         .flatMap((address) => [' ', h('a', { href: `${address}/console/` }, address.replace(/^.*:\/\//, ''))]);
       fill(
         this.banner,
         icon('warning'),
-        `The node at ${location.host} doesn’t answer. Looking for another one…`,
+        `The node at ${location.host} is not responding. Trying other nodes…`,
         ...links,
       );
       const other = await findOther(session.nodes);
-      if (this.watch.isAnswering) return;
+      if (this.watch.isResponding) return;
       if (other) {
         this.query.save();
         const lost = this.lost
-          ? ` It was running a statement, which may or may not have been done: ${this.lost.slice(0, 200)}`
+          ? ` Check whether this statement was committed before you retry it: ${this.lost.slice(0, 200)}`
           : '';
-        const notice = `The node at ${location.host} stopped answering, so the page went on here, with your texts.${lost}`;
+        const notice = `The node at ${location.host} stopped responding. Switched to this node and kept your queries.${lost}`;
         if (await moveTo(other, { database: this.database, view: location.hash, notice })) return;
         fill(
           this.banner,
           icon('warning'),
-          `The node at ${location.host} doesn’t answer, and your texts, which this browser keeps, are too long to go along. `,
-          'Go on without them at',
+          `The node at ${location.host} is not responding. Your queries are too large to transfer, but remain stored in this browser. `,
+          'Continue without them at',
           ' ',
           h('a', { href: `${other}/console/` }, other.replace(/^.*:\/\//, '')),
         );
         return;
       }
       await new Promise((resolve) => {
-        setTimeout(resolve, SEARCH);
+        setTimeout(resolve, FAILOVER_RETRY_DELAY);
       });
     }
   }
+}
+
+/** Splits the URL fragment: `#table/DATABASE/TABLE/FILTER…` or `#history/DATABASE?QUERY`. */
+function parseRoute() {
+  const [, path = '', query = ''] = /^#?([^?]*)\??(.*)/.exec(location.hash) ?? [];
+  const decode = (/** @type {string} */ part) => {
+    try {
+      return decodeURIComponent(part);
+    } catch {
+      return part;
+    }
+  };
+  const [view = '', database = '', table = '', ...filter] = path.split('/').map(decode);
+  return { view, database, table, filter, query };
 }
 
 /**
@@ -429,33 +462,33 @@ function filtersOf(parts) {
   const all = [];
   for (let at = 0; at + 2 < parts.length; at += 3) {
     const [column = '', operator = '', value = ''] = parts.slice(at, at + 3);
-    if (operator in OPERATORS) all.push({ column, operator, value });
+    if (Object.hasOwn(OPERATORS, operator)) all.push({ column, operator, value });
   }
   return all;
 }
 
 const KEYS = [
-  ['Ctrl Enter', 'run the statement under the cursor, or what is selected'],
+  ['Ctrl Enter', 'run the statement under the cursor, or the selection'],
   ['Ctrl Shift Enter', 'run all statements'],
-  ['Ctrl E', 'show the plan'],
-  ['Escape', 'cancel what runs'],
-  ['Ctrl Space', 'complete'],
-  ['Ctrl /', 'comment lines out, and in again'],
+  ['Ctrl E', 'show the query plan'],
+  ['Escape', 'cancel the running query'],
+  ['Ctrl Space', 'autocomplete'],
+  ['Ctrl /', 'toggle line comments'],
   ['Ctrl K', 'find a table or a column'],
   ['Arrows, Page, Home, End', 'move in a table; with Shift, select'],
-  ['Enter', 'change a value, or show it in full'],
-  ['Any letter', 'put a new value in the place of the old one'],
-  ['Delete', 'make it NULL'],
-  ['Ctrl Z', 'undo the last change that isn’t saved yet'],
+  ['Enter', 'edit a cell, or view its full value'],
+  ['Any letter', 'replace the cell’s value'],
+  ['Delete', 'set the selected cells to NULL'],
+  ['Ctrl Z', 'undo the last unsaved change'],
   ['Ctrl S', 'save the changes'],
-  ['Ctrl Enter', 'in a foreign key: go to the row that it names'],
+  ['Ctrl Enter', 'in a foreign key: go to the referenced row'],
   ['Alt S', 'sort by the column'],
-  ['Ctrl C', 'copy what is selected'],
+  ['Ctrl C', 'copy the selection'],
   ['Escape, then Tab', 'leave the editor'],
 ];
 
 function showKeys() {
-  openDialog('Keys', [
+  openDialog('Keyboard shortcuts', [
     h(
       'dl',
       { class: 'keys' },
@@ -476,11 +509,11 @@ function showKeys() {
 async function start() {
   document.documentElement.dataset.theme = readSettings().theme;
   const api = new Api();
-  const luggage = await arrived();
-  await api.meet();
+  const handoff = await arrived();
+  await api.loadSession();
   const app = new App(api);
-  if (luggage) {
-    admit(luggage, api.session.nodes, ({ sheets, database, view, notice }) => {
+  if (handoff) {
+    admit(handoff, api.session.nodes, ({ sheets, database, view, notice }) => {
       for (const { text, name } of [...sheets].reverse()) if (text.trim() !== '') app.query.add(text, name);
       if (notice) notify(notice, 'error');
       if (database) app.database = database;
@@ -497,6 +530,6 @@ start().catch((why) =>
   fill(
     document.body,
     h('p', { class: 'empty error' }, reason(why)),
-    button('refresh', 'Try again', () => location.reload()),
+    button('refresh', 'Retry', () => location.reload()),
   ),
 );

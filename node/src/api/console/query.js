@@ -1,5 +1,5 @@
 // The view to write SQL in and run it. Statements run one after another, up to the first that fails, each as a request of
-// its own, so that results come while they are read. What only lasts as long as a request, and what is to happen as a whole,
+// its own, so that results come while they are read. What only lasts as long as a request, and what must be atomic,
 // goes in one.
 
 import { Failure, isCancelled, reason } from './api.js';
@@ -10,28 +10,28 @@ import { Result, ResultView } from './result.js';
 import { isEmpty, split } from './split.js';
 import { changesSchema } from './sql.js';
 import { canUndo, commitOf, undo } from './undo.js';
-import { readDesk, readPast, readSettings, remember, writeDesk, writePast, writeSettings } from './store.js';
+import { readWorkspace, readRecent, readSettings, remember, writeWorkspace, writeRecent, writeSettings } from './store.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./store.js').Sheet} Sheet */
 /** @typedef {import('./api.js').Level} Level */
 
 /** The text is written to the browser's storage so long after the last key, in milliseconds. */
-const SAVE = 300;
+const SAVE_DELAY = 300;
 const TIMES = { 30: '30 s', 300: '5 min', 3600: '1 h' };
 /** @type {[Level, string][]} */
 const LEVELS = [
-  ['weak', 'current'],
-  ['linearizable', 'confirmed by a quorum'],
-  ['strong', 'after a log entry'],
-  ['none', 'this node’s copy'],
+  ['weak', 'weak (leader)'],
+  ['linearizable', 'linearizable'],
+  ['strong', 'strong'],
+  ['none', 'none (local replica)'],
 ];
 
 export class QueryView {
   /** @param {App} app */
   constructor(app) {
     this.app = app;
-    this.desk = readDesk();
+    this.workspace = readWorkspace();
     this.editor = new Editor(
       () => app.schema,
       (text) => this.changed(text),
@@ -44,22 +44,22 @@ export class QueryView {
     this.shown = null;
     this.timer = 0;
 
-    this.sheets = h('div', { class: 'sheets', role: 'group', 'aria-label': 'Texts' });
+    this.sheets = h('div', { class: 'sheets', role: 'group', 'aria-label': 'Query tabs' });
     this.runButton = button('play', 'Run', () => this.run(this.editor.current()), {
       class: 'primary',
-      title: 'Run the statement under the cursor, or what is selected (Ctrl+Enter)',
+      title: 'Run the statement under the cursor, or the selection (Ctrl+Enter)',
     });
     this.allButton = button('playAll', 'Run all', () => this.run(this.editor.text), {
       title: 'Run all statements (Ctrl+Shift+Enter)',
     });
     this.planButton = button('plan', 'Plan', () => this.explain(), {
-      title: 'Show how SQLite would run the statement (Ctrl+E)',
+      title: 'Show the query plan (Ctrl+E)',
     });
     this.stopButton = button('stop', 'Cancel', () => this.cancel(), {
       hidden: true,
-      title: 'Cancel what runs (Escape)',
+      title: 'Cancel the running query (Escape)',
     });
-    this.whole = h('input', { type: 'checkbox' });
+    this.transaction = h('input', { type: 'checkbox' });
     /** @type {HTMLSelectElement} */
     this.level = h(
       'select',
@@ -95,12 +95,12 @@ export class QueryView {
           h(
             'label',
             { title: 'Run the statements in one transaction: if one fails, nothing is changed' },
-            this.whole,
-            'All or nothing',
+            this.transaction,
+            'Transaction',
           ),
-        h('label', { title: 'How fresh the rows are that a statement reads' }, 'Read', this.level),
-        h('label', { title: 'How long a statement may take' }, 'Limit', this.time),
-        button('sql', 'Recent', () => this.showPast(), { title: 'Statements that were run' }),
+        h('label', { title: 'Read consistency level' }, 'Consistency', this.level),
+        h('label', { title: 'Time limit for each statement' }, 'Timeout', this.time),
+        button('sql', 'Recent', () => this.showRecent(), { title: 'Recently run statements' }),
       ),
       this.tabs,
       this.output,
@@ -113,7 +113,7 @@ export class QueryView {
   /** The text that is shown. @returns {Sheet} */
   get sheet() {
     return /** @type {Sheet} */ (
-      this.desk.sheets.find((sheet) => sheet.id === this.desk.current) ?? this.desk.sheets[0]
+      this.workspace.sheets.find((sheet) => sheet.id === this.workspace.current) ?? this.workspace.sheets[0]
     );
   }
 
@@ -121,17 +121,17 @@ export class QueryView {
   changed(text) {
     this.sheet.text = text;
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.save(), SAVE);
+    this.timer = setTimeout(() => this.save(), SAVE_DELAY);
   }
 
   save() {
     clearTimeout(this.timer);
-    if (!writeDesk(this.desk))
-      notify('The text is too long for the browser’s storage: a reload would lose it. Save it elsewhere.', 'error');
+    if (!writeWorkspace(this.workspace))
+      notify('The query is too large for the browser’s storage and would be lost on reload. Save it elsewhere.', 'error');
   }
 
   showSheets() {
-    const { sheets } = this.desk;
+    const { sheets } = this.workspace;
     fill(
       this.sheets,
       ...sheets.map((sheet) => {
@@ -145,7 +145,7 @@ export class QueryView {
               type: 'button',
               class: 'name',
               'aria-current': isShown ? 'true' : null,
-              title: 'Double click to rename',
+              title: 'Double-click to rename',
               onclick: () => this.turnTo(sheet.id),
               ondblclick: () => this.rename(sheet),
             },
@@ -154,14 +154,14 @@ export class QueryView {
           sheets.length > 1 && button('cross', `Close ${sheet.name}`, () => this.closeSheet(sheet), { bare: true }),
         );
       }),
-      button('plus', 'New text', () => this.add(''), { bare: true }),
+      button('plus', 'New query', () => this.add(''), { bare: true }),
     );
   }
 
   /** @param {number} id */
   turnTo(id) {
-    if (id === this.desk.current) return;
-    this.desk.current = id;
+    if (id === this.workspace.current) return;
+    this.workspace.current = id;
     this.editor.show(this.sheet.text);
     this.save();
     this.showSheets();
@@ -169,7 +169,7 @@ export class QueryView {
 
   /** @param {Sheet} sheet */
   rename(sheet) {
-    const tab = [...this.sheets.querySelectorAll('.name')][this.desk.sheets.indexOf(sheet)];
+    const tab = [...this.sheets.querySelectorAll('.name')][this.workspace.sheets.indexOf(sheet)];
     const field = h('input', { value: sheet.name, 'aria-label': 'Name', maxlength: 60 });
     const end = () => {
       sheet.name = field.value.trim() || sheet.name;
@@ -191,7 +191,7 @@ export class QueryView {
    * @param {string} [name]
    */
   add(text, name) {
-    const { sheets } = this.desk;
+    const { sheets } = this.workspace;
     const same = sheets.find((sheet) => sheet.text === text && text !== '');
     if (same) {
       this.turnTo(same.id);
@@ -204,7 +204,7 @@ export class QueryView {
     const sheet = /** @type {Sheet} */ (sheets.find((one) => one.id === id));
     sheet.text = text;
     sheet.name = name ?? sheet.name;
-    this.desk.current = id;
+    this.workspace.current = id;
     this.editor.show(text);
     this.save();
     this.showSheets();
@@ -213,11 +213,11 @@ export class QueryView {
 
   /** @param {Sheet} sheet */
   closeSheet(sheet) {
-    const at = this.desk.sheets.indexOf(sheet);
-    this.desk.sheets.splice(at, 1);
-    if (sheet.text.trim() !== '') this.past(sheet.text, 'Closed', false);
-    if (this.desk.current === sheet.id)
-      this.desk.current = /** @type {Sheet} */ (this.desk.sheets[Math.max(0, at - 1)]).id;
+    const at = this.workspace.sheets.indexOf(sheet);
+    this.workspace.sheets.splice(at, 1);
+    if (sheet.text.trim() !== '') this.recent(sheet.text, 'Closed', false);
+    if (this.workspace.current === sheet.id)
+      this.workspace.current = /** @type {Sheet} */ (this.workspace.sheets[Math.max(0, at - 1)]).id;
     this.editor.show(this.sheet.text);
     this.save();
     this.showSheets();
@@ -253,7 +253,7 @@ export class QueryView {
       .map(({ start, end }) => text.slice(start, end))
       .filter((sql) => !isEmpty(sql));
     if (statements.length === 0) {
-      notify('There is no statement to run: write one first.');
+      notify('Nothing to run. Enter a statement first.');
       return;
     }
     this.running?.abort();
@@ -262,10 +262,10 @@ export class QueryView {
     this.save();
     this.results = [];
     this.stopButton.hidden = false;
-    const isWhole = this.whole.checked || (statements.length > 1 && statements.some(lastsOnlyForItsRequest));
+    const isOneRequest = this.transaction.checked || (statements.length > 1 && statements.some(lastsOnlyForItsRequest));
     const isCurrent = () => this.running === running;
     try {
-      if (isWhole) await this.runTogether(statements, running.signal);
+      if (isOneRequest) await this.runTogether(statements, running.signal);
       else await this.runEach(statements, running.signal);
     } finally {
       if (isCurrent()) {
@@ -327,7 +327,7 @@ export class QueryView {
   }
 
   /**
-   * One request; `of` says which result what comes belongs to, the next one if so.
+   * One request; `of` returns the current result, or starts the next one.
    * @param {string} sql
    * @param {boolean} isScript
    * @param {AbortSignal} signal
@@ -349,7 +349,7 @@ export class QueryView {
           database,
           sql,
           isScript,
-          isTransaction: this.whole.checked && this.app.api.may('execute'),
+          isTransaction: this.transaction.checked && this.app.api.may('execute'),
           signal: either,
           level: /** @type {Level} */ (this.level.value),
           timeout: Number(this.time.value),
@@ -375,7 +375,7 @@ export class QueryView {
           result.state === 'cancelled' && !result.columns
             ? {
                 error:
-                  'Cancelled. If the statement changes something, look whether it has: it may have been done by then.',
+                  'Cancelled. A write may already have been committed; check before you retry.',
               }
             : {},
         );
@@ -385,25 +385,25 @@ export class QueryView {
         if (isLost) this.app.lost = sql;
         result.fail(
           isLost
-            ? `${reason(why)} Whether this statement was done is unknown: look before you repeat it.`
+            ? `${reason(why)} The statement may have been committed; check before you retry.`
             : reason(why),
         );
       }
     }
     const result = of(false);
-    this.past(sql, result.outcome, result.state !== 'done');
+    this.recent(sql, result.outcome, result.state !== 'done');
   }
 
   /**
    * Offers to undo what a request has changed.
    * @param {Result[]} results
    * @param {boolean} isScript unless it is all or nothing, it may have several commits
-   * @param {import('./undo.js').Undoing | null} commit
+   * @param {import('./undo.js').UndoRange | null} commit
    */
   offerUndo(results, isScript, commit) {
-    const hasChanged = results.some(({ summary, sql }) => summary.rows_affected || /^\s*drop\s+table\b/i.test(sql));
+    const hasChanged = results.some(({ summary, sql }) => summary.rows_affected || /^\s*drop\s/i.test(sql));
     const last = results[results.length - 1];
-    if (!commit || !last || !hasChanged || (isScript && !this.whole.checked) || !canUndo(this.app)) return;
+    if (!commit || !last || !hasChanged || (isScript && !this.transaction.checked) || !canUndo(this.app)) return;
     last.undo = () => undo(this.app, commit);
     last.grown();
   }
@@ -413,7 +413,7 @@ export class QueryView {
    * @param {string} outcome
    * @param {boolean} isError
    */
-  past(sql, outcome, isError) {
+  recent(sql, outcome, isError) {
     remember({ sql, database: this.app.database, at: Date.now(), outcome, isError });
   }
 
@@ -449,7 +449,7 @@ export class QueryView {
   }
 
   /** Statements that were run, to be taken up again. */
-  showPast() {
+  showRecent() {
     this.shown = null;
     const search = h('input', {
       type: 'search',
@@ -460,10 +460,10 @@ export class QueryView {
     const found = h('ul', { class: 'past' });
     const list = () => {
       const wanted = search.value.toLowerCase();
-      const past = readPast().filter(({ sql }) => sql.toLowerCase().includes(wanted));
+      const recent = readRecent().filter(({ sql }) => sql.toLowerCase().includes(wanted));
       fill(
         found,
-        ...past.map(({ sql, database, at, outcome, isError }) =>
+        ...recent.map(({ sql, database, at, outcome, isError }) =>
           h(
             'li',
             {},
@@ -479,12 +479,12 @@ export class QueryView {
             ),
           ),
         ),
-        past.length === 0 && h('li', { class: 'faint' }, 'Nothing yet.'),
+        recent.length === 0 && h('li', { class: 'faint' }, 'No statements.'),
       );
     };
     list();
     const clear = button('trash', 'Clear', () => {
-      writePast([]);
+      writeRecent([]);
       list();
     });
     fill(

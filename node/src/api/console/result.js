@@ -1,22 +1,22 @@
 // Results of statements as they come: rows in a grid, plans as a tree, errors in words.
 
-import { breathe } from './api.js';
+import { yieldToBrowser } from './api.js';
 import { showValue } from './cell.js';
 import { button, fill, h } from './dom.js';
 import { notify } from './dialog.js';
 import { Grid } from './grid.js';
 import { planTree } from './plan.js';
-import { saveRows } from './save.js';
+import { exportRows } from './save.js';
 import { changesRows } from './sql.js';
 import { compare, count } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
-/** @typedef {import('./answer.js').Summary} Summary */
+/** @typedef {import('./response.js').Summary} Summary */
 /** @typedef {import('./grid.js').Order} Order */
 
 /** More of one result isn't kept, in rows and about in bytes: the browser would run out of memory. */
-const MOST_ROWS = 1_000_000;
-const MOST_BYTES = 512 * 1024 * 1024;
+const MAX_ROWS = 1_000_000;
+const MAX_BYTES = 512 * 1024 * 1024;
 /** About what a value takes beside its text or bytes. */
 const CELL = 32;
 
@@ -24,7 +24,7 @@ const CELL = 32;
 export class Result {
   /**
    * @param {string} sql
-   * @param {() => void} ongrown is told at most once a frame
+   * @param {() => void} ongrown is called at most once a frame
    */
   constructor(sql, ongrown) {
     this.sql = sql;
@@ -43,7 +43,7 @@ export class Result {
     this.state = 'running';
     /** There were more rows than are kept. */
     this.isCut = false;
-    this.isTold = false;
+    this.isUpdateScheduled = false;
     /** Undoes what the statement has changed, if that can be done. @type {(() => void) | null} */
     this.undo = null;
   }
@@ -61,7 +61,7 @@ export class Result {
   /**
    * Keeps a row.
    * @param {Value[]} row
-   * @returns {boolean} whether there is room for more
+   * @returns {boolean} whether more rows fit
    */
   add(row) {
     this.rows.push(row);
@@ -69,7 +69,7 @@ export class Result {
     for (const value of row) {
       this.bytes += CELL + (typeof value === 'string' || value instanceof Uint8Array ? value.length : 0);
     }
-    this.isCut = this.rows.length >= MOST_ROWS || this.bytes >= MOST_BYTES;
+    this.isCut = this.rows.length >= MAX_ROWS || this.bytes >= MAX_BYTES;
     return !this.isCut;
   }
 
@@ -86,10 +86,10 @@ export class Result {
   }
 
   grown() {
-    if (this.isTold) return;
-    this.isTold = true;
+    if (this.isUpdateScheduled) return;
+    this.isUpdateScheduled = true;
     requestAnimationFrame(() => {
-      this.isTold = false;
+      this.isUpdateScheduled = false;
       this.ongrown();
     });
   }
@@ -116,7 +116,7 @@ export class ResultView {
     this.tools = h('span', { class: 'row-of-buttons' });
     this.undo = button('undo', 'Undo…', () => result.undo?.(), {
       hidden: true,
-      title: 'Show what was changed, and undo it',
+      title: 'Preview and undo these changes',
     });
     this.foot = h(
       'footer',
@@ -139,9 +139,9 @@ export class ResultView {
     this.grid?.update();
     this.message.hidden = !summary.error;
     if (summary.error) fill(this.message, summary.error, hint(summary.error));
-    const last = summary.last_insert_id ? `last row id ${summary.last_insert_id}` : '';
+    const last = summary.last_insert_id ? `last insert rowid ${summary.last_insert_id}` : '';
     const time = summary.time === undefined ? '' : duration(Number(summary.time));
-    const cut = result.isCut ? 'the page keeps no more; quire shell --csv writes all' : '';
+    const cut = result.isCut ? 'result truncated; use quire shell --csv to export all rows' : '';
     fill(this.status, [result.outcome, last, time, cut].filter(Boolean).join(' · '));
     this.undo.hidden = !result.undo;
     this.tools.hidden = result.state === 'running' || !result.columns;
@@ -159,7 +159,7 @@ export class ResultView {
     }
     /** @type {import('./grid.js').Source} */
     const source = {
-      label: 'Rows of the result',
+      label: 'Result rows',
       columns: columns.map((name, at) => ({ name, type: result.types[at] ?? '' })),
       length: () => result.rows.length,
       row: (at) => (this.sorted ?? result.rows)[at],
@@ -169,15 +169,8 @@ export class ResultView {
     };
     this.grid = new Grid(source);
     this.element.prepend(this.grid.element);
-    const export_ = (/** @type {'csv' | 'json'} */ format) => async () => {
-      notify(`Writing ${count(result.rows.length, 'row')}…`);
-      await saveRows(format, columns, this.sorted ?? result.rows, 'result');
-    };
-    fill(
-      this.tools,
-      button('download', 'CSV', export_('csv'), { title: 'Save the rows as CSV' }),
-      button('download', 'JSON', export_('json'), { title: 'Save the rows as JSON' }),
-    );
+    const download = () => exportRows('result', columns, async () => this.sorted ?? result.rows);
+    fill(this.tools, button('download', 'Export…', download, { title: 'Download the rows as CSV or JSON' }));
   }
 
   /**
@@ -187,14 +180,14 @@ export class ResultView {
    */
   async sort(source, column) {
     if (this.result.state === 'running') {
-      notify('The rows can be sorted once all have come.');
+      notify('Rows can be sorted when the query has finished.');
       return;
     }
     const { order } = source;
     source.order =
       order?.column !== column ? { column, isDown: false } : order.isDown ? null : { column, isDown: true };
     const sign = source.order?.isDown ? -1 : 1;
-    await breathe();
+    await yieldToBrowser();
     this.sorted = source.order
       ? [...this.result.rows].sort((one, other) => sign * compare(one[column] ?? null, other[column] ?? null))
       : null;
@@ -218,16 +211,16 @@ function duration(seconds) {
  */
 function hint(error) {
   const hints = /** @type {[RegExp, string][]} */ ([
-    [/transactions can't be begun/i, 'Leave BEGIN and COMMIT out, and tick “All or nothing” instead.'],
-    [/outcome unknown/i, 'The change may or may not have been made: look before you repeat it.'],
+    [/transactions can't be begun/i, 'Remove BEGIN and COMMIT, and select “Transaction” instead.'],
+    [/outcome unknown/i, 'The change may have been committed; check before you retry.'],
     [
       /attempt to (change|write)|readonly database|not a read/i,
-      'You may only read here: a change takes the permission execute.',
+      'Writing requires the execute permission, and isn’t possible in a snapshot.',
     ],
-    [/leader not found/i, 'The cluster has no leader, so nothing can be written. Reads work with “this node’s copy”.'],
+    [/leader not found/i, 'No leader: writes are unavailable. To read, set Consistency to “none (local replica)”.'],
     [
       /interrupted|timeout|took too long/i,
-      'The statement had more to do than its time allows. Choose a longer limit beside Run.',
+      'The statement timed out. Choose a longer Timeout.',
     ],
   ]);
   const found = hints.find(([pattern]) => pattern.test(error))?.[1];

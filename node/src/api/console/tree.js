@@ -1,5 +1,6 @@
 // What is in the database, at a glance: tables and views, and below each its columns, indexes and triggers.
 
+import { importRows } from './csv.js';
 import { createTable } from './definition.js';
 import { button, fill, h, icon } from './dom.js';
 import { count } from './value.js';
@@ -8,7 +9,7 @@ import { count } from './value.js';
 /** @typedef {import('./schema.js').Relation} Relation */
 
 /** More are found with the filter. */
-const MOST = 500;
+const MAX_TABLES = 500;
 
 export class Tree {
   /** @param {App} app */
@@ -36,6 +37,7 @@ export class Tree {
         this.databases,
         button('refresh', 'Reload', () => app.reload(), { bare: true }),
         app.api.may('execute') && button('plus', 'New table', () => createTable(app), { bare: true }),
+        app.api.may('execute') && button('upload', 'New table from a CSV file', () => importRows(app), { bare: true }),
       ),
       this.filter,
       this.list,
@@ -43,7 +45,7 @@ export class Tree {
     );
   }
 
-  /** Shows the databases and the schema anew. */
+  /** Redraws the databases and the schema. */
   update() {
     const { database, databases, schema, shownTable } = this.app;
     const names = [...new Set([database, ...databases.map(({ name }) => name)])].sort();
@@ -51,7 +53,7 @@ export class Tree {
     const wanted = this.filter.value.toLowerCase();
     const has = (/** @type {string} */ name) => name.toLowerCase().includes(wanted);
     const relations = (schema?.relations ?? []).filter(
-      // Those of a full-text index are nobody's own, but can be looked for.
+      // Shadow tables appear only when searched for.
       ({ name, columns, isShadow }) =>
         isShadow ? wanted !== '' && has(name) : has(name) || columns.some((column) => has(column.name)),
     );
@@ -59,16 +61,16 @@ export class Tree {
     const focused = document.activeElement instanceof HTMLElement ? document.activeElement.dataset.key : undefined;
     fill(
       this.list,
-      ...relations.slice(0, MOST).map((relation) => this.item(relation, relation.name === shownTable, wanted)),
+      ...relations.slice(0, MAX_TABLES).map((relation) => this.item(relation, relation.name === shownTable, wanted)),
     );
     if (focused)
       /** @type {HTMLElement | null} */ (this.list.querySelector(`[data-key="${CSS.escape(focused)}"]`))?.focus();
-    const more = relations.length > MOST ? `${count(relations.length - MOST, 'more table')}: use the filter` : '';
+    const more = relations.length > MAX_TABLES ? `${count(relations.length - MAX_TABLES, 'more table')}: use the filter` : '';
     fill(
       this.status,
       this.app.schemaError ||
         more ||
-        (schema && relations.length === 0 ? (wanted ? 'Nothing matches.' : 'No tables yet.') : ''),
+        (schema && relations.length === 0 ? (wanted ? 'No matches.' : 'No tables yet.') : ''),
     );
     this.status.classList.toggle('error', !!this.app.schemaError);
   }
