@@ -6,26 +6,26 @@
 //!
 //! - write frames before the commit (cache spill), none of which ends a transaction;
 //! - overwrite the page of a frame that this transaction wrote before (a page spilled twice);
-//! - go back to a lower frame after `ROLLBACK TO` and write on from there;
-//! - start the log anew (header at offset 0) before its first frame;
-//! - rewrite frame headers of this transaction after its commit frame, to mend the checksums of pages that it overwrote
-//!   (`walRewriteChecksums`).
+//! - go back to a lower frame after `ROLLBACK TO` and continue from there;
+//! - restart the log (header at offset 0) before its first frame;
+//! - rewrite frame headers of this transaction after its commit frame, to repair the checksums of pages that it
+//!   overwrote (`walRewriteChecksums`).
 //!
-//! So a frame is identified by its place in the file, and the last write to that place counts. The pages of a
-//! transaction are known when its *commit frame* comes: the frame whose header carries a database size. That
-//! header is held back until the transaction's outcome is known; without it, no reader or recovery can take
-//! the transaction for committed. Only page numbers are remembered here; the images are in the WAL file.
+//! So a frame is identified by its offset in the file, and the last write to that offset wins. The pages of a
+//! transaction are known when its *commit frame* comes: the frame whose header carries a database size. That header is
+//! held back until the transaction's outcome is known; without it, no reader or recovery can treat the transaction as
+//! committed. Only page numbers are remembered here; the images are in the WAL file.
 //!
-//! **Is the page there when the commit frame's header comes?** The transaction must be read back when both halves are
-//! there, and not later: once SQLite has written the second half, it may publish the transaction without a further
-//! call. The write before tells:
+//! **Is the page already written when the commit frame's header arrives?** The transaction must be read back as soon as
+//! both halves are written: after the second half, SQLite may publish it without another call. The previous write
+//! decides:
 //!
-//! - It wasn't this frame's page: the page is still to come.
-//! - It was this frame's page, and the frame had no header yet: the page is there, as only a frame that has a header is
-//!   overwritten in place.
-//! - It was this frame's page, and the frame had a header: both orders are possible. It is the old one if the
-//!   page was overwritten in place and `ROLLBACK TO` then went back to the frame. But a library uses one
-//!   order, which its first frame shows. A transaction with both orders is refused.
+//! - It wasn't this frame's page: the page is not written yet.
+//! - It was this frame's page, and the frame had no header yet: the page is written, as only a frame that has a header
+//!   is overwritten in place.
+//! - It was this frame's page, and the frame had a header: both orders are possible. The page is stale if it was
+//!   overwritten in place and `ROLLBACK TO` then went back to the frame. But a SQLite library uses one order
+//!   throughout, which its first frame reveals. A transaction that mixes both orders is refused.
 
 use crate::format::wal::{self, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts};
 use crate::format::{FrameNo, PageNo, PageSize};
@@ -36,20 +36,20 @@ use std::collections::BTreeMap;
 pub enum Action {
     /// Pass it to the file.
     Forward,
-    /// Keep it from the file: it is the commit frame's header.
+    /// Hold it back: it is the commit frame's header.
     Hold,
     /// Pass it to the file. The transaction is complete, and [`Capture::take_held`] may be written once its
     /// outcome is known.
     Commit(Commit),
-    /// Keep it from the file: it is the commit frame's header, and the page is there. The transaction is complete, as
+    /// Hold it back: it is the commit frame's header, and the page is already written. The transaction is complete, as
     /// with [`Action::Commit`].
     HoldAndCommit(Commit),
 }
 
-/// A complete transaction, as it stands in the WAL file.
+/// A complete transaction, as it is stored in the WAL file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// The last frame of each page, ascending by page; pages beyond the database's new end left out.
+    /// The last frame of each page, in page order. Pages beyond the database's new end are omitted.
     pub pages: Vec<(PageNo, FrameNo)>,
     /// Size of the database in pages after the commit.
     pub db_size: u32,
@@ -62,12 +62,12 @@ pub struct Commit {
 /// A write that SQLite would not make.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CaptureError {
-    /// A write with no meaning in a WAL.
+    /// A write whose offset or length doesn't fit the WAL's layout.
     #[error("a write of {len} bytes at offset {offset} is no part of a WAL with pages of {page_size} bytes")]
     Shape {
         /// Its offset in the file.
         offset: u64,
-        /// How many bytes.
+        /// Its length in bytes.
         len: usize,
         /// The database's page size.
         page_size: PageSize,
@@ -80,10 +80,10 @@ pub enum CaptureError {
         /// The first missing frame.
         missing: FrameNo,
     },
-    /// It is unclear whether the commit frame's page is there.
+    /// The write order is ambiguous, so the commit frame's page may be missing.
     #[error("frame {0} ends a transaction that wrote pages both before and after their headers")]
     Order(FrameNo),
-    /// A WAL header for another page size.
+    /// A WAL header that is corrupt or has the wrong page size.
     #[error("WAL header is damaged or has another page size than {0}")]
     Header(PageSize),
 }
@@ -103,9 +103,9 @@ pub struct Capture {
     /// The first frame that this transaction may write.
     first: FrameNo,
     frames: BTreeMap<FrameNo, PageNo>,
-    /// The frame whose page the last write was.
+    /// If the last write was a page, its frame.
     page_before: Option<FrameNo>,
-    /// A header came without its page before it.
+    /// Some header was written before its page.
     header_first: bool,
     /// The page of a new frame came before its header.
     page_first: bool,
@@ -133,13 +133,13 @@ impl Capture {
         self.frames.is_empty() && self.page_before.is_none() && self.state == State::Writing
     }
 
-    /// Takes a write, and returns what to do with it.
+    /// Records a write, and returns what to do with it.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<Action, CaptureError> {
         self.note(offset, data.len(), data)
     }
 
-    /// The same for a write of `len` bytes. `head` has its data if it is as short as a header; other data
-    /// isn't needed.
+    /// Like [`Capture::write`], for a write of `len` bytes. `head` must hold the data of a header; page data isn't
+    /// needed.
     pub fn note(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, CaptureError> {
         let shape = CaptureError::Shape { offset, len, page_size: self.page_size };
         if self.state == State::Complete {
@@ -176,12 +176,12 @@ impl Capture {
         }
     }
 
-    /// The frame after all that have a header.
+    /// The first frame that has no header yet.
     fn next(&self) -> FrameNo {
         self.frames.last_key_value().map_or(self.first, |(last, _)| FrameNo(last.0.saturating_add(1)))
     }
 
-    /// Takes a frame's header; `follows_page` if the write before was this frame's page.
+    /// Records a frame header. `follows_page` is true if the previous write was this frame's page.
     fn frame_header(
         &mut self,
         frame: FrameNo,
@@ -237,8 +237,7 @@ impl Capture {
         Ok(Commit { pages: pages.into_iter().collect(), db_size, frame: last, salts: self.salts })
     }
 
-    /// Returns the held header and its offset, as the transaction has committed. From now on, every write
-    /// passes.
+    /// Returns the held header and its offset once the transaction has committed. All later writes are forwarded.
     pub fn take_held(&mut self) -> Option<(u64, [u8; FRAME_HEADER_SIZE])> {
         match std::mem::replace(&mut self.state, State::Complete) {
             State::Held { frame, header } => Some((wal::frame_offset(frame, self.page_size), header)),
@@ -281,7 +280,7 @@ mod tests {
         capture.write(offset(frame) + FRAME_HEADER_SIZE as u64, &[0; SIZE])
     }
 
-    /// Writes both halves of a frame; returns the answer to the second.
+    /// Writes both halves of a frame, and returns the action for the second.
     fn frame(capture: &mut Capture, order: Order, frame: u32, page: u32, commit: u32) -> Action {
         let header = header(page, commit);
         if order == PageFirst {
@@ -343,14 +342,14 @@ mod tests {
         }
     }
 
-    /// Until here both orders have written the page of a frame that had a header, and now its header, which commits.
+    /// In both orders, the last two writes are the page of an existing frame and then its commit header.
     #[test]
     fn a_commit_frame_written_again_is_read_back_only_with_its_new_page() {
         for order in ORDERS {
             let mut c = capture(0);
             frame(&mut c, order, 1, 5, 0);
             frame(&mut c, order, 2, 6, 0);
-            // Overwritten in place; then `ROLLBACK TO` behind it.
+            // Overwritten in place, then `ROLLBACK TO` a point before it.
             assert_eq!(write_page(&mut c, 2), Ok(Action::Forward));
             assert_eq!(pages(order, frame(&mut c, order, 2, 7, 9)), [(5, 1), (7, 2)]);
             assert!(c.take_held().is_some());

@@ -1,12 +1,12 @@
 //! Protects processes that map a wal-index whose file is truncated.
 //!
-//! If a program empties `NAME.db-shm`, other processes lose pages that they have mapped, and their next
-//! access raises SIGBUS, which ends them. With this handler, the access finds zeros instead, and the mapping
-//! counts as *lost*: no transaction begins on it any more, and reads in a running one return an error.
+//! If a program truncates `NAME.db-shm`, other processes lose pages that they have mapped, and their next access raises
+//! SIGBUS, which kills them. With this handler, the access finds zeros instead, and the mapping counts as *lost*: no
+//! transaction begins on it any more, and reads in a running one return an error.
 //!
-//! The handler is installed with the first mapping. It knows the regions of open wal-indexes from a table and ignores
-//! all other addresses: for those it calls the handler that was there before with the same arguments, as the runtimes
-//! of Go and Java require, or takes the default action. It runs on the alternative stack if the thread has one.
+//! The handler is installed with the first mapping. It looks the address up in a table of mapped wal-index regions. For
+//! any other address it chains to the previous handler, as the Go and Java runtimes require, or takes the default
+//! action. It runs on the alternate signal stack if the thread has one.
 //!
 //! The handler uses nothing but atomics and system calls. Blocks of the table are never freed, as it may be reading
 //! them.
@@ -24,7 +24,7 @@ const IN_BLOCK: usize = 64;
 
 /// A region that is mapped. Connections of one process share their mappings.
 struct Slot {
-    /// 0: free.
+    /// 0 if the slot is free.
     address: AtomicUsize,
     /// Changed under [`CHANGES`].
     users: AtomicUsize,
@@ -36,7 +36,7 @@ impl Slot {
         Slot { address: AtomicUsize::new(0), users: AtomicUsize::new(0), is_lost: AtomicBool::new(false) }
     }
 
-    /// How far its region begins after an address, or the other way round; `None` if it is free.
+    /// The signed offset of the region's start from `from`; `None` if the slot is free.
     fn distance(&self, from: usize) -> Option<isize> {
         let start = self.address.load(Ordering::Acquire);
         (start != 0).then(|| start.wrapping_sub(from).cast_signed())
@@ -56,7 +56,7 @@ impl Block {
 
 static FIRST: Block = Block::new();
 static CHANGES: Mutex<()> = Mutex::new(());
-/// Some region was lost at some time.
+/// Set once any region has been lost.
 static ANY_LOST: AtomicBool = AtomicBool::new(false);
 /// The previous action for SIGBUS.
 static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
@@ -89,7 +89,7 @@ impl std::fmt::Debug for Slot {
 }
 
 impl Guarded {
-    /// Guards a region of a wal-index, which is mapped now.
+    /// Guards a mapped region of a wal-index.
     pub fn new(region: NonNull<Region>) -> Guarded {
         install();
         let _turn = changes();
@@ -106,7 +106,7 @@ impl Guarded {
         Guarded(slot)
     }
 
-    /// Whether the file was cut short under it.
+    /// Whether the mapped file was truncated.
     pub fn is_lost(&self) -> bool {
         self.0.is_lost.load(Ordering::Acquire)
     }
@@ -121,12 +121,12 @@ impl Drop for Guarded {
     }
 }
 
-/// Whether any region was ever lost in this process: cheap to ask before each read.
+/// Whether any region was ever lost in this process. Cheap enough to check before each read.
 pub fn any_lost() -> bool {
     ANY_LOST.load(Ordering::Acquire)
 }
 
-/// A free slot in a new block at the end of the table. The caller has the turn.
+/// Appends a block to the table, and returns its first slot. The caller holds the table lock.
 fn add_block() -> &'static Slot {
     let new: &'static Block = Box::leak(Box::new(Block::new()));
     let mut last = &FIRST;
@@ -138,7 +138,7 @@ fn add_block() -> &'static Slot {
     &new.slots[0]
 }
 
-/// Puts the handler in front of the one that is there.
+/// Installs the handler, and saves the previous one for chaining.
 fn install() {
     if BEFORE.get().is_some() {
         return;
@@ -147,11 +147,11 @@ fn install() {
     if BEFORE.get().is_some() {
         return;
     }
-    // SAFETY: asks for a number.
+    // SAFETY: `sysconf` has no preconditions.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     PAGE.store(usize::try_from(page).unwrap_or(4096), Ordering::Relaxed);
     let mut before = MaybeUninit::<libc::sigaction>::uninit();
-    // SAFETY: there is room for what it writes, which it has done if it succeeds.
+    // SAFETY: the buffer is large enough for the result, and is initialized if the call succeeds.
     let before = unsafe {
         if libc::sigaction(libc::SIGBUS, std::ptr::null(), before.as_mut_ptr()) != 0 {
             return;
@@ -159,7 +159,7 @@ fn install() {
         before.assume_init()
     };
     let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) = on_bus_error;
-    // Keeps the flags and the mask that the other handler relies on.
+    // Keep the flags and the signal mask that the previous handler relies on.
     let kept = before.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
     let ours = libc::sigaction {
         sa_sigaction: handler as libc::sighandler_t,
@@ -173,10 +173,10 @@ fn install() {
 }
 
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
-    // SAFETY: the kernel passes valid information; `errno` belongs to this thread, which must not notice anything.
+    // SAFETY: the kernel passes a valid `siginfo_t`. `errno` is thread-local, and is restored for the interrupted code.
     unsafe {
         let errno = *libc::__errno_location();
-        // Beyond the end of a file; a signal that was sent has no address.
+        // An access beyond the end of a file. A signal sent by `kill` has no address.
         let is_cut = (*info).si_code == libc::BUS_ADRERR;
         if !is_cut || !put_zeros((*info).si_addr() as usize) {
             pass_on(signal, info, context);
@@ -185,7 +185,8 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     }
 }
 
-/// Puts zeros under an address of ours, and marks its region as lost. False: it isn't ours.
+/// Maps a zero page at a guarded address, and marks its region as lost. Returns false if the address isn't guarded or
+/// the mapping fails.
 fn put_zeros(address: usize) -> bool {
     const REGION: isize = REGION_SIZE.cast_signed();
     let page = PAGE.load(Ordering::Relaxed);
@@ -203,26 +204,26 @@ fn put_zeros(address: usize) -> bool {
     ANY_LOST.store(true, Ordering::Release);
     let (rights, flags) =
         (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
-    // SAFETY: the page lies in a region that is mapped and in use, and nothing but zeros can be had of it any more; who
-    // unmaps the region unmaps this, too.
+    // SAFETY: the page lies in a live mapping whose file no longer backs it. Unmapping the region also unmaps this
+    // page.
     let mapped = unsafe { libc::mmap(start as *mut c_void, page, rights, flags, -1, 0) };
     mapped != libc::MAP_FAILED
 }
 
-/// Does what would have happened without this handler.
+/// Runs the previous handler, or the default action.
 ///
 /// # Safety
 /// The arguments must be those of the signal that is being handled.
 unsafe fn pass_on(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     let Some(before) = BEFORE.get() else { return };
-    // SAFETY: `before` is what `sigaction` returned, so a handler in it has the form that its flags say; the arguments are
-    // the kernel's.
+    // SAFETY: `before` is what `sigaction` returned, so its handler has the signature that its flags indicate; the
+    // arguments are the kernel's.
     unsafe {
         let was_sent = (*info).si_code <= 0;
         match before.sa_sigaction {
             libc::SIG_IGN if was_sent => {}
             libc::SIG_DFL | libc::SIG_IGN => {
-                // The access that failed is made again, and ends the process; a signal that was sent is sent again.
+                // A faulting access is re-executed and kills the process; a signal sent by `kill` is raised again.
                 let mut default = *before;
                 default.sa_sigaction = libc::SIG_DFL;
                 libc::sigaction(signal, &default, null_mut());
@@ -252,7 +253,7 @@ mod tests {
     use std::fs::File;
     use std::os::fd::AsRawFd;
 
-    /// Maps a new file of one region, and cuts it short.
+    /// Maps a new file of one region, and truncates it.
     fn cut() -> NonNull<Region> {
         let file: File = tempfile::tempfile().unwrap();
         file.set_len(REGION_SIZE as u64).unwrap();
@@ -268,7 +269,7 @@ mod tests {
         region
     }
 
-    /// How a child ends that reads from the region.
+    /// Reads from the region in a child, and returns the child's exit status.
     fn reads(region: NonNull<Region>) -> WaitStatus {
         // SAFETY: the child does nothing but read memory, and ends.
         match unsafe { fork() }.unwrap() {

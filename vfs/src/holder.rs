@@ -1,9 +1,9 @@
-//! Holds a database for the node: one file object of SQLite's default VFS, through which the node keeps the
-//! locks that no other process may have, maps the wal-index, and reads the database file.
+//! Holds a database for the node: one file object of SQLite's default VFS, through which the node keeps the locks that
+//! no other process may take, maps the wal-index, and reads the database file.
 //!
-//! POSIX locks belong to the process: closing *any* descriptor of a file drops all of the process's locks on
-//! it. So the node opens neither `NAME.db` nor `NAME.db-shm` in another way while it holds the database; the
-//! unix VFS tracks its descriptors for all file objects of the process. (The WAL carries no locks.)
+//! POSIX locks belong to the process: closing *any* descriptor of a file drops all of the process's locks on it. So the
+//! node must not open `NAME.db` or `NAME.db-shm` by any other means while it holds the database; the unix VFS tracks
+//! its descriptors for all file objects of the process. (The WAL carries no locks.)
 
 use crate::format::wal_index::{self, REGION_SIZE, Region, WalIndex};
 use crate::format::{PageNo, PageSize};
@@ -21,7 +21,7 @@ use std::sync::Mutex;
 /// Why the node can't hold a database.
 #[derive(Debug, thiserror::Error)]
 pub enum HoldError {
-    /// SQLite's VFS refused.
+    /// A call to SQLite's VFS failed.
     #[error("{}: {what} failed with SQLite code {code}", path.display())]
     Sqlite {
         /// The database file.
@@ -31,7 +31,7 @@ pub enum HoldError {
         /// SQLite's (extended) result code.
         code: c_int,
     },
-    /// Another process has a lock that only the node may have.
+    /// Another process holds a lock that is reserved for the node.
     #[error(
         "{}: another process holds SQLite's {lock} lock, so it writes or checkpoints without the quire VFS; \
          end it", path.display()
@@ -42,15 +42,15 @@ pub enum HoldError {
         /// Which lock.
         lock: &'static str,
     },
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{}: {error}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         error: std::io::Error,
     },
-    /// The path can't be given to SQLite.
+    /// The path contains a NUL byte.
     #[error("{}: a path with a zero byte", path.display())]
     Path {
         /// The path.
@@ -58,12 +58,12 @@ pub enum HoldError {
     },
 }
 
-/// The byte of `-shm` that every process locks that maps the wal-index (SQLite's `UNIX_SHM_DMS`).
+/// The byte of `-shm` that is locked by every process that maps the wal-index (SQLite's `UNIX_SHM_DMS`).
 const DEAD_MAN_SWITCH: i64 = 128;
 /// Where readers lock the database file (SQLite's `SHARED_FIRST` and `SHARED_SIZE`).
 const SHARED: (i64, i64) = (0x4000_0002, 510);
 
-/// Whether another process has a lock in a part of a file.
+/// Whether another process holds a lock on a byte range.
 fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<bool> {
     let mut region = libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
@@ -72,13 +72,13 @@ fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<
         l_len: len,
         l_pid: 0,
     };
-    // F_GETLK asks for locks of other processes; our own don't count.
+    // F_GETLK reports only the locks of other processes.
     fcntl(file, FcntlArg::F_GETLK(&mut region))?;
     Ok(region.l_type != libc::F_UNLCK as libc::c_short)
 }
 
-/// Whether other processes have a database file open, and whether they have its wal-index mapped. Except for
-/// a moment, SQLite has both or neither. This process must have neither open, as it would lose its locks.
+/// Whether other processes have a database file open, and whether they have its wal-index mapped. Except briefly,
+/// SQLite has both or neither. This process must have neither open, as it would lose its locks.
 pub fn used_by_others(database: &Path) -> std::io::Result<(bool, bool)> {
     let open = |path: &Path| std::fs::OpenOptions::new().read(true).write(true).open(path);
     let of = |path: &Path, bytes| match open(path) {
@@ -92,9 +92,9 @@ pub fn used_by_others(database: &Path) -> std::io::Result<(bool, bool)> {
 /// A wal-index lock, by SQLite's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IndexLock {
-    /// The writer's.
+    /// WRITE, held by a writer.
     Write,
-    /// The checkpointer's.
+    /// CKPT, held by a checkpointer.
     Checkpoint,
     /// RECOVER: readers that find no valid header wait for its holder.
     Recover,
@@ -129,13 +129,14 @@ impl IndexLock {
 pub struct Holder {
     path: PathBuf,
     file: HostFile,
-    /// A descriptor of `-shm` to ask the kernel with. Closed after `file`, when no lock is left to lose.
+    /// A descriptor of `-shm` for lock and size queries. Closed after `file`, when this process has no locks left to
+    /// lose.
     shm: std::fs::File,
     /// The memory behind `file`, and the name that the VFS keeps a pointer to.
     _memory: Box<[u128]>,
     _name: CString,
     regions: Mutex<Vec<Mapped>>,
-    /// The last process that closes the file removes the wal-index.
+    /// Whether to delete the wal-index on drop.
     removes_index: bool,
 }
 
@@ -164,8 +165,8 @@ impl Holder {
     /// # Safety
     /// `api` must hold functions of one SQLite library, initialised and loaded until the process ends.
     pub unsafe fn open(api: &Api, path: &Path) -> Result<Holder, HoldError> {
-        // A file name as VFSes want it: followed by an empty list of URI parameters and by empty journal and
-        // WAL names (sqlite3_create_filename).
+        // The layout that a VFS expects: the name is followed by an empty list of URI parameters and by empty journal
+        // and WAL names (sqlite3_create_filename).
         let name = c_path(path).ok_or_else(|| HoldError::Path { path: path.to_owned() })?;
         let err = |what, code| HoldError::Sqlite { path: path.to_owned(), what, code };
         let shm_path = PathBuf::from(format!("{}-shm", path.display()));
@@ -175,7 +176,7 @@ impl Holder {
         let mut padded = vec![0u8; 4];
         padded.extend_from_slice(name.as_bytes_with_nul());
         padded.extend_from_slice(&[0; 8]);
-        // SAFETY: the buffer has NULs inside on purpose; it is only used as memory with a stable address.
+        // SAFETY: the buffer contains NULs on purpose; it is only used as memory with a stable address.
         let padded = unsafe { CString::from_vec_unchecked(padded) };
         // SAFETY: the caller vouches for `api`; file and name live as long as the Holder, at fixed addresses.
         let (file, memory) = unsafe {
@@ -220,7 +221,7 @@ impl Holder {
         &self.path
     }
 
-    /// Whether somebody has truncated the wal-index since it was mapped.
+    /// Whether the wal-index was truncated after it was mapped.
     pub fn has_lost_index(&self) -> bool {
         let regions = self.regions.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let size = (regions.len() * REGION_SIZE) as u64;
@@ -237,7 +238,7 @@ impl Holder {
         locked.map_err(|error| HoldError::Io { path: self.path.clone(), error })
     }
 
-    /// Takes a wal-index lock exclusively. `Ok(false)` if somebody else has it.
+    /// Takes a wal-index lock exclusively. Returns `Ok(false)` if it is busy.
     pub fn try_lock(&self, lock: IndexLock) -> Result<bool, HoldError> {
         let (offset, n) = lock.range();
         match self.file.shm_lock(offset, n, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE) {
@@ -247,7 +248,7 @@ impl Holder {
         }
     }
 
-    /// Takes a wal-index lock that only the node may have.
+    /// Takes a wal-index lock that is reserved for the node.
     pub fn lock(&self, lock: IndexLock) -> Result<(), HoldError> {
         match self.try_lock(lock)? {
             true => Ok(()),
@@ -255,7 +256,7 @@ impl Holder {
         }
     }
 
-    /// Gives a wal-index lock back.
+    /// Releases a wal-index lock.
     pub fn unlock(&self, lock: IndexLock) {
         let (offset, n) = lock.range();
         self.file.shm_lock(offset, n, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE);
@@ -271,13 +272,13 @@ impl Holder {
         }
     }
 
-    /// Goes back to SHARED.
+    /// Downgrades the lock to SHARED.
     pub fn admit_readers(&self) {
         self.file.unlock(SQLITE_LOCK_SHARED);
     }
 
-    /// Removes the wal-index, too, when this is dropped. No other process may use it, as
-    /// [`Holder::exclude_readers`] ensures.
+    /// Makes the drop delete the wal-index too. No other process may be using it, which [`Holder::exclude_readers`]
+    /// ensures.
     pub fn remove_index(&mut self) {
         self.removes_index = true;
     }
@@ -288,7 +289,7 @@ impl Holder {
         self.file.file_size().map_err(err)
     }
 
-    /// Reads a page of the database *file*, past the WAL. Beyond the end of the file it is zeros.
+    /// Reads a page of the database *file*, ignoring the WAL. Pages beyond the end read as zeros.
     pub fn read_page(&self, page: PageNo, size: PageSize, out: &mut [u8]) -> Result<(), HoldError> {
         const SHORT_READ: c_int = SQLITE_IOERR | (2 << 8);
         match self.file.read(out, size.offset_of(page)) {
@@ -302,7 +303,7 @@ impl Holder {
         self.checked("writing it", self.file.write(data, size.offset_of(page)))
     }
 
-    /// Cuts the database *file* to a number of pages, and syncs it. Readers must be kept out.
+    /// Truncates the database *file* to a number of pages, and syncs it. Readers must be kept out.
     pub fn cut_and_sync(&self, pages: u32, size: PageSize) -> Result<(), HoldError> {
         let bytes = i64::from(pages) * i64::from(size.get());
         if self.file_size()? > bytes as u64 {
@@ -311,7 +312,7 @@ impl Holder {
         self.sync()
     }
 
-    /// Syncs the database *file*: its pages, its size and its time of change.
+    /// Syncs the database *file*: its pages, its size and its modification time.
     pub fn sync(&self) -> Result<(), HoldError> {
         self.checked("syncing it", self.file.sync(SQLITE_SYNC_NORMAL))
     }
@@ -324,7 +325,7 @@ impl Holder {
     }
 }
 
-/// The VFS that ours wrap, or the default one if none is registered.
+/// The VFS that the shim wraps: "unix", or else the default one.
 unsafe fn default_host(api: &Api) -> *mut sqlite3_vfs {
     // SAFETY: the caller vouches for `api`. "unix" is the default VFS of every build for Unix.
     unsafe {
@@ -353,7 +354,8 @@ impl WalIndex for Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // The VFS releases them only when this process has closed the index everywhere.
+        // Unlock explicitly: the VFS would keep these locks until the process has closed all of its handles to the
+        // index.
         self.unlock(IndexLock::Write);
         self.unlock(IndexLock::Checkpoint);
         self.regions.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).clear();

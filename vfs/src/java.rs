@@ -1,27 +1,27 @@
-//! The extension as an agent of a Java VM, which has sqlite-jdbc load it: `-agentpath:…/libquire_vfs.so`.
+//! The extension as a JVM agent that makes sqlite-jdbc load it: `-agentpath:…/libquire_vfs.so`.
 //!
-//! sqlite-jdbc brings its own SQLite in a native library, of which each class loader has a copy. A Java VM tells its
-//! agents when it binds a native method, just before the first call. When that is the method that opens a database, the
-//! agent opens one in memory by the same function, and has it load the extension that `QUIRE_EXTENSION` names. No class
-//! of the app is changed.
+//! sqlite-jdbc bundles SQLite in a native library, with one copy per class loader. The JVM notifies its agents when it
+//! binds a native method, just before the first call. When it binds the method that opens a database, the agent uses
+//! that function to open an in-memory database, and loads the extension that `QUIRE_EXTENSION` names. No class of the
+//! app is modified.
 
 use jni_sys::{JNI_OK, JNIEnv, JavaVM, jbyteArray, jclass, jint, jmethodID, jobject, jvalue};
 use std::ffi::{CStr, c_char, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::null_mut;
 
-/// The method that opens a database, and its class in the VM's spelling.
+/// The method that opens a database, and the JVM signature of its class.
 const OPEN: &CStr = c"_open_utf8";
 const DATABASE: &CStr = c"Lorg/sqlite/core/NativeDB;";
 /// `SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE`.
 const READ_AND_CREATE: jint = 6;
 type Open = unsafe extern "system" fn(*mut JNIEnv, jobject, jbyteArray, jint);
 
-// What `jvmti.h` declares: the interface for agents, as a table of functions that have numbers there.
+// Declarations from `jvmti.h`. The agent interface is a table of numbered functions.
 const INTERFACE: jint = 0x3001_0200;
 const ENABLE: jint = 1;
 const NATIVE_METHOD_BIND: jint = 67;
-/// The place of that event among the callbacks, which begin with event 50.
+/// The index of that event in the callback table, which starts at event 50.
 const BIND_CALLBACK: usize = 67 - 50;
 /// `can_generate_native_method_bind_events`.
 const CAPABILITIES: [u32; 4] = [1 << 30, 0, 0, 0];
@@ -37,7 +37,7 @@ unsafe fn function<F: Copy>(tools: Tools, number: usize) -> F {
     unsafe { (*tools).add(number - 1).cast::<F>().read() }
 }
 
-/// Asks the VM to report native methods. Failures are only reported, as the VM would not start otherwise.
+/// Subscribes to native method bindings. Failures are only logged: returning an error would abort the JVM.
 ///
 /// # Safety
 /// To be called by a Java VM as an agent's entry point.
@@ -77,7 +77,7 @@ fn warn(why: &str) {
     );
 }
 
-/// The VM binds a native method to its function.
+/// Called when the JVM binds a native method to its function.
 unsafe extern "system" fn bound(
     tools: Tools,
     env: *mut JNIEnv,
@@ -87,7 +87,7 @@ unsafe extern "system" fn bound(
     _: *mut *mut c_void,
 ) {
     let load = AssertUnwindSafe(|| {
-        // SAFETY: these are the VM's, and the method with this name and class has the type `Open`.
+        // SAFETY: the JVM passed these arguments, and the method with this name and class has the type `Open`.
         unsafe { database_class(tools, method).map(|class| load(env, class, open)) }
     });
     if !env.is_null()
@@ -104,7 +104,7 @@ unsafe fn database_class(tools: Tools, method: jmethodID) -> Option<jclass> {
     type ClassSignature = unsafe extern "system" fn(Tools, jclass, Text, Text) -> jint;
     type Deallocate = unsafe extern "system" fn(Tools, *mut c_char) -> jint;
     let (mut name, mut signature, mut class) = (null_mut(), null_mut(), null_mut());
-    // SAFETY: the functions have these numbers and types. The texts are the agent's, to be given back.
+    // SAFETY: the functions have these numbers and types. The agent owns the returned strings, and deallocates them.
     unsafe {
         let is = |text: *mut c_char, expected: &CStr| {
             let is_equal = !text.is_null() && CStr::from_ptr(text) == expected;
@@ -120,7 +120,7 @@ unsafe fn database_class(tools: Tools, method: jmethodID) -> Option<jclass> {
     }
 }
 
-/// Has the SQLite behind this class load the extension.
+/// Makes the SQLite behind this class load the extension.
 unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String> {
     let Some(extension) = std::env::var_os("QUIRE_EXTENSION") else { return Ok(()) };
     let extension = extension.into_string().map_err(|path| format!("{} isn't UTF-8", path.display()))?;
@@ -143,7 +143,7 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String
             (java.CallIntMethodA)(env, database, method, &raw const argument);
             failure(env)
         };
-        // Its constructor only stores its arguments.
+        // Skip the constructor, which only stores its arguments.
         let database = (java.AllocObject)(env, class);
         failure(env)?;
         open(env, database, bytes(":memory:")?, READ_AND_CREATE);
@@ -157,7 +157,7 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String
     }
 }
 
-/// Clears a pending exception, and returns its text.
+/// Clears a pending exception, and returns it as an error.
 unsafe fn failure(env: *mut JNIEnv) -> Result<(), String> {
     // SAFETY: as in `load`; each object is of the class that its method is looked up in.
     unsafe {

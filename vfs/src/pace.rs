@@ -1,18 +1,18 @@
-//! Keeps large writes out of the way of other databases.
+//! Paces large writes, so that they don't stall other databases.
 //!
-//! The kernel gathers written pages in memory, then writes gigabytes at once, and every sync of a log on that disk waits behind
-//! them. So a long write syncs its file as it goes, and pauses after each sync, so that other syncs get their turn.
+//! The kernel buffers dirty pages and then flushes gigabytes at once, and every log sync on that disk waits behind
+//! them. So a large write syncs its file incrementally, and sleeps after each sync to let other syncs through.
 
 use std::time::{Duration, Instant};
 
-/// Most bytes that are written without a sync.
+/// Bytes written between two syncs, once pacing has begun.
 const GATHERED: usize = 1 << 20;
-/// Bytes that are written without pauses, so that small transactions end soon.
+/// Bytes written before pacing begins, so that small transactions aren't slowed down.
 const SMALL: usize = 16 << 20;
-/// The longest pause, however slow the disk is.
+/// The longest sleep after a sync, however slow the disk is.
 const REST: Duration = Duration::from_millis(100);
 
-/// Bytes that a checkpoint or a transaction may still write to a file before the next sync.
+/// The number of bytes that may still be written to a file before the next sync.
 #[derive(Debug)]
 pub struct Pace(usize);
 
@@ -23,13 +23,12 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Whether this many more bytes need a sync.
+    /// Whether writing `bytes` more would trigger a sync.
     pub fn is_due(&self, bytes: usize) -> bool {
         self.0 <= bytes
     }
 
-    /// Notes that this many more bytes were written. If they need a sync, it syncs the file, and pauses for
-    /// as long as that took.
+    /// Records a write of `bytes`. If a sync is due, calls `sync`, and then sleeps for as long as it took.
     pub fn wrote<E>(&mut self, bytes: usize, sync: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         self.0 = self.0.saturating_sub(bytes);
         if self.0 > 0 {

@@ -1,13 +1,11 @@
-//! The extension as a module of PHP, which has PHP's SQLite load it: `extension=…/libquire_vfs.so` in a file of
-//! settings.
+//! The extension as a PHP module that makes PHP's SQLite load it: `extension=…/libquire_vfs.so` in an ini file.
 //!
-//! PHP loads its modules once, before it serves pages, so pages don't become slower. The environment and the
-//! extension's file are read at that time only: a PHP-FPM worker can't reach them, as it may run as another
-//! user, with an empty environment and within `open_basedir`.
+//! PHP loads its modules once, at startup, so requests don't become slower. The environment and the extension's file
+//! are read at that time only: a PHP-FPM worker can't reach them, as it may run as another user, with an empty
+//! environment and within `open_basedir`.
 //!
-//! PHP takes only a module that was made for its very version. All modules of one PHP have the same version
-//! fields, so this one copies them from PHP's core. `zend_modules.h` has the layout, which PHP 7.0 to 8.5
-//! share.
+//! PHP accepts only modules that were built for its exact version. All modules of one PHP have the same version fields,
+//! so this one copies them from PHP's core. `zend_modules.h` has the layout, which PHP 7.0 to 8.5 share.
 
 use libc::{RTLD_DEFAULT, dlsym};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -34,7 +32,7 @@ struct Module {
     name: *const c_char,
     functions: *const c_void,
     start: Option<unsafe extern "C" fn(c_int, c_int) -> c_int>,
-    /// Functions for the end and for each page, and the module's page in `phpinfo()`.
+    /// The shutdown, request startup, request shutdown and `phpinfo()` callbacks.
     hooks: [*const c_void; 4],
     version: *const c_char,
     globals: [*const c_void; 4],
@@ -46,7 +44,7 @@ struct Module {
     build: *const c_char,
 }
 
-/// A function or a variable of this process.
+/// Looks up a function or variable in this process.
 ///
 /// # Safety
 /// `T` must be its type, a pointer.
@@ -62,7 +60,7 @@ unsafe fn symbol<T: Copy>(name: &CStr) -> Option<T> {
 /// A module that PHP has loaded already.
 fn module(name: &CStr) -> Option<&'static Module> {
     type Find = unsafe extern "C" fn(*const c_void, *const c_char, usize) -> *const *const Module;
-    // SAFETY: PHP has these since 7.0. The table's values begin with a pointer to the module, which stays.
+    // SAFETY: PHP has exported these since 7.0. Each table value starts with a pointer to a module that is never freed.
     unsafe {
         let (find, all) = (symbol::<Find>(c"zend_hash_str_find")?, symbol(c"module_registry")?);
         find(all, name.as_ptr(), name.count_bytes()).as_ref()?.as_ref()
@@ -74,8 +72,7 @@ fn module(name: &CStr) -> Option<&'static Module> {
 pub extern "C" fn get_module() -> *const c_void {
     let core = module(c"core");
     let is_known = core.is_some_and(|core| usize::from(core.size) == size_of::<Module>());
-    // PHP keeps it, and writes into it. If the core's fields can't be found, PHP reports a module of another
-    // version.
+    // PHP keeps this struct and modifies it. If the core's fields can't be found, PHP reports a version mismatch.
     let described = Module {
         size: size_of::<Module>() as u16,
         api: core.map_or(0, |core| core.api),
@@ -99,7 +96,7 @@ pub extern "C" fn get_module() -> *const c_void {
     Box::into_raw(Box::new(described)).cast()
 }
 
-/// Failures are only reported, as PHP would not start otherwise.
+/// The module's startup callback. Failures are only logged: returning an error would abort PHP.
 unsafe extern "C" fn start(_: c_int, _: c_int) -> c_int {
     if let Ok(Err(why)) = catch_unwind(load) {
         eprintln!(
@@ -109,7 +106,8 @@ unsafe extern "C" fn start(_: c_int, _: c_int) -> c_int {
     0
 }
 
-/// Has PHP's SQLite load the extension that `QUIRE_EXTENSION` names, which becomes the default VFS as `QUIRE_DEFAULT_VFS` says.
+/// Makes PHP's SQLite load the extension that `QUIRE_EXTENSION` names. `QUIRE_DEFAULT_VFS` decides whether it becomes
+/// the default VFS.
 fn load() -> Result<(), String> {
     type Open = unsafe extern "C" fn(*const c_char, *mut *mut c_void) -> c_int;
     type Enable = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
@@ -121,7 +119,8 @@ fn load() -> Result<(), String> {
         return Ok(());
     }
     let extension = CString::new(extension.into_vec()).map_err(|error| error.to_string())?;
-    // SAFETY: the functions have these types in `sqlite3.h`. The connection is used here alone, and the message is SQLite's to free.
+    // SAFETY: the functions have these types in `sqlite3.h`. Only this function uses the connection, and `sqlite3_free`
+    // frees the message.
     unsafe {
         let functions = (
             symbol::<Open>(c"sqlite3_open"),

@@ -1,15 +1,15 @@
 //! Adds a transaction to a WAL that others read at the same time.
 //!
-//! An [`Appender`] starts from the published wal-index header and turns pages into frames, one by one; it
-//! only says what to write where. The caller has to keep this order:
+//! An [`Appender`] starts from the published wal-index header and turns pages into frames, one by one; it does no I/O.
+//! The caller must write in this order:
 //!
 //! 1. frames (and, at frame 1, the WAL header) into the WAL file, beyond `mxFrame`, where no reader looks;
 //! 2. [`wal_index::sweep`], then [`wal_index::append`] for each frame;
 //! 3. [`wal_index::publish`] of the header that [`Appender::finish`] returns.
 //!
 //! Before that, the caller repairs what a dead writer may have left: [`wal_index::recover_header`], and
-//! [`wal_index::finish_restart`] for a restart of the log that was cut short. Both only look at the index, so
-//! they run every time.
+//! [`wal_index::finish_restart`] for a restart of the log that was interrupted. Both are cheap, so they run before
+//! every append.
 //!
 //! A writer that dies before step 3 leaves the published state unchanged.
 //!
@@ -34,7 +34,7 @@ pub struct Appender {
     last: FrameNo,
 }
 
-/// The bytes of one frame without its page, and where they go.
+/// A frame header and its position in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The frame's number.
@@ -46,8 +46,8 @@ pub struct Frame {
 }
 
 impl Appender {
-    /// Goes on from `base`. At the start of a log the second value is the WAL header, to be written at
-    /// offset 0; `fresh_salts` and `checkpoint_seq`, which counts the log's beginnings, are used then only.
+    /// Continues the WAL from `base`. If the WAL is empty, also returns the WAL header to write at offset 0.
+    /// `fresh_salts` and `checkpoint_seq` (the number of restarts) are used only in that case.
     pub fn new(
         base: IndexHeader,
         page_size: PageSize,

@@ -1,11 +1,11 @@
 //! The database checksum: XOR over all pages of `hash64(page number ‖ page)`.
 //!
-//! The hash is XXH3-64 of the page with the page number as its seed. Because XOR can be undone, a commit
-//! costs as much as the pages that it writes: the old hash of each page leaves the sum, the new one enters
-//! it. The [`PageHashes`] array remembers the hash of every page for that.
+//! The hash is XXH3-64 of the page with the page number as its seed. XOR is its own inverse, so a commit only has to
+//! XOR out the old hash of each page that it writes, and XOR in the new one. The [`PageHashes`] array keeps the current
+//! hash of every page.
 //!
-//! A page that exists (is inside the database) but was never written is all zeros and counts as such; so
-//! does the lock-byte page. A page that was cut off leaves the sum, and comes back as zeros.
+//! A page that exists (is inside the database) but was never written is all zeros and counts as such; so does the
+//! lock-byte page. A truncated page is removed from the sum, and reads as zeros if the database grows again.
 
 use super::{PageNo, PageSize};
 use std::fmt;
@@ -21,7 +21,7 @@ impl fmt::Display for DbChecksum {
     }
 }
 
-/// The hash of one page at its place.
+/// The hash of a page, seeded with its number.
 pub fn page_hash(page: PageNo, data: &[u8]) -> u64 {
     xxh3_64_with_seed(data, u64::from(page.0))
 }
@@ -49,7 +49,7 @@ impl PageHashes {
         PageHashes { page_size, hashes: Vec::new(), sum: 0 }
     }
 
-    /// From a stored array.
+    /// Loads a stored array of hashes.
     pub fn from_hashes(page_size: PageSize, hashes: Vec<u64>) -> PageHashes {
         let sum = hashes.iter().fold(0, |sum, hash| sum ^ hash);
         PageHashes { page_size, hashes, sum }
@@ -70,7 +70,7 @@ impl PageHashes {
         self.hashes.is_empty()
     }
 
-    /// The pages' size.
+    /// The page size.
     pub fn page_size(&self) -> PageSize {
         self.page_size
     }
@@ -92,7 +92,7 @@ impl PageHashes {
         HashDelta { new_len, pages: pages.collect() }
     }
 
-    /// The pages that a transaction writes without changing them.
+    /// The pages that a transaction rewrites with identical content.
     pub fn known(&self, delta: &HashDelta) -> Vec<PageNo> {
         let known = delta.pages.iter().filter(|(page, hash)| self.get(*page) == Some(*hash));
         known.map(|(page, _)| *page).collect()
@@ -121,7 +121,7 @@ impl PageHashes {
         DbChecksum(sum)
     }
 
-    /// Makes the change and returns the checksum after it.
+    /// Applies `delta`, and returns the new checksum.
     pub fn apply(&mut self, delta: &HashDelta) -> DbChecksum {
         let new_len = delta.new_len as usize;
         for hash in self.hashes.iter().skip(new_len) {
@@ -144,7 +144,7 @@ impl PageHashes {
         self.checksum()
     }
 
-    /// Adds pages of zeros until there are `len`.
+    /// Appends zero pages until there are `len` pages.
     fn grow(&mut self, len: usize, zero: &mut ZeroPage) {
         while self.hashes.len() < len {
             let hash = zero.hash(PageNo(self.hashes.len() as u32 + 1));
@@ -155,24 +155,24 @@ impl PageHashes {
 }
 
 impl HashDelta {
-    /// Made from known hashes, which must ascend and lie within `new_len`.
+    /// Builds a delta from precomputed hashes, whose pages must ascend and lie within `new_len`.
     pub fn from_hashes(new_len: u32, pages: Vec<(PageNo, u64)>) -> HashDelta {
         debug_assert!(pages.is_sorted_by(|a, b| a.0 < b.0) && pages.last().is_none_or(|p| p.0.0 <= new_len));
         HashDelta { new_len, pages }
     }
 
-    /// Number of pages in the database after it.
+    /// The database's size in pages after the transaction.
     pub fn new_len(&self) -> u32 {
         self.new_len
     }
 
-    /// The pages that it writes, ascending.
+    /// The pages that the transaction writes, ascending.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = PageNo> + '_ {
         self.pages.iter().map(|&(page, _)| page)
     }
 }
 
-/// Hashes of zero pages, with the page of zeros made once and only if it is needed.
+/// Hashes zero pages. The buffer is allocated on first use.
 struct ZeroPage {
     size: PageSize,
     zeros: Vec<u8>,

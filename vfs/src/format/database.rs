@@ -1,4 +1,4 @@
-//! The first page of a database file (SQLite file format §1.3), as far as Quire reads or makes it.
+//! The first page of a database file (SQLite file format §1.3), as far as Quire reads or creates it.
 
 use super::{FormatError, PageSize, be32};
 
@@ -42,7 +42,7 @@ impl DatabaseHeader {
     }
 }
 
-/// The one page of an empty database in WAL mode, equal on every node: what SQLite writes for
+/// The only page of an empty WAL-mode database, identical on every node: what SQLite writes for
 /// `PRAGMA page_size=N; PRAGMA journal_mode=WAL;` on a new file, with version numbers fixed.
 pub fn empty_database(page_size: PageSize) -> Vec<u8> {
     let mut page = vec![0; page_size.bytes()];

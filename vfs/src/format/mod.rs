@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`wal`] | the write-ahead log: header, frames, checksums, scan |
 //! | [`wal_index`] | the shared-memory index: header pair, checkpoint info, hash tables |
-//! | [`append`] | what must be written, and in which order, to add a transaction to a WAL |
+//! | [`append`] | the order of writes that appends a transaction to a WAL |
 //! | [`database`] | the first page of a database file, and the empty database |
 //! | [`transaction`] | the byte layout in which one commit's pages travel and are logged |
 //! | [`checksum`] | the database checksum and its page array |
@@ -49,8 +49,8 @@ impl PageSize {
         self.0 as usize
     }
 
-    /// Fills `out` with a database file's bytes from `offset` on, page by page: `copy` is given the page, and where in it the
-    /// part begins that goes into its last argument.
+    /// Fills `out` with the database's bytes from `offset` on. Calls `copy` for each page with the page number, the
+    /// offset within the page, and the part of `out` to fill.
     pub fn read<E>(
         self,
         mut out: &mut [u8],
@@ -68,7 +68,7 @@ impl PageSize {
         Ok(())
     }
 
-    /// Size in bytes, as the formats store it.
+    /// Size in bytes, as a `u32` for encoding.
     pub fn get(self) -> u32 {
         self.0
     }
@@ -118,9 +118,9 @@ impl fmt::Display for FrameNo {
 pub struct FormatError {
     /// The format, such as "WAL header".
     pub what: &'static str,
-    /// Offset in bytes from the start of the thing.
+    /// Offset in bytes from the start of the structure.
     pub offset: u64,
-    /// What was found, in words.
+    /// What is wrong.
     pub reason: String,
 }
 
@@ -130,7 +130,7 @@ impl FormatError {
     }
 }
 
-/// Bytes of a version that this build can't read.
+/// A format version that this build can't read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the {what} has version {found}, this build of Quire reads version {reads}: {}", way_out(*found, *reads))]
 pub struct VersionError {
@@ -143,8 +143,8 @@ pub struct VersionError {
 }
 
 impl VersionError {
-    /// Checks the head that every file of Quire's has: 8 bytes of magic, and a `u32` version. Bytes with another magic
-    /// are not judged.
+    /// Checks the header that all of Quire's files share: 8 bytes of magic and a `u32` version. Data with another magic
+    /// passes.
     pub fn check(what: &'static str, bytes: &[u8], magic: &[u8; 8], reads: u32) -> Result<(), VersionError> {
         match bytes.first_chunk::<12>() {
             Some(head) if head[..8] == magic[..] && le32(head, 8) != reads => {

@@ -20,7 +20,7 @@ use super::{FormatError, FrameNo, PageNo, PageSize, be32};
 pub const HEADER_SIZE: usize = 32;
 /// Size of the header before each page, in bytes.
 pub const FRAME_HEADER_SIZE: usize = 24;
-/// The only WAL version there has been.
+/// The WAL format version, which has never changed.
 pub const VERSION: u32 = 3_007_000;
 const MAGIC: u32 = 0x377f_0682;
 
@@ -44,8 +44,7 @@ impl ByteOrder {
 pub struct Salts(pub [u8; 8]);
 
 impl Salts {
-    /// The salts of the next generation: the first counts up, the second is `random`. As SQLite's
-    /// `walRestartHdr`.
+    /// The salts of the next generation: the first is incremented, the second is `random`. As SQLite's `walRestartHdr`.
     pub fn next(self, random: u32) -> Salts {
         let first = be32(&self.0, 0).wrapping_add(1);
         let mut salts = [0; 8];
@@ -104,7 +103,7 @@ pub struct WalHeader {
 }
 
 impl WalHeader {
-    /// The header's bytes and the checksum with which the first frame's begins.
+    /// Returns the encoded header and its checksum, which seeds the first frame's.
     pub fn encode(&self) -> ([u8; HEADER_SIZE], Checksum) {
         let mut out = [0; HEADER_SIZE];
         let magic = MAGIC | u32::from(self.order == ByteOrder::Big);
@@ -144,8 +143,8 @@ impl WalHeader {
         Ok((header, sum))
     }
 
-    /// Reads the header of a frame with its page, of this WAL and after a frame with the checksum `sum`. `None` if it isn't valid
-    /// there; else also the checksum after it.
+    /// Validates a frame (header and page) that follows a frame with the checksum `sum`. Returns its header and the new
+    /// running checksum, or `None` if it is invalid.
     pub fn check(&self, frame: &[u8], sum: Checksum) -> Option<(FrameHeader, Checksum)> {
         let (head, data) = frame.split_first_chunk::<FRAME_HEADER_SIZE>()?;
         let header = FrameHeader::decode_unchecked(head);
@@ -167,7 +166,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// The header's bytes for `data`, and the checksum with which the next frame's begins.
+    /// Returns the encoded header for the page `data` and its checksum, which seeds the next frame's.
     pub fn encode(
         &self,
         data: &[u8],
@@ -206,12 +205,12 @@ pub struct ScannedFrame<'a> {
     pub header: FrameHeader,
     /// The page image.
     pub data: &'a [u8],
-    /// The checksum after it.
+    /// The running checksum after this frame.
     pub checksum: Checksum,
 }
 
-/// Walks the valid frames of a WAL file's bytes in order, and ends where salts, checksum or length
-/// break off: where SQLite's recovery ends too.
+/// Iterates over the valid frames of a WAL. Like SQLite's recovery, it stops at the first frame with a wrong salt,
+/// checksum or length.
 #[derive(Debug)]
 pub struct Scan<'a> {
     bytes: &'a [u8],
@@ -294,7 +293,7 @@ mod tests {
             match Scan::new(&bytes) {
                 Err(_) => prop_assert!(bit / 8 < HEADER_SIZE),
                 Ok(scan) => {
-                    // A flip in the checksum order bit of the magic can't pass: the sum covers it.
+                    // The checksum covers the magic, so a flipped byte-order bit is detected too.
                     prop_assert!(bit / 8 >= HEADER_SIZE);
                     prop_assert_eq!(scan.count(), (bit / 8 - HEADER_SIZE) / 536);
                 }

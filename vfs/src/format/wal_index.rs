@@ -21,16 +21,16 @@
 //! 10  checksum of words 0 to 9 (2)
 //! ```
 //!
-//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so no reader looks at
-//! them. It then publishes: header copy 2, barrier, copy 1. A reader takes copy 1, barrier, copy 2 and
-//! tries again unless both are equal and sealed by their checksum.
+//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so no reader looks at them. It then
+//! publishes: header copy 2, barrier, copy 1. A reader loads copy 1, barrier, copy 2 and retries unless both are equal
+//! and match their checksum.
 //!
-//! A hash slot holds a frame's number within its region, 0 if free; the slot is found by
-//! `page × 383 mod 8192` and linear probing. Several frames of one page each have a slot; the reader wants
-//! the highest not beyond its `mxFrame`. Slots beyond `mxFrame` are remains of a transaction that did not
-//! finish and must be swept before the next append ([`sweep`]).
+//! A hash slot holds a frame's number within its region, 0 if free; the slot is found by `page × 383 mod 8192` and
+//! linear probing. Several frames of one page each have a slot; the reader wants the highest not beyond its `mxFrame`.
+//! Slots beyond `mxFrame` are left over from a transaction that did not finish and must be swept before the next append
+//! ([`sweep`]).
 //!
-//! All words are read and written through atomics, since other processes look at the same memory.
+//! All words are read and written through atomics, since other processes share the memory.
 
 use super::wal::{ByteOrder, Checksum, Salts};
 use super::{FrameNo, PageNo, PageSize};
@@ -84,18 +84,18 @@ pub struct IndexHeader {
     pub order: ByteOrder,
     /// The WAL's page size. `None` while nothing was written yet.
     pub page_size: Option<PageSize>,
-    /// The last valid frame; 0 if the whole database is in its file.
+    /// The last valid frame; 0 if the WAL is empty.
     pub max_frame: FrameNo,
     /// Size of the database in pages.
     pub pages: u32,
-    /// Checksum of frame `max_frame`, with which the next frame's begins.
+    /// Checksum of frame `max_frame`, which seeds the next frame's.
     pub frame_checksum: Checksum,
     /// The WAL's salts.
     pub salts: Salts,
 }
 
 impl IndexHeader {
-    /// The header of an index over an empty WAL: what SQLite's recovery makes of one.
+    /// The header that SQLite's recovery produces for an empty WAL.
     pub fn empty() -> IndexHeader {
         IndexHeader {
             change: 0,
@@ -176,7 +176,7 @@ pub fn raw_header(region0: &Region) -> [u32; 12] {
     load_copy(region0, 0)
 }
 
-/// The last frame, as raw words of a header have it.
+/// Extracts `mxFrame` from a raw header.
 pub fn raw_max_frame(raw: &[u32; 12]) -> FrameNo {
     FrameNo(raw[4])
 }
@@ -184,8 +184,8 @@ pub fn raw_max_frame(raw: &[u32; 12]) -> FrameNo {
 /// Replaces the version in an index that no longer belongs to the database.
 const RETIRED: u32 = u32::from_ne_bytes(*b"gone");
 
-/// Retires an index whose database continues with other files. SQLite finds no valid header in it and waits;
-/// the VFS reports the reason. Transactions that have begun can read on.
+/// Invalidates an index whose database has moved to new files. SQLite finds no valid header and retries, and the VFS
+/// reports the reason. Open transactions can keep reading.
 pub fn retire(region0: &Region) {
     let mut words = [0; HEADER_WORDS];
     words[0] = RETIRED;
@@ -194,7 +194,7 @@ pub fn retire(region0: &Region) {
     store_copy(region0, 1, &words);
 }
 
-/// The first bytes of an index file that [`retire`] has ended.
+/// The first bytes of an index file after [`retire`].
 pub fn retired_file() -> [u8; 2 * HEADER_WORDS * 4] {
     let mut bytes = [0; 2 * HEADER_WORDS * 4];
     for copy in bytes.chunks_exact_mut(HEADER_WORDS * 4) {
@@ -203,17 +203,17 @@ pub fn retired_file() -> [u8; 2 * HEADER_WORDS * 4] {
     bytes
 }
 
-/// Whether the index was ended by [`retire`].
+/// Whether [`retire`] was called on this index.
 pub fn is_retired(region0: &Region) -> bool {
     region0[0].load(Ordering::Relaxed) == RETIRED
 }
 
-/// The same, for the first bytes of an index's file.
+/// Like [`is_retired`], given the first bytes of the index file.
 pub fn are_retired(bytes: &[u8]) -> bool {
     bytes.starts_with(&RETIRED.to_ne_bytes())
 }
 
-/// Whether an index has lost its header: somebody has emptied its file, and it has grown again.
+/// Whether the header is zeroed, because the file was truncated and has grown again.
 pub fn is_cleared(region0: &Region) -> bool {
     region0[0].load(Ordering::Relaxed) == 0
 }
@@ -226,9 +226,9 @@ pub fn read_header(region0: &Region) -> Option<IndexHeader> {
     if first == second { IndexHeader::from_words(&first) } else { None }
 }
 
-/// The header that the next writer continues from; no other writer may be at work. If a writer died while it
-/// published, only copy 2 may be new. Its frames were written before it, so it counts, and replaces copy 1.
-/// If copy 2 is torn, nothing was published.
+/// Returns the header that the next writer continues from. No other writer may be active. If a writer died while
+/// publishing, only copy 2 may be new. Its frames were already written, so it wins and replaces copy 1. If copy 2 is
+/// torn, nothing was published.
 pub fn recover_header(region0: &Region) -> Option<IndexHeader> {
     if let Some(header) = read_header(region0) {
         return Some(header);
@@ -259,24 +259,24 @@ pub fn read_mark(region0: &Region, slot: usize) -> u32 {
     region0[READ_MARKS + slot].load(Ordering::Acquire)
 }
 
-/// Frames that the current checkpoint will have copied at its end; else those of the last one.
+/// The frame up to which the running checkpoint, or else the last one, tries to copy (`nBackfillAttempted`).
 pub fn attempted(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL_ATTEMPTED].load(Ordering::Acquire))
 }
 
-/// Completes a restart of the log that a writer's death cut short: the new header is published, but the count
-/// of backfilled frames is still that of the old log. SQLite would think that the new frames up to that count
-/// are in the file. Returns the published header, which is `header` unless the count had to be cleared.
+/// Completes a restart of the log that a writer's crash interrupted: the new header is published, but the count of
+/// backfilled frames is still that of the old log. SQLite would think that the new frames up to that count are in the
+/// file. Returns the published header, which is `header` unless the count had to be cleared.
 ///
-/// In that case the header gets a new change counter, so that a transaction that began before can't write
-/// (`SQLITE_BUSY_SNAPSHOT`): SQLite has read the old count at its beginning.
+/// In that case the header gets a new change counter, so that a transaction that is already open, and has read the old
+/// count, can't write (`SQLITE_BUSY_SNAPSHOT`).
 ///
 /// The caller must be the only writer, and have appended nothing yet; `header` is the published one.
 pub fn finish_restart(region0: &Region, header: IndexHeader) -> IndexHeader {
     if backfilled(region0) <= header.max_frame {
         return header;
     }
-    // The count first: a process that sees the new header must not see the old count.
+    // Clear the count first: a process that sees the new header must not see the old count.
     region0[BACKFILL].store(0, Ordering::Release);
     let header = IndexHeader { change: header.change.wrapping_add(1), ..header };
     publish(region0, &header);
@@ -286,7 +286,7 @@ pub fn finish_restart(region0: &Region, header: IndexHeader) -> IndexHeader {
 /// Sets the checkpoint info as SQLite does for a fresh or restarted log: nothing backfilled, slot 0 for
 /// readers of the file alone, slot 1 at `max_frame`, the others unused.
 ///
-/// The caller holds the locks of slots 1 to 4 exclusively, or is alone.
+/// The caller holds the locks of slots 1 to 4 exclusively, or is the only user of the index.
 pub fn reset_checkpoint_info(region0: &Region, max_frame: FrameNo) {
     region0[BACKFILL].store(0, Ordering::Release);
     region0[BACKFILL_ATTEMPTED].store(0, Ordering::Relaxed);
@@ -297,7 +297,7 @@ pub fn reset_checkpoint_info(region0: &Region, max_frame: FrameNo) {
     }
 }
 
-/// The region that lists a frame, and the frame's place in it, counted from 0.
+/// The region that indexes a frame, and the frame's zero-based position in it.
 fn place(frame: FrameNo) -> (u32, u32) {
     match frame.0.checked_sub(PAGES_IN_FIRST + 1) {
         None => (0, frame.0 - 1),
@@ -317,7 +317,7 @@ fn hash(page: PageNo) -> u32 {
     page.0.wrapping_mul(383) & (SLOTS - 1)
 }
 
-/// A `u16` hash slot lies in one half of a word; the other half is kept. Only the one writer stores here.
+/// Locates a `u16` hash slot: its word, and its shift within the word. Only the single writer stores to slots.
 fn slot(region: &Region, n: u32) -> (&AtomicU32, u32) {
     let half = if cfg!(target_endian = "big") { 1 - (n & 1) } else { n & 1 };
     (&region[SLOT_WORDS + (n / 2) as usize], half * 16)
@@ -334,18 +334,18 @@ fn store_slot(region: &Region, n: u32, value: u32) {
     word.store(others | (value << shift), Ordering::Release);
 }
 
-/// Why the index can't be used as it is.
+/// Why the wal-index can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError<E> {
     /// The region can't be mapped.
     #[error("can't map the wal-index: {0}")]
     Region(E),
-    /// A hash table has no free slot although it must: the index was overwritten by something else.
+    /// A hash table has no free slot, which is impossible unless the index was overwritten.
     #[error("the wal-index is damaged: hash table of region {0} has no free slot")]
     Full(u32),
 }
 
-/// Clears what an unfinished transaction left beyond `max_frame`, so that probing ends where it should
+/// Removes the entries that an unfinished transaction left beyond `max_frame`, so that probe sequences end correctly
 /// (SQLite's `walCleanupHash`).
 pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexError<I::Error>> {
     if max_frame.0 == 0 {
@@ -368,12 +368,12 @@ pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexErro
     Ok(())
 }
 
-/// Enters one frame (SQLite's `walIndexAppend`). Frames are entered in order, after a [`sweep`].
+/// Adds a frame to the index (SQLite's `walIndexAppend`). Frames must be added in order, after a [`sweep`].
 pub fn append<I: WalIndex>(index: &I, frame: FrameNo, page: PageNo) -> Result<(), IndexError<I::Error>> {
     let (n, place) = place(frame);
     let region = index.region(n).map_err(IndexError::Region)?;
     if place == 0 {
-        // The first frame of a region clears it, as its content is of an earlier generation.
+        // The first frame of a region clears it, as its content is left over from an earlier generation.
         for word in &region[page_word(n, 0)..] {
             word.store(0, Ordering::Relaxed);
         }
@@ -432,7 +432,7 @@ pub struct HeapIndex {
 }
 
 impl HeapIndex {
-    /// Room for `regions` regions, all zeros.
+    /// Allocates `regions` zeroed regions.
     pub fn new(regions: u32) -> HeapIndex {
         let cells = (0..regions).map(|_| std::array::from_fn(|_| AtomicU32::new(0))).collect();
         let index = HeapIndex::default();
@@ -467,13 +467,13 @@ mod tests {
         let new =
             IndexHeader { change: 8, max_frame: FrameNo(5), salts: Salts([1, 2, 3, 4, 5, 6, 7, 8]), ..old };
 
-        // Died between the copies: copy 2 speaks.
+        // The writer died between the copies: copy 2 wins.
         store_copy(region, 1, &new.to_words());
         assert_eq!(read_header(region), None);
         assert_eq!(recover_header(region), Some(new));
         assert_eq!(read_header(region), Some(new));
 
-        // Died inside copy 2: copy 1 speaks.
+        // The writer died while writing copy 2: copy 1 wins.
         publish(region, &old);
         let mut torn = new.to_words();
         torn[11] ^= 1;

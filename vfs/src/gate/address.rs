@@ -1,8 +1,8 @@
-//! Names sockets whose path is too long for the kernel.
+//! Works around the length limit of unix socket paths.
 //!
-//! A socket's address has room for 107 bytes of path (`unix(7)`, `sun_path`), and the path of a data directory may be
-//! longer. Then the directory is opened, and the socket named through the descriptor: `/proc/self/fd/N/quire.sock`. It
-//! is the same file in the same place, so any build finds it by its ordinary path if that is short enough.
+//! A socket address holds 107 bytes of path (`unix(7)`, `sun_path`), and a data directory's path may be longer. In that
+//! case the directory is opened, and the socket is addressed as `/proc/self/fd/N/quire.sock`. It is still the same
+//! file, so any build can use its ordinary path if that is short enough.
 
 use nix::libc;
 use std::fs::File;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// The longest path in a socket's address, in bytes.
 const ROOM: usize = 107;
 
-/// A path under which a socket can be bound or connected to, as long as this lives.
+/// A short path for `bind` or `connect`, valid while this value lives.
 #[derive(Debug)]
 pub struct SocketPath {
     short: PathBuf,
@@ -22,7 +22,7 @@ pub struct SocketPath {
 }
 
 impl SocketPath {
-    /// Makes the path of a socket short enough.
+    /// Shortens `path` if necessary.
     pub fn new(path: &Path) -> io::Result<SocketPath> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(SocketPath { short: path.to_owned(), _directory: None });
@@ -64,7 +64,7 @@ mod tests {
             let mut app = UnixStream::connect(SocketPath::new(&path).unwrap().as_path()).unwrap();
             app.write_all(b"x").unwrap();
             listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
-            // As a build does that knows nothing of this.
+            // Connect as an older build does, by the ordinary path.
             assert_eq!(UnixStream::connect(&path).is_ok(), length <= ROOM, "{length}");
         }
     }

@@ -1,8 +1,8 @@
 //! The blocking client of the gate's protocol, as the VFS uses it inside an app.
 //!
-//! Every wait has a deadline, also if the node is stopped or swapped out. Writing never raises SIGPIPE in the
-//! app. A connection that broke, timed out or was inherited through `fork(2)` is dropped; the next use makes
-//! a new one. If a connection breaks during a commit, the client asks for the outcome over a new one.
+//! Every wait has a deadline, also if the node is stopped or swapped out. Writing never raises SIGPIPE in the app. A
+//! connection that broke, timed out or was inherited through `fork(2)` is dropped; the next request reconnects. If a
+//! connection breaks during a commit, the client queries the outcome over a new one.
 
 use super::address::SocketPath;
 use super::fork::Private;
@@ -27,23 +27,23 @@ use std::time::{Duration, Instant};
 
 /// How long an open may take: the node may have to wait for an election to create the database.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// How long opens wait for a node that is away, for a restart or an upgrade.
+/// How long an open retries while the node is down, as during a restart or an upgrade.
 const RESTART: Duration = Duration::from_secs(10);
 /// A node that exceeds its own deadline by this much counts as hung.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
-/// The environment's variable with the number of the app's claim.
+/// The environment variable that holds the number of the app's claim.
 pub const CLAIM_VARIABLE: &str = "QUIRE_CLAIM";
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why talking to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody answers.
+    /// The connection to the socket failed.
     #[error("{}", unconnected(path, error))]
     Connect {
         /// The socket.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         error: io::Error,
     },
     /// The connection broke, or the deadline passed.
@@ -51,7 +51,7 @@ pub enum ClientError {
     Io {
         /// The socket.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying error.
         error: io::Error,
     },
     /// The node has violated the protocol.
@@ -59,10 +59,10 @@ pub enum ClientError {
     Protocol {
         /// The socket.
         path: PathBuf,
-        /// The node's reason.
+        /// What was wrong with the message.
         reason: String,
     },
-    /// The node refuses.
+    /// The node refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The gate lock can't be used.
@@ -70,7 +70,7 @@ pub enum ClientError {
     Lock {
         /// The database file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         error: io::Error,
     },
 }
@@ -95,13 +95,13 @@ pub(super) struct Wire {
 }
 
 impl ClientError {
-    /// Whether nobody listens at the socket.
+    /// Whether the socket is missing or has no listener.
     pub fn is_unconnected(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, ClientError::Connect { error, .. } if matches!(error.kind(), NotFound | ConnectionRefused))
     }
 
-    /// Whether the node has ended, or is about to, without an answer.
+    /// Whether the node is down, or closed the connection without responding.
     pub(super) fn is_away(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
@@ -126,7 +126,7 @@ impl Wire {
             let fd = Private::new(|| Ok(socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
             match connect(fd.as_fd().as_raw_fd(), &address) {
                 Ok(()) => return Ok(Wire { fd, max }),
-                // EAGAIN: the queue of connections is full, as before a stopped process.
+                // EAGAIN: the listen backlog is full, as happens when the node is stopped.
                 Err(Errno::EAGAIN | Errno::EINTR) if Instant::now() < deadline => sleep(RETRY_PAUSE),
                 Err(errno) => return Err(errno.into()),
             }
@@ -160,7 +160,7 @@ impl Wire {
         Ok(())
     }
 
-    /// The next message, without its length.
+    /// Receives a message, and strips its length prefix.
     fn recv(&self, deadline: Instant) -> io::Result<Vec<u8>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let mut message = vec![0; 4 + self.max];
@@ -175,7 +175,7 @@ impl Wire {
                     break 4 + len;
                 }
             }
-            // Wait first, as an answer is never there at once.
+            // Poll first: the response is never ready immediately.
             self.wait(PollFlags::POLLIN, deadline)?;
             match recv(self.fd.as_fd().as_raw_fd(), &mut message[have..], MsgFlags::empty()) {
                 Ok(0) => {
@@ -199,7 +199,7 @@ pub struct SocketGate {
     socket: PathBuf,
     database: PathBuf,
     hello: Hello,
-    /// The claim under which the app runs, if it runs on one node of the cluster at a time.
+    /// The app's claim, if it runs on one node at a time (`quire run --single`).
     claim: Option<u64>,
     info: DatabaseInfo,
     wire: Option<Wire>,
@@ -222,7 +222,7 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         let (wire, info) = greet(&socket, &hello, claim, Instant::now() + OPEN_DEADLINE)?;
         let pid = std::process::id();
-        // After the node has answered, and before SQLite opens the file: see `wire`.
+        // Taken after the node has responded and before SQLite opens the file; see `wire`.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
         let (wire, lock, without_reservations) = (Some(wire), None, false);
@@ -240,8 +240,8 @@ impl SocketGate {
         })
     }
 
-    /// The same, but waits for a node that is being restarted. All opens share one deadline, so that a busy
-    /// app waits only once for a node that stays away.
+    /// Like [`SocketGate::open`], but retries while the node restarts. All opens in the process share one deadline, so
+    /// a busy app waits only once for a node that stays down.
     pub fn open_patiently(
         socket: PathBuf,
         database: PathBuf,
@@ -250,7 +250,7 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         loop {
             let error = match SocketGate::open(socket.clone(), database.clone(), hello.clone(), claim) {
-                // Without the marker, no node has ever used this directory.
+                // Retry only if the marker shows that a node has used this directory.
                 Err(error) if error.is_away() && database.with_file_name(MARKER).exists() => error,
                 answer => {
                     away().remove(&socket);
@@ -272,11 +272,11 @@ impl SocketGate {
         }
     }
 
-    /// The connection, made anew if it was lost or belongs to the process that this one was forked from.
+    /// Returns the connection. Reconnects if it was lost or was inherited through a fork.
     fn wire(&mut self, deadline: Instant) -> Result<&Wire, ClientError> {
         let pid = std::process::id();
         if pid != self.pid {
-            // They belong to the parent (`super::fork`).
+            // The connection and the lock belong to the parent (`super::fork`).
             self.wire = None;
             self.lock = None;
             self.pid = pid;
@@ -286,8 +286,8 @@ impl SocketGate {
             Some(wire) => Ok(wire),
             empty => {
                 let (wire, info) = greet(&self.socket, &self.hello, self.claim, deadline)?;
-                // If another file has the database's name by now, the database was dropped and created anew.
-                // SQLite still has the old file, whose pages must not get into the new one.
+                // If another file has the database's name by now, the database was dropped and recreated. SQLite still
+                // has the old file, whose pages must not get into the new one.
                 if self.identity != identity(&self.database) {
                     let why = format!("{} was dropped, and is another database now; close it", info.name);
                     return Err(Refusal::new(RefusalCode::NotFound, why).into());
@@ -308,8 +308,8 @@ impl SocketGate {
         result
     }
 
-    /// Sends a request that doesn't depend on the connection's state, and repeats it over a new connection if
-    /// the old one broke: the node may have been restarted meanwhile.
+    /// Sends a stateless request. If the existing connection turns out to be broken, retries once on a new one: the
+    /// node may have restarted.
     fn ask_anew(&mut self, message: &[u8], patience: Duration) -> Result<Response, ClientError> {
         let was_connected = self.wire.is_some();
         let deadline = Instant::now() + patience;
@@ -323,7 +323,7 @@ impl SocketGate {
         }
     }
 
-    /// The same for a reader, which waits for a node that is away.
+    /// Like `call_reconnecting`, but retries until the timeout while the node is down. Used for reads.
     fn ask_patiently(&mut self, message: &[u8], patience: Duration) -> Result<Response, ClientError> {
         let deadline = Instant::now() + patience;
         loop {
@@ -378,8 +378,7 @@ impl SocketGate {
         ClientError::Protocol { path: self.socket.clone(), reason }
     }
 
-    /// Asks for the outcome of a commit whose connection broke, until the node answers or the deadline
-    /// passes.
+    /// Queries the outcome of a commit whose connection broke. Retries until the node responds or the deadline passes.
     fn resolve(&mut self, message: &[u8], why: ClientError, deadline: Instant) -> Outcome {
         let mut why = why;
         loop {
@@ -397,7 +396,7 @@ impl SocketGate {
     }
 }
 
-/// For each socket, since when nobody has answered there, and when this process last saw that.
+/// For each unreachable socket: when this process first and last found it down.
 fn away() -> MutexGuard<'static, BTreeMap<PathBuf, (Instant, Instant)>> {
     static AWAY: Mutex<BTreeMap<PathBuf, (Instant, Instant)>> = Mutex::new(BTreeMap::new());
     AWAY.lock().unwrap_or_else(PoisonError::into_inner)
@@ -429,7 +428,7 @@ pub(super) fn exchange(
     Response::decode(&body).map_err(|e| protocol(e.to_string()))
 }
 
-/// The claim under which this process runs, if it runs on one node of the cluster at a time: `quire run --single` says so.
+/// This process's claim, which `quire run --single` passes in the environment.
 pub fn claim() -> Option<u64> {
     static CLAIM: OnceLock<Option<u64>> = OnceLock::new();
     *CLAIM.get_or_init(|| std::env::var(CLAIM_VARIABLE).ok()?.parse().ok())
@@ -463,7 +462,7 @@ fn greet(
 }
 
 impl ClientError {
-    /// The node's refusal, or one that says why there is no answer.
+    /// Returns the node's refusal, or converts any other error into one.
     fn into_refusal(self) -> Refusal {
         match self {
             ClientError::Refused(refusal) => refusal,
@@ -491,7 +490,7 @@ impl Gate for SocketGate {
             Ok(Response::Refused(refusal)) => Some(Err(refusal)),
             Ok(other) => Some(Err(self.protocol(format!("{other:?} in answer to Reserve")).into_refusal())),
             Err(error) => {
-                // If a new connection was closed, too, the node doesn't know this message.
+                // A node that closes a fresh connection too doesn't support this request.
                 self.without_reservations = error.is_away() && !error.is_unconnected();
                 Some(Err(error.into_refusal()))
             }
@@ -500,15 +499,14 @@ impl Gate for SocketGate {
 
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
         self.still_connected()?;
-        // Each part has the deadline of a commit, so a large transaction may take any time while it makes
-        // progress.
+        // Each part gets a full commit timeout, so a large transaction can take as long as it keeps making progress.
         let deadline = Instant::now() + self.info.commit_deadline + GRACE;
         let message = proto::finish_part(message, grant.token);
         match self.ask(&message, deadline) {
             Ok(Response::Taken { .. }) => Ok(()),
             Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => Err(why),
             Ok(other) => Err(self.protocol(format!("{other:?} in answer to Part")).to_string()),
-            // Whether this part is in the log or not: without the Commit that closes it, it has no effect.
+            // The part may be in the log, but it has no effect without the final Commit.
             Err(error) => Err(error.to_string()),
         }
     }
@@ -519,7 +517,7 @@ impl Gate for SocketGate {
             return Outcome::Refused(why);
         }
         let message = proto::finish_commit(message, grant.token, &target);
-        // The node answers "unknown" at its own deadline, so this one is a little later.
+        // The node reports "unknown" at its own deadline, so wait a little longer than that.
         let error = match self.ask(&message, deadline + GRACE) {
             Ok(Response::Outcome(outcome)) => return outcome,
             Ok(Response::Refused(refusal)) => return Outcome::Refused(refusal.message),

@@ -1,20 +1,19 @@
-//! Closes descriptors in a forked child that it must not keep.
+//! Keeps forked children from inheriting certain descriptors.
 //!
-//! The node and the kernel consider a process gone when the last copy of its connection and its gate file is
-//! closed. A child that `fork(2)` makes has copies of both. If it outlived a parent that was killed within a
-//! transaction, the parent would seem alive, and no app could write.
+//! The node and the kernel consider a process gone when the last copy of its connection and its gate file is closed. A
+//! child created by `fork(2)` has copies of both. If it outlived a parent that was killed within a transaction, the
+//! parent would seem alive, and no app could write.
 //!
-//! So a table lists these descriptors, and before `fork` returns in a child, `/dev/null` replaces them under
-//! the same numbers. The child's copies of the parent's objects then can't close a file of another owner, and
-//! connect anew when the child needs them (`SocketGate::wire`). The parent's connections are untouched.
+//! So a table lists these descriptors, and before `fork` returns in a child, `/dev/null` replaces them under the same
+//! numbers. The child's copies of the parent's objects then can't close a file of another owner, and reconnect when the
+//! child needs them (`SocketGate::wire`). The parent's connections are untouched.
 //!
-//! A program may close descriptors that it didn't open, as daemons do at their start, and then open its own
-//! under the same numbers. So the table also has each open file's identity, and nothing is done to a number
-//! that means another file by now.
+//! A program may close descriptors that it didn't open, as daemons do at their start, and then open its own under the
+//! same numbers. So the table also has each open file's identity, and a number that now refers to another file is left
+//! alone.
 //!
 //! A lock keeps threads from opening or closing such a descriptor while another one forks. Programs that call
-//! `clone(2)` past the C library are not seen; those that call `execve(2)` need nothing of this, as all of
-//! these are closed then.
+//! `clone(2)` directly bypass the handlers. `execve(2)` needs no handling, as these descriptors are close-on-exec.
 
 use nix::libc;
 use std::fs::File;
@@ -24,24 +23,24 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU64, Ordering};
 
-/// The number in a free place.
+/// Marks a free slot.
 const FREE: i32 = -1;
-/// The number in a place whose owner still exists, but whose file was closed by somebody else.
+/// Marks a slot whose owner still exists, but whose descriptor was closed by other code.
 const LOST: i32 = -2;
 
 /// Device and inode. Sockets have them too.
 type Identity = (u64, u64);
 
-/// The identity of the file that is open under a number. Async-signal-safe.
+/// The identity of the file that `fd` refers to. Async-signal-safe.
 fn identity(fd: i32) -> Option<Identity> {
     let mut stat = MaybeUninit::<libc::stat>::uninit();
-    // SAFETY: there is room for what it writes, and any number may be asked for.
+    // SAFETY: `stat` is large enough for the result, and `fstat` accepts any descriptor number.
     let done = unsafe { libc::fstat(fd, stat.as_mut_ptr()) } == 0;
-    // SAFETY: it succeeded, so it has filled it in.
+    // SAFETY: `fstat` succeeded, so it initialized `stat`.
     done.then(|| unsafe { stat.assume_init() }).map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-/// A descriptor's number, and the identity of its file. Only the holder of the [`Turn`] reads and writes it.
+/// A descriptor and the identity of its file. Accessed only under the [`Turn`].
 struct Known {
     fd: AtomicI32,
     device: AtomicU64,
@@ -63,21 +62,21 @@ impl Known {
         (self.device.load(Ordering::Relaxed), self.inode.load(Ordering::Relaxed))
     }
 
-    /// The number, if the same file is still open under it.
+    /// The descriptor, if it still refers to the same file.
     fn ours(&self) -> Option<i32> {
         let fd = self.fd.load(Ordering::Relaxed);
         (fd >= 0 && identity(fd) == Some(self.identity())).then_some(fd)
     }
 }
 
-/// Room for one descriptor. Never freed: a handler may be looking at it.
+/// A table entry for one descriptor. Never freed: a fork handler may be reading it.
 struct Place {
     known: Known,
     next: *const Place,
 }
 
 static PLACES: AtomicPtr<Place> = AtomicPtr::new(std::ptr::null_mut());
-/// Held while a descriptor is made or closed, and while a process forks.
+/// Held while a descriptor is opened or closed, and while a process forks.
 static TURN: AtomicBool = AtomicBool::new(false);
 /// The file that replaces descriptors in a child.
 static NULL: Known = Known::new();
@@ -102,14 +101,14 @@ impl Drop for Turn {
 fn places() -> impl Iterator<Item = &'static Place> {
     let mut next = PLACES.load(Ordering::Acquire).cast_const();
     std::iter::from_fn(move || {
-        // SAFETY: places are leaked boxes, linked before they were published and not changed since.
+        // SAFETY: slots are leaked boxes, linked before they were published and not changed since.
         let place = unsafe { next.as_ref() }?;
         next = place.next;
         Some(place)
     })
 }
 
-/// The kernel has just reused this number, so the listed file is closed.
+/// Marks entries for `fd` as lost: the kernel has just reused the number, so their file was closed.
 fn given(fd: i32) {
     for place in places() {
         let _ = place.known.fd.compare_exchange(fd, LOST, Ordering::Relaxed, Ordering::Relaxed);
@@ -129,13 +128,13 @@ fn put(fd: i32, identity: Identity) -> &'static Place {
     place
 }
 
-/// A descriptor of which a forked child gets no copy.
+/// A descriptor that forked children don't inherit.
 pub struct Private {
     fd: Option<OwnedFd>,
     place: &'static Place,
 }
 
-// SAFETY: what is behind `place` is a leaked allocation of atomics and a pointer that never changes.
+// SAFETY: `place` points to a leaked allocation that holds only atomics and a pointer that never changes.
 unsafe impl Send for Private {}
 // SAFETY: as above.
 unsafe impl Sync for Private {}
@@ -147,7 +146,7 @@ impl std::fmt::Debug for Private {
 }
 
 impl Private {
-    /// Makes one.
+    /// Opens a descriptor with `make`, and registers it.
     pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<Private> {
         watch(); // First: a child of a fork that isn't watched would find the turn taken for ever.
         let _turn = Turn::take();
@@ -178,17 +177,17 @@ impl Drop for Private {
     }
 }
 
-/// Registers what `fork` calls, once.
+/// Registers the fork handlers, once.
 fn watch() {
     static WATCH: Once = Once::new();
     WATCH.call_once(|| {
-        // SAFETY: the functions take nothing and unwind nowhere; glibc forgets them when this library is unloaded. It
-        // can fail only without memory; then children keep copies.
+        // SAFETY: the handlers take no arguments and never unwind; glibc unregisters them when this library is
+        // unloaded. The call fails only if memory is exhausted, and children then keep their copies.
         unsafe { libc::pthread_atfork(Some(before), Some(after_in_parent), Some(after_in_child)) };
     });
 }
 
-/// Opens `/dev/null`, also if the program has closed it.
+/// Opens `/dev/null`, again if the program has closed it.
 fn keep_null() -> io::Result<()> {
     if NULL.ours().is_none() {
         let null = File::options().read(true).write(true).open("/dev/null")?;
@@ -207,7 +206,7 @@ extern "C" fn after_in_parent() {
     drop(Turn);
 }
 
-/// Calls nothing that isn't async-signal-safe: other threads of the parent may have held any lock.
+/// Uses only async-signal-safe calls: other threads of the parent may have held any lock.
 extern "C" fn after_in_child() {
     let null = NULL.ours();
     for Place { known, .. } in places() {
@@ -215,16 +214,17 @@ extern "C" fn after_in_child() {
             continue;
         }
         match (known.ours(), null) {
-            // An ancestor's handler has replaced it already.
+            // An ancestor's fork handler has already replaced it.
             (Some(_), Some(_)) if known.identity() == NULL.identity() => {}
             (Some(fd), Some(null)) => {
-                // SAFETY: both are open descriptors of ours, so that nobody else is robbed of the second.
+                // SAFETY: both descriptors are open and ours, so `dup3` closes no file of other code.
                 if unsafe { libc::dup3(null, fd, libc::O_CLOEXEC) } == fd {
                     known.set(fd, NULL.identity());
                 }
             }
             (Some(fd), None) => {
-                // SAFETY: it is an open descriptor of ours, and its owner, who learns of it here, won't close it again.
+                // SAFETY: the descriptor is open and ours. It is marked as lost below, so its owner won't close it
+                // again.
                 unsafe { libc::close(fd) };
                 known.fd.store(LOST, Ordering::Relaxed);
             }
@@ -251,10 +251,11 @@ mod tests {
         assert!(places.contains(&std::ptr::from_ref(again.place)));
     }
 
-    /// Forks, and says whether all that the child looks at is so. Children have no other threads.
+    /// Runs `look` in a forked child, which has no other threads, and returns its result.
     #[track_caller]
     fn in_child(look: impl FnOnce() -> bool) -> bool {
-        // SAFETY: glibc's allocator may be used in the child, which ends without unwinding or running the tests' end.
+        // SAFETY: glibc's allocator works in the child, which exits without unwinding or running the harness's
+        // teardown.
         match unsafe { libc::fork() } {
             -1 => panic!("fork: {}", io::Error::last_os_error()),
             0 => {
@@ -264,7 +265,7 @@ mod tests {
             }
             child => {
                 let mut status = 0;
-                // SAFETY: it is this process's child, and there is room for its status.
+                // SAFETY: `child` is this process's child, and `status` is writable.
                 let waited = unsafe { libc::waitpid(child, &raw mut status, 0) };
                 waited == child && libc::WIFEXITED(status) && libc::WEXITSTATUS(status) == 7
             }
@@ -279,9 +280,9 @@ mod tests {
         Private::new(|| Ok(std::os::unix::net::UnixDatagram::unbound()?.into())).unwrap()
     }
 
-    /// What a program does that closes all it has and opens a file of its own.
+    /// Simulates a program that closes all descriptors and then reuses a number for its own file.
     fn take_over(fd: i32, file: &File) {
-        // SAFETY: the number is open, and `Private` and the handler are to get along with this.
+        // SAFETY: the descriptor is open, and `Private` and the handler are designed to tolerate this.
         assert_eq!(unsafe { libc::dup2(file.as_raw_fd(), fd) }, fd);
     }
 
@@ -307,7 +308,7 @@ mod tests {
     #[test]
     fn a_number_that_a_program_took_over_is_left_alone() {
         let zero = open("/dev/zero");
-        // By the process itself, and by its child, where it was /dev/null.
+        // Once in the process itself, and once in a child, where the number refers to /dev/null.
         for by_child in [false, true] {
             assert!(in_child(|| {
                 let private = socket();
@@ -335,7 +336,7 @@ mod tests {
             let another = socket();
             let replaced =
                 in_child(|| is(another.as_fd().as_raw_fd(), &open("/dev/null")) && is(null, &zero));
-            // A child's own copy of what it closed isn't taken for the new one under the same number.
+            // The stale object must not close the new file that has reused its number.
             let kept = in_child(|| {
                 take_over(NULL.ours().unwrap(), &zero);
                 let fd = another.as_fd().as_raw_fd();

@@ -1,9 +1,9 @@
 //! The gate lock: an OFD lock on the file `NAME.db-gate` beside a database. A process must hold it to touch the WAL on
 //! this machine: an app from its grant to its release, else the node's applier.
 //!
-//! The kernel releases it exactly when its holder ends (`fcntl(2)`, "Open file description locks"). So nobody
-//! overtakes a paused app, and nobody waits for a dead one. Unlike a POSIX lock, it belongs to the open file,
-//! so two connections of one process exclude each other. A forked child doesn't share it ([`super::fork`]).
+//! The kernel releases it exactly when its holder exits (`fcntl(2)`, "Open file description locks"). So a paused app
+//! keeps other writers out, and a dead one blocks nobody. Unlike a POSIX lock, it belongs to the open file, so two
+//! connections of one process exclude each other. A forked child doesn't share it ([`super::fork`]).
 
 use super::fork::Private;
 use nix::errno::Errno;
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Why a writer that was granted its turn has to ask again.
+/// The refusal for a writer that has a grant but can't take the gate lock, and must retry.
 pub const HELD: &str = "another process still holds the gate file";
 
 /// An open gate file, locked or not.
@@ -34,12 +34,12 @@ pub fn gate_path(database: &Path) -> PathBuf {
     path.into()
 }
 
-/// Shows `quire run` that the extension opens a database in this process: maps the gate file, for the life of the
-/// process and its forks. No other SQLite touches that file. A database without a mark works all the same.
+/// Signals to `quire run` that the extension has opened a database in this process, by mapping the gate file for the
+/// life of the process and its forks. No other SQLite touches that file. The database works even if marking fails.
 pub fn mark(database: &Path) {
     /// A process may have only some 65,000 mappings.
     const MAX_MARKS: usize = 1024;
-    // Each mark's hash. Without a lock, which a fork could leave locked.
+    // Hashes of the marked paths. Lock-free, because a fork could leave a lock held.
     static MARKED: [AtomicU64; MAX_MARKS] = [const { AtomicU64::new(0) }; MAX_MARKS];
     let hash = xxh3_64(database.as_os_str().as_bytes()) | 1;
     let Some(place) = MARKED.iter().find(|place| [0, hash].contains(&place.load(Ordering::Acquire))) else {
@@ -54,8 +54,8 @@ pub fn mark(database: &Path) {
     place.store(hash, Ordering::Release);
 }
 
-/// Whether the text of `/proc/PID/maps` has the [`mark`] of a database. The process may know its directory by
-/// another path.
+/// Whether `maps`, the content of `/proc/PID/maps`, shows the [`mark`] of a database. Only the file name is compared:
+/// the process may see the directory under another path.
 pub fn is_marked_in(maps: &str, database: &Path) -> bool {
     maps.contains(&format!("/{}", gate_path(database).file_name().unwrap_or_default().display()))
 }
@@ -69,7 +69,7 @@ impl GateLock {
         Ok(GateLock { file })
     }
 
-    /// Takes the lock if nobody has it.
+    /// Takes the lock if it is free.
     pub fn try_lock(&self) -> io::Result<bool> {
         match self.set(libc::F_WRLCK) {
             Ok(()) => Ok(true),
@@ -78,7 +78,7 @@ impl GateLock {
         }
     }
 
-    /// Gives the lock back.
+    /// Releases the lock.
     pub fn unlock(&self) -> io::Result<()> {
         Ok(self.set(libc::F_UNLCK)?)
     }
@@ -117,7 +117,7 @@ mod tests {
         one.unlock().unwrap();
         assert!(two.try_lock().unwrap());
         drop(two);
-        // A child that another test has just forked may have it for a moment.
+        // A child that another test has just forked may hold the lock briefly.
         let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
         while !one.try_lock().unwrap() {
             assert!(std::time::Instant::now() < until, "it is still locked");

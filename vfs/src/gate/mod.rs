@@ -3,11 +3,11 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`proto`] | the messages between app and node, byte by byte |
-//! | [`address`] | a socket whose path is too long for the kernel |
+//! | [`address`] | short paths for sockets |
 //! | [`client`] | the blocking client over the node's unix socket |
-//! | [`fork`] | descriptors of which a forked child gets no copy |
-//! | [`past`] | a past state of a database, whose pages the node reads |
-//! | [`lock`] | the kernel lock that says who may touch the WAL on this machine |
+//! | [`fork`] | descriptors that forked children don't inherit |
+//! | [`past`] | point-in-time reads through the node |
+//! | [`lock`] | the kernel lock that guards the WAL on this machine |
 
 pub mod address;
 pub mod client;
@@ -36,16 +36,16 @@ pub struct DatabaseInfo {
     pub page_size: PageSize,
     /// How long a commit may wait for its outcome.
     pub commit_deadline: Duration,
-    /// The largest transaction that the node takes, in bytes of pages.
+    /// The largest transaction that the node accepts, in bytes of pages.
     pub max_transaction: u64,
-    /// Bytes of pages that one message may have.
+    /// Maximum bytes of pages in one message.
     pub part_bytes: u32,
     /// The WAL should restart once it has this many bytes of pages.
     pub wal_limit: u64,
 }
 
 impl DatabaseInfo {
-    /// The database of this name, by its node's answer.
+    /// Builds the info from the node's response to Hello.
     pub fn of(name: &str, welcome: &Welcome) -> DatabaseInfo {
         DatabaseInfo {
             name: name.to_owned(),
@@ -62,7 +62,7 @@ impl DatabaseInfo {
 /// The right to write one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Fences the lease: a number that is never granted twice by a node.
+    /// The lease's fencing token, which a node never grants twice.
     pub token: u64,
     /// Raft index of the last entry applied to the database.
     pub base: u64,
@@ -72,35 +72,36 @@ pub struct Grant {
 
 /// One connection's access to the gate of its database.
 pub trait Gate: Send {
-    /// The node's answer to the open.
+    /// What the node reported when the database was opened.
     fn info(&self) -> &DatabaseInfo;
 
-    /// Asks for the right to write, and waits up to `wait` while another writer has it.
+    /// Requests the right to write, and waits up to `wait` while another writer has it.
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal>;
 
-    /// Asks that nobody else writes for a moment, before a transaction reads that will write. Only [`Gate::acquire`] gives the
-    /// right to write; that or [`Gate::release`] ends the reservation. `None` if the node has no reservations.
+    /// Briefly blocks other writers, before the first read of a transaction that is expected to write. Only
+    /// [`Gate::acquire`] grants the right to write; it and [`Gate::release`] end the reservation. Returns `None` if the
+    /// node doesn't support reservations.
     fn reserve(&mut self, _wait: Duration) -> Option<Result<Grant, Refusal>> {
         None
     }
 
-    /// Sends a part of a large transaction, encoded behind [`proto::COMMIT_PREFIX`] bytes of room, and waits
-    /// until it is in the log. An error is a definite refusal of the whole transaction.
+    /// Sends a part of a large transaction, encoded after [`proto::COMMIT_PREFIX`] reserved bytes, and waits until it
+    /// is in the log. An error is a definite refusal of the entire transaction.
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String>;
 
-    /// Proposes a transaction, or the last part of one, encoded behind [`proto::COMMIT_PREFIX`] bytes of room, and waits for its
-    /// outcome.
+    /// Proposes a transaction, or the last part of one, encoded after [`proto::COMMIT_PREFIX`] reserved bytes, and
+    /// waits for its outcome.
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome;
 
-    /// Gives the right back. With `linger`, the writer is about to ask again.
+    /// Releases the grant. `linger` means that the writer is about to acquire it again.
     fn release(&mut self, grant: Grant, linger: bool);
 
-    /// Whether another database has taken the place of the one that was opened.
+    /// Whether the opened database has been replaced by another with the same name.
     fn is_replaced(&self) -> bool {
         false
     }
 
-    /// Waits until this node's copy is fresh enough; see [`proto::Response::Reached`] for the answer.
+    /// Waits until the local replica is fresh enough. See [`proto::Response::Reached`] for the result.
     fn read(&mut self, _goal: ReadGoal, _wait: Duration) -> Result<(u64, Duration), Refusal> {
         Err(Refusal::new(RefusalCode::Invalid, "this connection reads what is there"))
     }
@@ -115,7 +116,7 @@ pub trait Gate: Send {
         None
     }
 
-    /// Closes that file between two transactions. The next one opens it again.
+    /// Closes the gate file between transactions. The next transaction reopens it.
     fn close_lock_file(&mut self) {}
 
     /// Whether this connection is the node's own checkpointer.

@@ -1,5 +1,4 @@
-//! Reads a past state of a database through the node, which gets the pages from its archive. An app asks for it by
-//! `at=` in its URI.
+//! Point-in-time reads (`at=` in the URI). The node fetches the pages from its archive.
 
 use super::client::{ClientError, GRACE, Wire, exchange};
 use super::proto::{MAX_PAGE, PastState, Refusal, Request, Response};
@@ -7,10 +6,10 @@ use crate::format::PageNo;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Limits for the node to find the state and to read a page. Its archive may be far away.
+/// How long the node may take to find the state or to read a page. The archive may be remote.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A past state, and the connection by which it is read.
+/// A connection that reads a database as of a point in time.
 #[derive(Debug)]
 pub struct PastGate {
     socket: PathBuf,
@@ -35,7 +34,7 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), Cli
     let question = Request::Past { wait_ms, name: name.to_owned(), at: at.to_owned() };
     match exchange(&wire, socket, &question.encode(), deadline)? {
         Response::Past(state) => Ok((wire, state)),
-        // The error for a node that is too old for this request.
+        // This is how a node responds that is too old for this request.
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
             let why = "this node is of an older version, which can't read past states: upgrade it";
             Err(Refusal::new(refusal.code, why).into())
@@ -46,7 +45,7 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), Cli
 }
 
 impl PastGate {
-    /// Asks the node for the state of a database at a moment.
+    /// Opens a database as of the point in time `at`.
     pub fn open(socket: PathBuf, name: String, at: &str) -> Result<PastGate, ClientError> {
         let (wire, state) = connect(&socket, &name, at)?;
         Ok(PastGate { socket, name, state, wire: Some(wire), pid: std::process::id(), last: None })
@@ -62,7 +61,7 @@ impl PastGate {
         u64::from(self.state.pages) * u64::from(self.state.page_size.get())
     }
 
-    /// Reads bytes of the past file, all of which must lie within it.
+    /// Reads a range of the database, which must lie within its size.
     pub fn read(&mut self, out: &mut [u8], offset: u64) -> Result<(), ClientError> {
         self.state.page_size.read(out, offset, |page, within, part| {
             let image = match self.last.take() {
@@ -75,7 +74,7 @@ impl PastGate {
         })
     }
 
-    /// Asks for a page; once more over a new connection, if the node was restarted since the last one.
+    /// Fetches a page. Retries once on a new connection if the node has restarted.
     fn page(&mut self, page: PageNo) -> Result<Vec<u8>, ClientError> {
         let pid = std::process::id();
         if pid != self.pid {

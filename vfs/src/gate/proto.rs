@@ -36,33 +36,33 @@
 //!
 //! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Past and Report.
 //!
-//! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused;
-//! Commit and Resolve by Outcome; Part by Taken, or by a refusing Outcome; Release by nothing; Read by
-//! Reached or Refused; Status by Status.
+//! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused; Commit and
+//! Resolve by Outcome; Part by `Response::Taken`, or by a refusing Outcome; Release has no response; Read by Reached or
+//! Refused; Status by Status.
 //!
-//! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on
-//! one node of the cluster at a time. The node answers with Claim, and again whenever the claim's state
-//! changes. The claim ends with the connection. The app's own connections say Under after Welcome, which has
-//! no answer, and can write only as long as the claim lasts.
+//! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on one node of
+//! the cluster at a time. The node answers with Claim, and again whenever the claim's state changes. The claim ends
+//! with the connection. The app's own connections send `Request::Under` after Welcome, which has no response, and can
+//! write only as long as the claim lasts.
 //!
-//! On another connection, every `quire run` sends Reports of its app instead of Hello; the first one is empty. The node
-//! answers each with a Summary of itself, and keeps the last one until the connection ends. `node/src/core/apps.rs`
-//! defines the JSON of both.
+//! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
+//! node answers each with a Summary of its own state, and keeps the last one until the connection ends.
+//! `node/src/core/apps.rs` defines the JSON of both.
 //!
-//! An app that reads before it writes may send Reserve before it reads. The node answers Granted or Refused; for a moment
-//! after Granted, nobody else gets to write. Acquire, Release and the end of that moment end the reservation. Only Acquire
-//! permits to write. A node that doesn't know Reserve closes the connection.
+//! An app that reads before it writes may send Reserve before it reads. The node answers Granted or Refused; Granted
+//! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
+//! doesn't know Reserve closes the connection.
 //!
 //! To read a past state (`at=`), an app sends Past instead of Hello; the node answers Past or Refused. Then the app sends Page
 //! for each page that it needs; the node answers Page or Refused.
 //!
-//! A transaction with more pages than one message may have is sent as Parts, each of which is in the log
-//! before it is answered, and a Commit with the last part. Without that Commit nothing of it ever takes
-//! effect, so a failed Part is a definite refusal.
+//! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
+//! answered, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a
+//! definite refusal.
 //!
-//! An app whose connection broke while it waited for an Outcome connects again, says Hello and then Resolve.
-//! The node closes a connection that sends anything else. The fixed part of Commit and Part is as long as a
-//! log entry's, so that the node can overwrite it in place.
+//! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node
+//! closes a connection that sends anything else. The fixed part of Commit and Part has the same length as a log entry's
+//! header, so that the node can overwrite it in place.
 
 mod codec;
 
@@ -78,18 +78,18 @@ pub const COMMIT_PREFIX: usize = 48;
 pub const PART_BYTES: u32 = 4 << 20;
 /// The longest message that is neither a Commit nor a Part, in bytes.
 pub const MAX_SMALL: usize = 4096;
-/// The longest message that a node sends, but for a Summary or a page of a past state.
+/// The longest message that a node sends, except for a Summary or a page of a past state.
 pub const MAX_RESPONSE: usize = MAX_SMALL;
 /// The longest Summary, and the longest Report after the first one.
 pub const MAX_REPORT: usize = 32 << 10;
 /// The longest message with a page of a past state.
 pub const MAX_PAGE: usize = 8 + 65_536;
 
-/// Separates the writer from the time in the message of a [`RefusalCode::Busy`], if it has them.
+/// In a [`RefusalCode::Busy`] message, separates the blocking writer from the time since which it has held the lease.
 pub const SINCE: &str = ", since ";
 
-/// The end of a transaction in its own node's WAL: generation and commit frame. After a crash, it shows
-/// whether the transaction was published there.
+/// The position of a transaction's commit frame in the originating node's WAL. After a crash, it shows whether the
+/// transaction was published there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalTarget {
     /// The WAL generation.
@@ -104,7 +104,7 @@ pub struct WalTarget {
 pub struct Refusal {
     /// The kind of reason.
     pub code: RefusalCode,
-    /// The fault and the remedy, for a log line.
+    /// The cause and the remedy, for the log.
     pub message: String,
 }
 
@@ -114,7 +114,7 @@ impl Refusal {
         Refusal { code, message: message.into() }
     }
 
-    /// Whether another writer has the database, and not for unusually long.
+    /// Whether this is ordinary contention: another writer holds the lease, but not for unusually long.
     pub fn is_ordinary(&self) -> bool {
         self.code == RefusalCode::Busy && !self.message.contains(SINCE)
     }
@@ -125,13 +125,13 @@ impl Refusal {
 pub enum RefusalCode {
     /// Another writer has the database; try again.
     Busy,
-    /// This node does not lead. Only between nodes: apps write on any.
+    /// This node is not the leader. Sent only between nodes: apps can write on any node.
     NotLeader,
     /// There is no leader or no quorum now; try again.
     Unavailable,
     /// The node or its disk is full.
     Full,
-    /// The request isn't valid here: a bad name, another directory, another version.
+    /// The request isn't valid here: a bad name, the wrong directory or the wrong version.
     Invalid,
     /// There is no such database, and the request doesn't create one.
     NotFound,
@@ -184,65 +184,65 @@ pub struct Hello {
     pub name: String,
 }
 
-/// How fresh this node's copy must be for a reader.
+/// How fresh the local replica must be for a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadGoal {
-    /// It has everything up to this entry of the log, whichever database that is of.
+    /// The replica has applied the log up to this index, whichever database that entry belongs to.
     Index(u64),
-    /// It has everything that was committed before the request.
+    /// The replica has everything that was committed before the request.
     Newest,
-    /// It has everything that was committed more than this many milliseconds ago.
+    /// The replica has everything that was committed more than this many milliseconds ago.
     Age(u32),
 }
 
 /// A message from an app, as the node reads it. The transaction of a Commit isn't copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// See the module's head.
+    /// Opens a database.
     Hello(Hello),
-    /// See the module's head.
+    /// Requests the right to write.
     Acquire {
-        /// How long the app is willing to queue.
+        /// How long the app waits, in milliseconds.
         wait_ms: u32,
     },
-    /// See the module's head; the transaction begins at [`COMMIT_PREFIX`].
+    /// Commits a transaction, which begins at [`COMMIT_PREFIX`].
     Commit {
-        /// The grant under which it was written.
+        /// The fencing token of the grant.
         token: u64,
-        /// Its place in the app's WAL.
+        /// The transaction's position in the app's WAL.
         target: WalTarget,
     },
-    /// See the module's head; the part begins at [`COMMIT_PREFIX`].
+    /// Sends a part of a large transaction, which begins at [`COMMIT_PREFIX`].
     Part {
-        /// The grant under which it was written.
+        /// The fencing token of the grant.
         token: u64,
     },
-    /// See the module's head.
+    /// Releases a grant or a reservation.
     Release {
-        /// The grant that ends.
+        /// The fencing token of the grant or reservation.
         token: u64,
-        /// The writer is about to ask again.
+        /// The writer is about to acquire it again.
         linger: bool,
     },
-    /// See the module's head.
+    /// Queries the outcome of a commit after a reconnect.
     Resolve {
         /// The base that the transaction was written on.
         base: u64,
-        /// Its place in the app's WAL.
+        /// The transaction's position in the app's WAL.
         target: WalTarget,
-        /// Which transaction.
+        /// The transaction's id.
         id: TxnId,
     },
-    /// Asks to wait until this node's copy is fresh enough for a reader.
+    /// Waits until the local replica is fresh enough for a reader.
     Read {
         /// The state that the reader needs.
         goal: ReadGoal,
-        /// How long the app is willing to wait.
+        /// How long the app waits, in milliseconds.
         wait_ms: u32,
     },
-    /// Asks for the state of the node and the database.
+    /// Requests the status of the node and the database.
     Status,
-    /// Asks to run this app, on one node at a time.
+    /// Requests the right to run an app that runs on one node at a time.
     Claim {
         /// Its name in the cluster.
         app: String,
@@ -251,26 +251,26 @@ pub enum Request {
     },
     /// Names the claim under which this connection's app runs.
     Under {
-        /// Which.
+        /// The claim's number.
         claim: u64,
     },
-    /// Asks to read a past state of a database.
+    /// Opens a database as of a point in time.
     Past {
-        /// How long the app is willing to wait.
+        /// How long the app waits, in milliseconds.
         wait_ms: u32,
         /// The database.
         name: String,
-        /// The moment: a log entry's index, a time, or `-10m` for ten minutes ago.
+        /// The point in time: a log entry's index, a time, or `-10m` for ten minutes ago.
         at: String,
     },
-    /// Asks for a page of the past state.
+    /// Requests a page of the opened point in time.
     Page {
-        /// Which.
+        /// The page's number.
         page: PageNo,
     },
-    /// Announces a transaction that reads first and may write, so that nobody else writes meanwhile.
+    /// Briefly blocks other writers, for a transaction that reads first and is expected to write.
     Reserve {
-        /// How long the app is willing to queue.
+        /// How long the app waits, in milliseconds.
         wait_ms: u32,
     },
     /// The state of a `quire run`, as JSON.
@@ -282,7 +282,7 @@ pub enum Request {
 pub enum ClaimState {
     /// Another node runs the app, or has the right to.
     StandsBy {
-        /// Which, where known.
+        /// That node, if known.
         node: Option<u64>,
         /// The app's address there.
         address: String,
@@ -306,47 +306,47 @@ pub struct Welcome {
     pub max_transaction: u64,
     /// The WAL should restart once it has this many bytes of pages.
     pub wal_limit: u64,
-    /// Bytes of pages that one message may have; see [`part_pages`].
+    /// Maximum bytes of pages in one message.
     pub part_bytes: u32,
 }
 
 /// A message from a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// See the module's head.
+    /// The database is open.
     Welcome(Welcome),
-    /// See the module's head.
+    /// The request was refused.
     Refused(Refusal),
-    /// See the module's head.
+    /// The app has the right to write, or a reservation.
     Granted {
-        /// The lease's fence.
+        /// The lease's fencing token.
         token: u64,
         /// Index of the last entry applied.
         base: u64,
         /// Pages in the database.
         pages: u32,
     },
-    /// See the module's head.
+    /// The outcome of a Commit or Resolve, or the refusal of a Part.
     Outcome(Outcome),
-    /// See the module's head.
+    /// A part is in the log.
     Taken {
         /// The number of the part that is in the log.
         sequence: u32,
     },
     /// A read that begins now is as fresh as requested.
     Reached {
-        /// Everything up to this entry of the log is there.
+        /// The replica has applied the log up to this index.
         index: u64,
-        /// For [`ReadGoal::Age`]: everything that was committed this long before the answer is there.
+        /// For [`ReadGoal::Age`]: the replica has everything that was committed this long before the response.
         age_ms: u32,
     },
-    /// See the module's head.
+    /// The status of the node and the database.
     Status(NodeStatus),
-    /// See the module's head.
+    /// The current state of a claim.
     Claim(ClaimState),
-    /// The state at that moment.
+    /// The state at the requested point in time.
     Past(PastState),
-    /// See the module's head.
+    /// The requested page.
     Page(Vec<u8>),
     /// The state of the node for `quire run`, as JSON.
     Summary(String),
@@ -355,9 +355,9 @@ pub enum Response {
 /// A past state of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PastState {
-    /// Size of its pages.
+    /// The page size.
     pub page_size: PageSize,
-    /// Their number.
+    /// The size in pages.
     pub pages: u32,
     /// The last entry that changed it.
     pub index: u64,
@@ -378,22 +378,22 @@ pub struct NodeStatus {
     pub json: String,
 }
 
-/// Writes the `u32` length before a message that was built behind 4 bytes of room.
+/// Fills in the `u32` length of a message that was built after 4 reserved bytes.
 fn frame(mut out: Vec<u8>) -> Vec<u8> {
     let len = (out.len() - 4) as u32;
     out[..4].copy_from_slice(&len.to_le_bytes());
     out
 }
 
-/// Room at the head of the buffer of a Commit or Part: length and fixed part, filled in by [`finish_commit`]
-/// or [`finish_part`].
+/// Starts the buffer of a Commit or Part. It reserves space for the length and the fixed part, which [`finish_commit`]
+/// or [`finish_part`] fills in.
 pub fn commit_buffer(capacity: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 + COMMIT_PREFIX + capacity);
     out.resize(4 + COMMIT_PREFIX, 0);
     out
 }
 
-/// Completes a buffer from [`commit_buffer`] behind which a transaction was encoded.
+/// Completes a buffer from [`commit_buffer`] to which a transaction was appended.
 pub fn finish_commit(mut buffer: Vec<u8>, token: u64, target: &WalTarget) -> Vec<u8> {
     buffer[4] = 3;
     buffer[12..20].copy_from_slice(&token.to_le_bytes());
@@ -402,14 +402,14 @@ pub fn finish_commit(mut buffer: Vec<u8>, token: u64, target: &WalTarget) -> Vec
     frame(buffer)
 }
 
-/// Completes a buffer from [`commit_buffer`] behind which a part of a transaction was encoded.
+/// Completes a buffer from [`commit_buffer`] to which a part was appended.
 pub fn finish_part(mut buffer: Vec<u8>, token: u64) -> Vec<u8> {
     buffer[4] = 6;
     buffer[12..20].copy_from_slice(&token.to_le_bytes());
     frame(buffer)
 }
 
-/// How many pages one message may have: at least one.
+/// The maximum number of pages in one message; at least one.
 pub fn part_pages(part_bytes: u32, page_size: PageSize) -> usize {
     (part_bytes as usize / page_size.bytes()).max(1)
 }
@@ -424,7 +424,7 @@ pub fn commit_transaction(message: &[u8]) -> Result<Transaction<'_>, FormatError
     Transaction::decode(message.get(COMMIT_PREFIX..).unwrap_or_default())
 }
 
-/// The length that stands before a message, if it is no more than `max`.
+/// Decodes a length prefix, which must be between 1 and `max`.
 pub fn message_length(prefix: [u8; 4], max: usize) -> Result<usize, FormatError> {
     let len = le32(&prefix, 0) as usize;
     if len == 0 || len > max {

@@ -6,7 +6,7 @@ use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
 use std::ptr::null_mut;
 
-/// What SQLite tells of a connection's busy handler (`SQLITE_FCNTL_BUSYHANDLER`).
+/// A connection's busy handler, as `SQLITE_FCNTL_BUSYHANDLER` passes it.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct BusyHandler {
@@ -14,45 +14,46 @@ pub struct BusyHandler {
     argument: *mut c_void,
 }
 
-/// A connection that waits for the VFS to return.
+/// The SQLite connection that is currently calling the VFS.
 #[derive(Clone, Copy)]
 pub struct Caller<'a> {
-    /// Null if the host doesn't tell.
+    /// Null if the host doesn't provide it.
     handle: *mut c_void,
     busy: *const BusyHandler,
     functions: Option<Statements>,
-    /// It stays valid during the call.
+    /// Ties the pointers to the duration of the call.
     call: PhantomData<&'a ()>,
 }
 
 impl Caller<'_> {
     /// # Safety
-    /// `handle` must be null, or the `sqlite3*` of the SQLite library that `api` is of, in a call of the VFS that it makes on this
-    /// thread and that lasts as long as this value. `busy` must be null, or where SQLite has the busy handler of the same.
+    /// `handle` must be null, or a `sqlite3*` of the library behind `api` that is calling the VFS on this thread for as
+    /// long as this value lives. `busy` must be null, or point to that connection's busy handler.
     pub unsafe fn new(handle: *mut c_void, busy: *const BusyHandler, api: &Api) -> Self {
         Caller { handle, busy, functions: api.statements, call: PhantomData }
     }
 
-    /// Its address; 0 if the host doesn't tell.
+    /// The connection's address; 0 if the host doesn't provide it.
     pub fn address(&self) -> usize {
         self.handle.addr()
     }
 
-    /// Calls its busy handler, which usually pauses. False if it doesn't want to wait any longer.
+    /// Calls the busy handler, which usually sleeps. Returns false if the handler gives up.
     pub(super) fn waits(&self) -> bool {
-        // SAFETY: `new` demands it. SQLite permits a VFS to call the handler (sqlite3.h, SQLITE_FCNTL_BUSYHANDLER).
+        // SAFETY: guaranteed by the caller of `new`. SQLite permits a VFS to call the handler (sqlite3.h,
+        // SQLITE_FCNTL_BUSYHANDLER).
         unsafe {
             let Some(BusyHandler { call: Some(call), argument }) = self.busy.as_ref() else { return false };
             call(*argument) != 0
         }
     }
 
-    /// The running statement, if it is the first of its transaction to read after `BEGIN`, and doesn't
-    /// write.
+    /// The fingerprint of the running statement, if it is read-only and inside an explicit transaction. Called at a
+    /// transaction's first read.
     pub(super) fn opening(&self) -> Option<Opening> {
         let Statements { get_autocommit, next_stmt, sql, stmt_busy, stmt_readonly } = self.functions?;
-        // SAFETY: the connection is there, as `new` demands, and locked by this thread (`sqlite3_step`). Its statements stay for as
-        // long, and the text of one for as long as it.
+        // SAFETY: the connection is valid, as `new` requires, and locked by this thread (`sqlite3_step`). Its
+        // statements and their SQL texts stay valid while it is locked.
         unsafe {
             if self.handle.is_null() || get_autocommit(self.handle) != 0 {
                 return None;

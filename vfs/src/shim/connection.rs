@@ -1,5 +1,5 @@
-//! Decides for one open database: which locks go to the gate, which writes are captured, and when the transaction
-//! commits. Safe code; the trampolines in [`super::file`] only translate.
+//! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
+//! transaction commits. Safe code; the trampolines in [`super::file`] only translate.
 
 use super::caller::Caller;
 use super::ffi::*;
@@ -24,12 +24,11 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
-/// A WAL counts as long when it has this many times its limit.
+/// A WAL counts as long when it reaches this multiple of its limit.
 const LONG_WAL: u64 = 4;
-/// The longest that a transaction waits for its turn to write before it reads.
+/// How long a transaction waits for a reservation before it reads without one.
 const BEFORE_READING: Duration = Duration::from_secs(2);
-/// How long a transaction that has already read waits for its turn to write. SQLite calls no busy handler for
-/// it.
+/// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
 const AFTER_READING: Duration = Duration::from_millis(100);
 
 /// What to do with a call.
@@ -37,7 +36,7 @@ const AFTER_READING: Duration = Duration::from_millis(100);
 pub enum Verdict {
     /// Pass it to the host's file.
     Forward,
-    /// Answer it with this result code.
+    /// Return this result code to SQLite.
     Answer(c_int),
 }
 
@@ -47,62 +46,63 @@ pub struct Connection {
     gate: Box<dyn Gate>,
     /// The first region of the wal-index, once SQLite has mapped it.
     region0: Option<&'static Region>,
-    /// All regions that it has mapped.
+    /// All mapped regions.
     regions: Vec<Guarded>,
     /// Reader slots that this connection has locked.
     read_locks: u8,
     /// The wal-index header when the read lock was taken: the snapshot that SQLite reads.
     snapshot: [u32; 12],
-    /// How fresh reads have to be.
+    /// The connection's read consistency state.
     reads: Reads,
-    /// The next read transaction is prepared, and SQLite looks at the header again before it begins.
+    /// Freshness is already confirmed for the next read transaction, which SQLite retries because the header has
+    /// changed.
     may_read: bool,
-    /// The first statement of the open transaction, if that was a read after `BEGIN`.
+    /// The fingerprint of the open transaction's first statement, if that was a read after `BEGIN`.
     opening: Option<Opening>,
-    /// The transaction's turn to write, if it asks for that before it reads.
+    /// The reservation that the transaction is waiting for.
     waits: Option<Waits>,
-    /// The wal-index header when it began to wait, which SQLite has read before.
+    /// The wal-index header when that wait began. SQLite has already read it.
     header_before_turn: Option<[u32; 12]>,
-    /// Whether it has that turn.
+    /// The reservation that the transaction holds.
     reserved: Option<Reserved>,
     writer: Option<Writer>,
     /// When a transaction last waited for a checkpoint.
     awaited: Option<Instant>,
-    /// Frames in the WAL when the last transaction began, if it writes; kept until it ends.
+    /// The WAL's length in frames when the current write transaction began.
     wrote_after: Option<u64>,
-    /// The WAL is to become shorter before the next transaction.
+    /// Set while the next transaction must wait for the WAL to be checkpointed.
     room: Option<Room>,
-    /// When a wait for room in the WAL last failed.
+    /// When such a wait last timed out.
     waited_in_vain: Option<Instant>,
-    /// Computes how long a writer waits for its turn.
+    /// Computes how long a writer waits at the gate.
     patience: Patience,
     /// Whether this process can only read the files; that is logged once.
     only_reads: bool,
-    /// The last refusal, so that a busy handler's retries don't fill the log.
+    /// The last refusal that was logged, so that a busy handler's retries don't flood the log.
     refused: String,
-    /// The last refusal.
+    /// The last error, for `PRAGMA quire_error`.
     error: RefCell<String>,
-    /// Whether it is the node's checkpointer's.
+    /// Paces the writes of the node's checkpointer.
     pace: Pace,
 }
 
-/// Since when the node is to copy a WAL that had so many frames.
+/// A wait for the node to checkpoint the WAL: when it began, and the WAL's length then.
 #[derive(Clone, Copy)]
 struct Room {
     since: Instant,
     frames: u64,
 }
 
-/// A transaction that wants its turn before it reads.
+/// A transaction that is waiting for a reservation before its first read.
 struct Waits {
     opening: Opening,
     began: Instant,
-    /// The busy handler has ended the wait.
+    /// The busy handler has given up.
     is_over: bool,
     reserving: Reserving,
 }
 
-/// Its turn is reserved: nobody else writes for a moment.
+/// A granted reservation, which briefly blocks other writers.
 struct Reserved {
     grant: Grant,
     _reserving: Reserving,
@@ -114,14 +114,13 @@ struct Writer {
     /// Keeps the handle from writing another replicated database meanwhile.
     _writing: Option<Writing>,
     capture: Capture,
-    /// Whether the snapshot was old when the grant came. SQLite then returns BUSY_SNAPSHOT, and may try
-    /// again.
+    /// Whether the snapshot was stale when the grant came. SQLite then returns BUSY_SNAPSHOT, and may retry.
     stale: bool,
     pace: Pace,
 }
 
 impl Connection {
-    /// A connection with its gate.
+    /// Creates a connection that writes through `gate`.
     pub fn new(api: Api, gate: Box<dyn Gate>, reads: Reads) -> Connection {
         Connection {
             api,
@@ -164,12 +163,12 @@ impl Connection {
         self.error.borrow().clone()
     }
 
-    /// Whether another database has taken the place of the one that was opened.
+    /// Whether the opened database has been replaced by another with the same name.
     pub fn is_replaced(&self) -> bool {
         self.gate.is_replaced()
     }
 
-    /// Takes the first region of the wal-index, which SQLite has mapped, only for reading if `is_read_only`.
+    /// Records the first region of the wal-index, which SQLite has just mapped.
     pub fn mapped(&mut self, region0: &'static Region, is_read_only: bool) {
         self.region0 = Some(region0);
         if is_read_only {
@@ -177,8 +176,8 @@ impl Connection {
         }
     }
 
-    /// Notes that this process can read the files but not write them. SQLite refuses writes with
-    /// `SQLITE_READONLY`; the log has the reason.
+    /// Records that this process can read the files but not write them. SQLite refuses writes with `SQLITE_READONLY`;
+    /// the log has the reason.
     pub fn only_reads(&mut self) {
         if !std::mem::replace(&mut self.only_reads, true) {
             let name = &self.gate.info().name;
@@ -190,20 +189,19 @@ impl Connection {
         }
     }
 
-    /// Takes a region of the wal-index that SQLite has mapped.
+    /// Guards a newly mapped region of the wal-index against truncation.
     pub fn guard(&mut self, region: NonNull<Region>) {
         self.regions.push(Guarded::new(region));
     }
 
-    /// Forgets the regions, as SQLite unmaps them.
+    /// Forgets the regions before SQLite unmaps them.
     pub fn unmapped(&mut self) {
         self.abandon();
         self.region0 = None;
         self.regions.clear();
     }
 
-    /// Whether reads may return wrong pages, as somebody has emptied the wal-index, which says where pages
-    /// are.
+    /// Whether the wal-index was truncated, so that reads may return the wrong pages.
     pub fn has_lost_index(&self) -> bool {
         let is_cleared = self.read_locks != 0 && self.region0.is_some_and(wal_index::is_cleared);
         is_cleared || (guard::any_lost() && self.regions.iter().any(Guarded::is_lost))
@@ -214,7 +212,7 @@ impl Connection {
         !self.has_lost_index() && !self.region0.is_some_and(wal_index::is_retired)
     }
 
-    /// Whether a reader may take its slot without [`Connection::shm_lock`].
+    /// Whether a reader may take its slot without going through [`Connection::shm_lock`].
     pub fn lets_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
@@ -222,7 +220,7 @@ impl Connection {
             && !self.is_checkpoint_due()
     }
 
-    /// Fails if the database continues with other files than those that this connection has open.
+    /// Fails if the database has moved to new files since this connection opened it.
     fn still_current(&mut self) -> Result<(), c_int> {
         if self.is_current() {
             return Ok(());
@@ -248,7 +246,7 @@ impl Connection {
         self.gate.lock_file()
     }
 
-    /// Has the next transaction lock the gate through another open file. There must be none at present.
+    /// Closes the gate file, so that the next transaction reopens it. No transaction may be active.
     pub fn close_gate_lock(&mut self) {
         self.gate.close_lock_file();
     }
@@ -258,8 +256,8 @@ impl Connection {
         self.gate.is_checkpointer()
     }
 
-    /// `xShmLock`. The gate grants WRITE, and only the node gets CKPT and RECOVER. The readers' slots are
-    /// real locks. `handle` is the address of the `sqlite3` that asks, or 0.
+    /// `xShmLock`. The gate grants WRITE, and only the node gets CKPT and RECOVER. The readers' slots are real locks.
+    /// `handle` is the address of the `sqlite3` that is calling, or 0.
     pub fn shm_lock(&mut self, offset: c_int, n: c_int, flags: c_int, handle: usize) -> Verdict {
         if flags & SQLITE_SHM_LOCK != 0
             && let Err(code) = self.still_current()
@@ -293,7 +291,7 @@ impl Connection {
         Verdict::Forward
     }
 
-    /// The host's answer to a lock call that was forwarded.
+    /// Records the host's result for a forwarded lock call.
     pub fn shm_locked(&mut self, offset: c_int, flags: c_int, code: c_int) {
         if flags & SQLITE_SHM_SHARED == 0 || offset < WAL_READ_LOCK0 {
             return;
@@ -323,14 +321,14 @@ impl Connection {
         }
     }
 
-    /// Called before a read transaction begins: waits until this node's copy is fresh enough for it.
+    /// Called before a read transaction begins: waits until the local replica is fresh enough for it.
     ///
-    /// SQLite reads the header before this call, and again once it has the lock (`walTryBeginRead`). If the
-    /// header has changed, it releases the lock and tries again, at most 100 times. While others write, a
-    /// question to the node takes longer than the time between two commits. So this asks only once for all
-    /// attempts of one transaction.
+    /// SQLite reads the header before this call, and again once it has the lock (`walTryBeginRead`). If the header has
+    /// changed, it releases the lock and tries again, at most 100 times. While others write, a request to the node
+    /// takes longer than the time between two commits. So this contacts the node only once for all attempts of one
+    /// transaction.
     fn begin_read(&mut self) -> Verdict {
-        // A writer that restarts the WAL takes another slot within COMMIT (`walRestartLog`), for the same
+        // A writer that restarts the WAL takes another reader slot during COMMIT (`walRestartLog`), for the same
         // snapshot.
         if self.writer.is_some() || std::mem::take(&mut self.may_read) {
             return Verdict::Forward;
@@ -354,9 +352,9 @@ impl Connection {
         Verdict::Forward
     }
 
-    /// Called before SQLite takes a reader's lock. A transaction that will probably write gets its turn
-    /// first. It waits by its busy handler, as `BEGIN IMMEDIATE` does, but for a shorter time, and then goes
-    /// on without the turn. True: the caller must call the busy handler, then [`Connection::waited`], and
+    /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
+    /// waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then reads without one. If
+    /// this returns true, the caller must call the busy handler, pass the result to [`Connection::waited`], and call
     /// this again.
     pub fn takes_turn(&mut self, caller: &Caller<'_>) -> bool {
         if self.writer.is_some() || self.may_read || self.read_locks != 0 {
@@ -375,7 +373,7 @@ impl Connection {
         self.waits.is_some()
     }
 
-    /// Tries to reserve a turn. Returns the request if it still has to wait.
+    /// Tries to get the reservation. Returns the request if it has to keep waiting.
     fn reserve(&mut self, waits: Waits) -> Option<Waits> {
         if !waits.is_over
             && let Some(attempt) = self.patience.attempt(Instant::now())
@@ -402,14 +400,14 @@ impl Connection {
         None
     }
 
-    /// Takes the busy handler's answer: whether to go on waiting.
+    /// Records whether the busy handler wants to keep waiting.
     pub fn waited(&mut self, goes_on: bool) {
         if let Some(waits) = &mut self.waits {
             waits.is_over = !goes_on;
         }
     }
 
-    /// Ends the reserved turn of a transaction that has ended, or continues without it.
+    /// Releases a reservation that was not used for a write.
     fn end_reserved(&mut self) {
         if let Some(Reserved { grant, .. }) = self.reserved.take() {
             self.gate.release(grant, false);
@@ -419,7 +417,7 @@ impl Connection {
         }
     }
 
-    /// Waits until the node's copy has reached a goal.
+    /// Waits until the local replica has reached `goal`.
     fn reach(&mut self, goal: ReadGoal, deadline: Instant) -> Result<u64, Refusal> {
         let asked = Instant::now();
         let (index, age) = self.gate.read(goal, deadline.saturating_duration_since(asked))?;
@@ -427,7 +425,7 @@ impl Connection {
         Ok(index)
     }
 
-    /// How fresh reads have to be.
+    /// The connection's read consistency state.
     pub fn reads(&mut self) -> &mut Reads {
         self.may_read = false;
         &mut self.reads
@@ -447,7 +445,7 @@ impl Connection {
         self.reach(ReadGoal::Newest, deadline).map_err(|refusal| refusal.message)
     }
 
-    /// Frames in the WAL, and how many of them are yet to be copied.
+    /// Frames in the WAL, and how many of them are not yet checkpointed.
     fn frames(&self) -> Option<(u64, u64)> {
         let region0 = self.region0?;
         let last = wal_index::read_header(region0)?.max_frame.0;
@@ -464,11 +462,11 @@ impl Connection {
         self.frames().is_some_and(is_due) && self.awaited.is_none_or(|at| at.elapsed() >= EVERY)
     }
 
-    /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer
-    /// that began when all of it was in the database file, so an unbroken sequence of writers would let it
-    /// grow forever. If the WAL is too long, and the node's checkpoint has nearly copied it, this waits for
-    /// the rest. True if all is copied: SQLite then gets BUSY for its reader slot, reads the header again
-    /// (`walTryBeginRead`), and begins at the database file.
+    /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer that began
+    /// when all of it was in the database file, so an unbroken sequence of writers would let it grow forever. If the
+    /// WAL is too long, and the node's checkpoint has nearly copied it, this waits for the rest. Returns true if the
+    /// checkpoint completed: SQLite then gets BUSY for its reader slot, reads the header again (`walTryBeginRead`), and
+    /// begins at the database file.
     fn await_checkpoint(&mut self) -> bool {
         const PATIENCE: Duration = Duration::from_millis(50);
         if !self.is_checkpoint_due() {
@@ -485,9 +483,9 @@ impl Connection {
     }
 
     /// Called when a transaction that began with `before` frames in the WAL has ended, and holds no lock. If
-    /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the
-    /// database file, and it grows far beyond its limit. Then this one waits until the node has copied the
-    /// WAL. In plain SQLite, the writer would copy it itself, within COMMIT.
+    /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the database file,
+    /// and it grows far beyond its limit. So this one waits for the node's checkpoint. In plain SQLite, the writer
+    /// would copy it itself, within COMMIT.
     fn make_room(&mut self, before: u64) {
         const ENDS: Duration = Duration::from_secs(10);
         self.want_room(before);
@@ -496,7 +494,8 @@ impl Connection {
         }
     }
 
-    /// The transaction that is about to end needn't wait for room: the next one asks [`Connection::lacks_room`].
+    /// Skips the checkpoint wait at the end of this transaction. The next one must poll [`Connection::lacks_room`]
+    /// instead.
     pub fn leave_room_to_next(&mut self) {
         if let Some(before) = self.wrote_after.take() {
             self.want_room(before);
@@ -504,10 +503,10 @@ impl Connection {
     }
 
     fn want_room(&mut self, before: u64) {
-        /// A reader of an old state may keep the checkpoint from ending.
+        /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
         const IN_VAIN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
-        // A single large transaction needn't wait: the next one finds it copied, or waits then.
+        // A single large transaction needn't wait: the next one finds the WAL checkpointed, or waits then.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
             && self.is_long()
             && self.waited_in_vain.is_none_or(|at| at.elapsed() >= IN_VAIN);
@@ -515,7 +514,7 @@ impl Connection {
         self.room = is_wanted.then(|| Room { since: Instant::now(), frames });
     }
 
-    /// Whether the WAL is far beyond its limit, and much of it is yet to be copied.
+    /// Whether the WAL is far beyond its limit, and much of it is not yet checkpointed.
     fn is_long(&self) -> bool {
         let (size, limit) = (u64::from(self.gate.info().page_size.get()), self.gate.info().wal_limit);
         self.frames().is_some_and(|(all, left)| {
@@ -524,9 +523,10 @@ impl Connection {
         })
     }
 
-    /// Whether the node is still to copy the WAL, and may take that long.
+    /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
+    /// finish.
     pub fn lacks_room(&mut self, patience: Duration) -> bool {
-        /// The node begins once the transaction is published and a running checkpoint has ended.
+        /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
         const BEGINS: Duration = Duration::from_secs(2);
         let Some(Room { since, frames }) = self.room else { return false };
         if !self.is_long() {
@@ -544,8 +544,8 @@ impl Connection {
     }
 
     fn acquire(&mut self, handle: usize) -> c_int {
-        // Without a read lock, this is no writer, but a reader that found a torn header and wants to read it
-        // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it try again.
+        // Without a read lock, the caller is not a writer but a reader that found a torn header and wants to read it
+        // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
         if self.read_locks == 0 || self.is_checkpointer() || self.writer.is_some() {
             self.may_read = false;
             return SQLITE_BUSY;
@@ -573,7 +573,7 @@ impl Connection {
                 return SQLITE_READONLY;
             }
         };
-        // SQLite calls no busy handler for a transaction that has read, so there are no pauses to count.
+        // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
         let attempt = match self.opening {
             Some(_) => Attempt::only(Instant::now(), AFTER_READING),
             None => match self.patience.attempt(Instant::now()) {
@@ -622,7 +622,7 @@ impl Connection {
             return SQLITE_BUSY;
         };
         self.patience.had_turn();
-        // The node repairs this when a writer dies, unless it was down at that time.
+        // The node repairs this when a writer dies, but it may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, header.max_frame, header.salts);
@@ -650,8 +650,8 @@ impl Connection {
         self.region0.is_some_and(|region0| wal_index::raw_header(region0) != self.snapshot)
     }
 
-    /// Notes that a transaction which began by reading wants to write on an old snapshot. The next one with
-    /// the same first statement gets its turn first. `reserved` is the turn that this one had.
+    /// Fails a transaction that read first and now wants to write on a stale snapshot, and updates the predictor.
+    /// `reserved` is the reservation that the transaction had, if any.
     fn is_late(&self, opening: Opening, reserved: Option<Reserved>) -> c_int {
         match reserved {
             Some(_) => habits().was_too_slow(opening),
@@ -676,7 +676,7 @@ impl Connection {
         }
     }
 
-    /// Gives the lock back, as the file is closed or unmapped within a transaction.
+    /// Releases the grant and any reservation when the file is closed or unmapped inside a transaction.
     pub fn abandon(&mut self) {
         self.end_reserved();
         if let Some(writer) = self.writer.take() {
@@ -706,8 +706,8 @@ impl Connection {
         })
     }
 
-    /// The same for a SQLite that can write the WAL itself. `None` if it may do so; otherwise the caller
-    /// passes the action to [`Connection::wal_act`].
+    /// Classifies a WAL write of a SQLite in another process. Returns `None` if that process may do the write itself;
+    /// otherwise the caller passes the action to [`Connection::wal_act`].
     pub fn wal_passes(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Option<Action>, c_int> {
         let action = self.wal_note(offset, len, head)?;
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
@@ -739,7 +739,7 @@ impl Connection {
         }
     }
 
-    /// `xTruncate` on the WAL: SQLite cuts it to `journal_size_limit` after a commit that has restarted it.
+    /// `xTruncate` on the WAL: SQLite truncates it to `journal_size_limit` after a commit that has restarted it.
     pub fn wal_truncate(&self) -> Verdict {
         if self.writer.is_some() || self.is_checkpointer() {
             return Verdict::Forward;
@@ -832,8 +832,8 @@ impl Connection {
     }
 }
 
-/// Writes a message to the host's error log, in several lines if it is long: `sqlite3_log` cuts lines after
-/// some 200 bytes.
+/// Writes a message to the host's error log, in several lines if it is long: `sqlite3_log` truncates lines after some
+/// 200 bytes.
 pub fn log(api: &Api, code: c_int, message: &str) {
     report::tell(message);
     for line in lines(message) {
@@ -844,7 +844,7 @@ pub fn log(api: &Api, code: c_int, message: &str) {
     }
 }
 
-/// Writes to a file, with pauses for others ([`crate::pace`]).
+/// Writes to a file, with pacing ([`crate::pace`]).
 fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
     match file.write(data, offset) {
         SQLITE_OK => {
@@ -889,7 +889,7 @@ mod tests {
         let whole: Vec<_> =
             split.iter().map(|line| line.trim_start_matches("quire: ").trim_start_matches("... ")).collect();
         assert_eq!(whole.join(" "), long.trim_end());
-        // Without a place to split at, and through letters of several bytes.
+        // No spaces to split at, and multi-byte characters.
         let split = lines(&"ä".repeat(300));
         assert_eq!(split.iter().map(|line| line.matches('ä').count()).sum::<usize>(), 300);
     }

@@ -24,11 +24,11 @@ pub unsafe extern "C" fn sqlite3_quirevfs_init(
     api: *const ApiRoutines,
 ) -> c_int {
     let default = std::env::var_os("QUIRE_DEFAULT_VFS").is_some_and(|value| value == "1");
-    // SAFETY: SQLite passes its connection, its table and a place for an error message.
+    // SAFETY: SQLite passes its connection, its table and an out-pointer for an error message.
     unsafe { load(db, error, api, default) }
 }
 
-/// Registers the VFS `quire`: the name that SQLite tries first.
+/// Registers the VFS `quire`: this is the entry point that SQLite tries first.
 ///
 /// # Safety
 /// To be called by SQLite as an extension's entry point.
@@ -52,7 +52,7 @@ pub unsafe extern "C" fn sqlite3_quiredefault_init(
     error: *mut *mut c_char,
     api: *const ApiRoutines,
 ) -> c_int {
-    // SAFETY: SQLite passes its connection, its table and a place for an error message.
+    // SAFETY: SQLite passes its connection, its table and an out-pointer for an error message.
     unsafe { load(db, error, api, true) }
 }
 
@@ -61,10 +61,10 @@ unsafe fn load(db: *mut c_void, error: *mut *mut c_char, table: *const ApiRoutin
         // SAFETY: SQLite passes its table.
         let api = match unsafe { Api::from_host(table) } {
             Ok(api) => api,
-            // A host this old may lack the function that allocates error messages.
+            // Return without a message: such an old host may lack the function that allocates it.
             Err(_version) => return SQLITE_ERROR,
         };
-        // SAFETY: the table's functions are those of the library that loads us, which stays.
+        // SAFETY: the table's functions are those of the library that loads us, which stays loaded.
         let result = unsafe { vfs::register(api, vfs::socket_opener(), default) };
         match result {
             Ok(()) => {
@@ -87,14 +87,15 @@ unsafe fn load(db: *mut c_void, error: *mut *mut c_char, table: *const ApiRoutin
     })
 }
 
-/// The functions of each SQLite library in this process that has loaded the extension, by the address of its table. A host may
-/// have several: Python's own module and APSW, for example. Neither takes a connection of the other.
+/// The functions of each SQLite library in this process that has loaded the extension, by the address of its table. A
+/// host may have several: Python's own module and APSW, for example. A connection works only with the library that
+/// created it.
 static LIBRARIES: [OnceLock<(usize, SqlFunctions)>; 4] = [const { OnceLock::new() }; 4];
-/// One `quire_error()` for each of them, as an SQL function can't tell which library has called it.
+/// One `quire_error()` per library, as an SQL function can't tell which library has called it.
 const QUIRE_ERROR: [Function; 4] = [quire_error::<0>, quire_error::<1>, quire_error::<2>, quire_error::<3>];
 
-/// Adds `quire_error()` to a connection, unless it is running one. Connections of a fifth library in one
-/// process only have `PRAGMA quire_error`.
+/// Adds `quire_error()` to a connection, unless the connection is currently running that function. Connections of a
+/// fifth library in one process only have `PRAGMA quire_error`.
 unsafe fn add_functions(db: *mut c_void, table: *const ApiRoutines) {
     for (library, function) in LIBRARIES.iter().zip(QUIRE_ERROR) {
         // SAFETY: as the caller vouches.
@@ -104,7 +105,7 @@ unsafe fn add_functions(db: *mut c_void, table: *const ApiRoutines) {
             continue;
         }
         let (name, context) = (c"quire_error".as_ptr(), std::ptr::null_mut());
-        // SAFETY: the connection is of the library that these functions are of. SQLite copies the name; the function
+        // SAFETY: the connection belongs to the same library as these functions. SQLite copies the name; the function
         // stays loaded.
         unsafe { (functions.create_function)(db, name, 0, SQLITE_UTF8, context, Some(function), None, None) };
         return;
@@ -115,7 +116,7 @@ unsafe extern "C" fn quire_error<const LIBRARY: usize>(context: *mut c_void, _: 
     guard(SQLITE_ERROR, || {
         let text = report::newest();
         if let (Some((_, functions)), Ok(length)) = (LIBRARIES[LIBRARY].get(), text.len().try_into()) {
-            // SAFETY: the context is that library's, and the text is copied before it goes.
+            // SAFETY: the context belongs to that library, and SQLite copies the text before it is dropped.
             unsafe { (functions.result_text)(context, text.as_ptr().cast(), length, SQLITE_TRANSIENT) };
         }
         SQLITE_OK

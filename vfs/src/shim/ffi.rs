@@ -1,4 +1,4 @@
-//! The part of SQLite's C interface that a VFS sees, after `sqlite3.h` and `sqlite3ext.h`.
+//! The part of SQLite's C interface that a VFS sees, transcribed from `sqlite3.h` and `sqlite3ext.h`.
 //!
 //! SQLite's own functions are taken as pointers ([`Api`]): from the host's `sqlite3_api_routines` when
 //! loaded as an extension, from the linked library when registered by the daemon. So one build serves both,
@@ -156,15 +156,15 @@ pub struct Statements {
     pub stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
 }
 
-/// The oldest host whose interface has all of [`Api`] (`sqlite3_filename_database` came with it).
+/// The oldest host whose interface has all of [`Api`] (the version that added `sqlite3_filename_database`).
 pub const MIN_SQLITE: c_int = 3_031_000;
 
-/// The host's `sqlite3_api_routines`: a struct of function pointers to which SQLite only ever adds at the
-/// end. The indexes below are places in `sqlite3ext.h`; a test compares them with the header.
+/// The host's `sqlite3_api_routines`: a struct of function pointers to which SQLite only ever adds at the end. The
+/// indexes below are positions in `sqlite3ext.h`; a test compares them with the header.
 #[repr(transparent)]
 pub struct ApiRoutines([*const c_void; 247]);
 
-/// Place of each function in [`ApiRoutines`].
+/// The index of each function in [`ApiRoutines`].
 pub const ROUTINES: [(&str, usize); 14] = [
     ("libversion_number", 67),
     ("mprintf", 69),
@@ -184,7 +184,7 @@ pub const ROUTINES: [(&str, usize); 14] = [
 
 /// `void(*)(sqlite3_context*, int, sqlite3_value**)`
 pub type Function = unsafe extern "C" fn(*mut c_void, c_int, *mut *mut c_void);
-/// `sqlite3_create_function`; aggregates have the last two.
+/// `sqlite3_create_function`; the last two arguments are for aggregates.
 pub type CreateFunction = unsafe extern "C" fn(
     *mut c_void,
     *const c_char,
@@ -211,7 +211,8 @@ impl SqlFunctions {
     /// # Safety
     /// `table` must be the table that SQLite passed to an extension's entry point.
     pub unsafe fn from_host(table: *const ApiRoutines) -> SqlFunctions {
-        // SAFETY: both places exist in every SQLite that can load extensions, with the types that sqlite3ext.h declares.
+        // SAFETY: both entries exist in every SQLite that can load extensions, with the types that sqlite3ext.h
+        // declares.
         unsafe {
             let routine = |n: usize| table.cast::<*const c_void>().add(ROUTINES[n].1).read();
             SqlFunctions {
@@ -230,11 +231,11 @@ impl Api {
     /// # Safety
     /// `table` must be the table that SQLite passed to an extension's entry point.
     pub unsafe fn from_host(table: *const ApiRoutines) -> Result<Api, c_int> {
-        // SAFETY: a place up to libversion_number exists in every SQLite since 3.3.13; the read is of one
-        // pointer and forms no reference to the (perhaps shorter) whole.
+        // SAFETY: entries up to libversion_number exist in every SQLite since 3.3.13. This reads one pointer, and forms
+        // no reference to the table, which may be shorter than `ApiRoutines`.
         let routine = |n: usize| unsafe { table.cast::<*const c_void>().add(ROUTINES[n].1).read() };
-        // SAFETY: each pointer is read at the place that the host's version guarantees, and given the type
-        // that sqlite3ext.h declares for it.
+        // SAFETY: each pointer is read at an index that the host's version guarantees, and given the type that
+        // sqlite3ext.h declares for it.
         unsafe {
             let libversion_number: unsafe extern "C" fn() -> c_int = std::mem::transmute(routine(0));
             let version = libversion_number();

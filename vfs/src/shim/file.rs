@@ -10,8 +10,8 @@
 //! Other files never come here: the host's VFS opens them directly in the memory that SQLite gave us, so they carry the
 //! host's own methods.
 //!
-//! No panic may cross into SQLite: every trampoline that runs our code goes through [`guard`]; the others are one call
-//! to the host.
+//! No panic may cross into SQLite: every trampoline that runs our code goes through [`guard`]; the others only call the
+//! host.
 
 use super::caller::{BusyHandler, Caller};
 use super::connection::{Connection, Verdict};
@@ -32,16 +32,16 @@ pub struct QuireFile {
     connection: *const Mutex<Connection>,
     vfs: *const super::vfs::QuireVfs,
     name: *const c_char,
-    /// Where SQLite keeps the file's current `sqlite3*`; null until it has told.
+    /// Points to the file's current `sqlite3*`; null until `SQLITE_FCNTL_PDB`.
     handle: *const *mut c_void,
-    /// The same for its busy handler.
+    /// Points to its busy handler; null until `SQLITE_FCNTL_BUSYHANDLER`.
     busy: *const BusyHandler,
 }
 
 /// Offset of the host's file object behind ours, aligned for any C type.
 pub const HOST_OFFSET: usize = size_of::<QuireFile>().next_multiple_of(16);
 
-/// Which of the two files it is.
+/// Whether a file is the database or its WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// The database file.
@@ -50,7 +50,7 @@ pub enum Kind {
     Wal,
 }
 
-/// The host's file object behind ours.
+/// The host's file that a [`QuireFile`] wraps.
 ///
 /// # Safety
 /// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS.
@@ -59,7 +59,7 @@ pub unsafe fn host_object(file: *mut sqlite3_file) -> *mut sqlite3_file {
     unsafe { file.byte_add(HOST_OFFSET) }
 }
 
-/// Makes `file` one of ours, in front of an open host file.
+/// Initializes `file` as a [`QuireFile`] that wraps an open host file.
 ///
 /// # Safety
 /// As for [`host_object`]; the host's file must be open, and `name` be valid until `xClose`.
@@ -82,21 +82,21 @@ pub unsafe fn install(
         handle: std::ptr::null(),
         busy: std::ptr::null(),
     };
-    // SAFETY: the allocation begins with room for a QuireFile.
+    // SAFETY: the allocation begins with space for a QuireFile.
     unsafe { file.cast::<QuireFile>().write(ours) };
 }
 
-/// Runs code of ours so that no panic leaves it.
+/// Runs `body`, and turns a panic into the result code `on_panic`.
 pub fn guard(on_panic: c_int, body: impl FnOnce() -> c_int) -> c_int {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or(on_panic)
 }
 
-/// The host's file behind one of ours.
+/// The host's file that a [`QuireFile`] wraps.
 ///
 /// # Safety
 /// `file` must be one of ours and open.
 unsafe fn host(file: *mut sqlite3_file) -> HostFile {
-    // SAFETY: `install` stands before an open host file, which `x_close` closes last.
+    // SAFETY: `install` requires an open host file, which `x_close` closes last.
     unsafe { HostFile::new(host_object(file)) }
 }
 
@@ -198,10 +198,10 @@ forward! {
     x_device_characteristics => device_characteristics();
 }
 
-/// SQLite looks up in the wal-index where a page is, by itself, and then reads it here.
+/// SQLite looks the page up in the wal-index by itself, so a read must fail if the index was truncated.
 unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
     guard(SQLITE_IOERR, || {
-        // SAFETY: SQLite passes an open file of ours and `len` bytes of room, which go to the host's method as they are.
+        // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes, which is forwarded unchanged.
         unsafe {
             let host = host(file).as_ptr();
             match (*(*host).methods).read {
@@ -265,8 +265,8 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // The argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA).
         SQLITE_FCNTL_PRAGMA => {
             let answered = guard(SQLITE_ERROR, || {
-                // SAFETY: as said; name and value are C strings, the value may be null; the result is to
-                // come from `sqlite3_mprintf`.
+                // SAFETY: the argument has that layout; name and value are C strings, the value may be null; the result
+                // must come from `sqlite3_mprintf`.
                 unsafe {
                     let arg = arg.cast::<*mut c_char>();
                     let text = |p: *const c_char| (!p.is_null()).then(|| CStr::from_ptr(p).to_string_lossy());
@@ -289,7 +289,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         }
         // The argument is a `sqlite3**`, inside the b-tree object to which the file belongs.
         SQLITE_FCNTL_PDB => {
-            // SAFETY: SQLite passes an open file of ours; it uses one on one thread at a time.
+            // SAFETY: SQLite passes an open file of ours; it uses each file on one thread at a time.
             unsafe { (*file.cast::<QuireFile>()).handle = arg.cast() };
         }
         // The argument is a `void*[2]` in the pager object to which the file belongs: a function, and its argument.
@@ -339,8 +339,8 @@ unsafe extern "C" fn main_shm_map(
     out: *mut *mut c_void,
 ) -> c_int {
     guard(SQLITE_IOERR_SHMMAP, || {
-        // SAFETY: SQLite passes an open file of ours and a place for the pointer. A mapped region stays
-        // where it is until xShmUnmap, which takes it from the connection first.
+        // SAFETY: SQLite passes an open file of ours and a valid out-pointer. A mapped region stays where it is until
+        // xShmUnmap, which takes it from the connection first.
         unsafe {
             let (code, mapped) = host(file).shm_map_any(region, size, extend);
             // For a read-only file, SQLite expects both the pointer and the code (`walIndexPage`).
@@ -400,7 +400,7 @@ unsafe extern "C" fn main_shm_unmap(file: *mut sqlite3_file, delete: c_int) -> c
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
             with(file, |c| c.unmapped());
-            // Never deletes it, as the node and other apps have it mapped.
+            // Never delete the index: the node and other apps have it mapped.
             let _ = delete;
             host(file).shm_unmap(0)
         }
@@ -413,8 +413,8 @@ unsafe extern "C" fn main_fetch(
     len: c_int,
     out: *mut *mut c_void,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of ours and a place for the pointer. A host without the method
-    // (version below 3) has no memory-mapped I/O, which a null pointer says.
+    // SAFETY: SQLite passes an open file of ours and a valid out-pointer. A host without the method (version below 3)
+    // has no memory-mapped I/O, which a null pointer signals.
     unsafe {
         let host = host(file);
         *out = std::ptr::null_mut();

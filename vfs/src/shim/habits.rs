@@ -1,32 +1,31 @@
-//! Learns which transactions of this process read first and then write.
+//! Predicts which of this process's transactions will write after they have read.
 //!
-//! Such a transaction fails if another commits between its first read and its first write: SQLite can't let
-//! it write on an old snapshot, and calls no busy handler. Its app would have to begin with `BEGIN
-//! IMMEDIATE`, which object-relational mappers don't do. So after such a failure, transactions that begin
-//! with the same statement get their turn to write before they read. If too many of them write nothing, this
-//! ends.
+//! Such a transaction fails if another commits between its first read and its first write: SQLite can't let it write on
+//! a stale snapshot, and calls no busy handler. Its app would have to begin with `BEGIN IMMEDIATE`, which
+//! object-relational mappers don't do. So after such a failure, transactions that begin with the same statement reserve
+//! the right to write before they read. This stops if too many of them write nothing.
 //!
-//! Sans-io: [`Habits`] learns the outcome of each transaction.
+//! Sans-io: the caller reports each transaction's outcome to [`Habits`].
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How many transactions get their turn first after such a failure.
+/// The score after a conflict. Transactions get a reservation while the score is positive.
 const TRIAL: i8 = 4;
-/// How much one that writes adds to that number.
+/// Added when a transaction uses its reservation.
 const WROTE: i8 = 1;
-/// How much one that doesn't write subtracts: at least half of them have to write.
+/// Subtracted when it doesn't, so at least half of the transactions must write.
 const IN_VAIN: i8 = 1;
-/// How much a turn subtracts that ended before the transaction wrote.
+/// Subtracted when the reservation expired before the transaction wrote.
 const SLOW: i8 = 2;
 const MOST: i8 = 8;
-/// Failures that are ignored after the number has reached zero, as such transactions mostly keep others
-/// waiting.
+/// The score once expired reservations have used it up. Such slow transactions mostly block others, so this many
+/// conflicts are ignored.
 const TOO_SLOW: i8 = -32;
-/// Most statements that are remembered.
+/// The maximum number of tracked statements.
 const ROOM: usize = 1024;
 
-/// A transaction's first statement, without its numbers and texts.
+/// A hash of a transaction's first statement, ignoring digits and string literals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Opening(u64);
 
@@ -43,24 +42,24 @@ impl Opening {
     }
 }
 
-/// How many more transactions get their turn first, by first statement. Negative: how many more failures that
-/// takes.
+/// A score per fingerprint. Positive: transactions get a reservation. Negative: the number of conflicts still to
+/// ignore.
 #[derive(Debug)]
 pub(super) struct Habits(BTreeMap<Opening, i8>);
 
-/// The habits of this process.
+/// This process's predictor.
 pub(super) fn habits() -> MutexGuard<'static, Habits> {
     static HABITS: Mutex<Habits> = Mutex::new(Habits(BTreeMap::new()));
     HABITS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Habits {
-    /// Whether a transaction with this first statement gets its turn first.
+    /// Whether a transaction with this first statement should get a reservation.
     pub(super) fn writes(&self, opening: Opening) -> bool {
         self.0.get(&opening).is_some_and(|left| *left > 0)
     }
 
-    /// Notes a failure: a transaction wanted to write on an old snapshot.
+    /// Records that a transaction tried to write on a stale snapshot.
     pub(super) fn clashed(&mut self, opening: Opening) {
         if self.0.len() == ROOM && !self.0.contains_key(&opening) {
             self.0.pop_first();
@@ -69,19 +68,19 @@ impl Habits {
         *left = if *left < 0 { *left + 1 } else { TRIAL.max(*left) };
     }
 
-    /// Notes a transaction that got its turn first, and wrote.
+    /// Records that a transaction used its reservation.
     pub(super) fn wrote(&mut self, opening: Opening) {
         if let Some(left) = self.0.get_mut(&opening).filter(|left| **left > 0) {
             *left = MOST.min(*left + WROTE);
         }
     }
 
-    /// Notes one that got its turn first, and didn't write.
+    /// Records that a transaction had a reservation and didn't write.
     pub(super) fn was_in_vain(&mut self, opening: Opening) {
         self.falls(opening, IN_VAIN, 0);
     }
 
-    /// Notes one that wanted to write after its turn had ended.
+    /// Records that a transaction tried to write after its reservation had expired.
     pub(super) fn was_too_slow(&mut self, opening: Opening) {
         self.falls(opening, SLOW, TOO_SLOW);
     }
@@ -92,7 +91,7 @@ impl Habits {
         }
     }
 
-    /// Notes a transaction that waited for its turn and didn't get it.
+    /// Records that a transaction gave up waiting for a reservation.
     pub(super) fn was_kept_waiting(&mut self, opening: Opening) {
         self.0.remove(&opening);
     }
@@ -120,7 +119,7 @@ mod tests {
         habits.clashed(order);
         (0..100).for_each(|_| habits.wrote(order));
         assert!(habits.writes(order) && !habits.writes(look));
-        // One in two that only reads doesn't matter, two in three do.
+        // The prediction survives if half of the transactions only read, but not if two thirds do.
         for _ in 0..100 {
             habits.wrote(order);
             habits.was_in_vain(order);

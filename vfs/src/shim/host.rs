@@ -107,7 +107,7 @@ impl HostFile {
         }
     }
 
-    /// `xShmMap` with both of its answers: a region that may only be read comes with `SQLITE_READONLY`.
+    /// `xShmMap` with both the result code and the pointer: a read-only region comes with `SQLITE_READONLY`.
     pub fn shm_map_any(self, region: c_int, size: c_int, extend: c_int) -> (c_int, *mut c_void) {
         let mut mapped = std::ptr::null_mut();
         if self.version() < 2 {

@@ -4,18 +4,18 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`ffi`] | SQLite's C interface, and its functions as pointers |
-//! | [`vfs`] | the VFS object: which opens are ours |
+//! | [`vfs`] | the VFS object: decides which files are replicated |
 //! | [`mod@file`] | the trampolines of an open main file and of its WAL |
-//! | [`connection`] | what the trampolines decide, in safe code |
-//! | [`reads`] | how new a read has to be, and what to ask for that |
-//! | [`pragma`] | pragmas: Quire's own, and those that change nothing |
-//! | `past` | the file of a database as it was |
+//! | [`connection`] | the logic behind the trampolines, in safe code |
+//! | [`reads`] | read consistency levels |
+//! | [`pragma`] | Quire's own pragmas, and those that it overrides |
+//! | `past` | the read-only file of a point in time |
 //! | `patience` | how long a writer waits at the gate, by its busy timeout |
-//! | `caller` | the app's connection that calls, and the statement that it runs |
-//! | `habits` | which transactions read first and write then |
+//! | `caller` | the calling SQLite connection, and the statement that it runs |
+//! | `habits` | predicts which transactions write after reading |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
-//! | `writers` | no handle writes to two replicated databases at once |
-//! | [`report`] | reasons of errors, for apps whose driver hides SQLite's error log |
+//! | `writers` | keeps a handle from writing to two replicated databases at once |
+//! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
 //! | [`host`] | safe access to a file of the host's VFS |
 //! | [`plain`] | the WAL of a connection whose SQLite is in another process |
 //! | [`extension`] | the entry points of the loadable extension |

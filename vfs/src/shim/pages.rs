@@ -13,7 +13,7 @@ use std::ffi::c_int;
 /// A failure: SQLite's result code, and the reason.
 pub(super) type Failure = (c_int, String);
 
-/// The place of each page of a transaction in the WAL.
+/// The location in the WAL of each page of a transaction.
 #[derive(Debug)]
 pub(super) struct Pages {
     id: TxnId,
@@ -65,7 +65,7 @@ impl Pages {
         self.sources.len().saturating_sub(1) / self.per_piece
     }
 
-    /// Encodes a piece, after room for a message's head. `read` fills a page from an offset of the WAL.
+    /// Encodes a piece, after space for the message header. `read` fills a page from an offset of the WAL.
     pub(super) fn encode(
         &self,
         piece: usize,
@@ -134,7 +134,7 @@ mod tests {
         Commit { pages, db_size, frame: FrameNo(1), salts: Salts([0; 8]) }
     }
 
-    /// A WAL each page of which is filled with the last byte of its frame's number.
+    /// A fake WAL that fills each page with the low byte of its frame number.
     fn wal(out: &mut [u8], offset: u64) -> c_int {
         let page_size = PageSize::new(SIZE as u32).unwrap();
         let at = |frame| wal::frame_offset(FrameNo(frame), page_size) + FRAME_HEADER_SIZE as u64;
@@ -187,7 +187,7 @@ mod tests {
             Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1, 2, 3, 4], 4)).unwrap_err();
         assert_eq!(code, SQLITE_FULL);
         assert!(why.contains("2048 bytes, the node takes at most 1536"), "{why}");
-        // Growing by fills alone is as large.
+        // Fills count towards the limit too.
         assert!(Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1], 9)).is_err());
         let pages = Pages::gather(id, &info(2, u64::MAX), 4, &commit(&[1, 2, 3], 4)).unwrap();
         assert_eq!(pages.encode(1, |_, _| SQLITE_IOERR).unwrap_err().0, SQLITE_IOERR);

@@ -1,5 +1,5 @@
-//! The file of a past state of a database: `at=` in an app's URI. It can only be read, and SQLite takes it for one that
-//! never changes: it asks for no locks, and looks for no journal.
+//! The file of a database at a point in time (`at=` in the URI). It is read-only and reported as immutable, so SQLite
+//! takes no locks and doesn't check for a journal.
 
 use super::connection::log;
 use super::ffi::*;
@@ -17,22 +17,22 @@ struct PastFile {
     vfs: *const QuireVfs,
 }
 
-// Bytes that SQLite allocates at least for a file of ours.
+// SQLite allocates at least `HOST_OFFSET` bytes for each file of this VFS.
 const _: () = assert!(size_of::<PastFile>() <= HOST_OFFSET);
 
-/// Makes `file` the file of a past state.
+/// Initializes `file` as a point-in-time file.
 ///
 /// # Safety
 /// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS, `vfs` to one that lives for ever.
 pub(super) unsafe fn install(file: *mut sqlite3_file, past: PastGate, vfs: *const QuireVfs) {
     let ours =
         PastFile { base: sqlite3_file { methods: &METHODS }, past: Box::into_raw(Box::new(past)), vfs };
-    // SAFETY: the allocation has room for it, as the caller vouches.
+    // SAFETY: the caller guarantees that the allocation is large enough.
     unsafe { file.cast::<PastFile>().write(ours) };
 }
 
 /// # Safety
-/// `file` must be one of ours and open; SQLite uses one on one thread at a time.
+/// `file` must be one of ours and open; SQLite uses each file on one thread at a time.
 unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut PastGate, &QuireVfs) -> T) -> T {
     // SAFETY: `install` left both pointers there; the first lives until `x_close`.
     unsafe {
@@ -77,7 +77,7 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
 
 unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
     guard(SQLITE_IOERR, || {
-        // SAFETY: SQLite passes an open file of ours and `len` bytes of room.
+        // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes.
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
             with(file, |past, vfs| {
@@ -111,13 +111,13 @@ unsafe extern "C" fn x_nothing(_: *mut sqlite3_file, _: c_int) -> c_int {
 }
 
 unsafe extern "C" fn x_check_reserved_lock(_: *mut sqlite3_file, out: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a place for the answer.
+    // SAFETY: SQLite passes a valid out-pointer.
     unsafe { *out = 0 };
     SQLITE_OK
 }
 
 unsafe extern "C" fn x_file_size(file: *mut sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes an open file of ours and a place for the size.
+    // SAFETY: SQLite passes an open file of ours and a valid out-pointer.
     guard(SQLITE_IOERR, || unsafe {
         *size = with(file, |past, _| past.size() as i64);
         SQLITE_OK
@@ -132,14 +132,14 @@ unsafe extern "C" fn x_device_characteristics(_: *mut sqlite3_file) -> c_int {
     SQLITE_IOCAP_IMMUTABLE
 }
 
-/// `PRAGMA quire_index` returns the entry of the state; Quire's other pragmas are for the present.
+/// `PRAGMA quire_index` returns the state's log index. Quire's other pragmas apply only to a live database.
 unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
     if op != SQLITE_FCNTL_PRAGMA {
         return SQLITE_NOTFOUND;
     }
     guard(SQLITE_ERROR, || {
-        // SAFETY: the argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA); the name is a C string, and the
-        // result is to come from `sqlite3_mprintf`.
+        // SAFETY: the argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA); the name is a C
+        // string, and the result must come from `sqlite3_mprintf`.
         unsafe {
             let arg = arg.cast::<*mut c_char>();
             let name = CStr::from_ptr(*arg.add(1)).to_string_lossy().to_ascii_lowercase();

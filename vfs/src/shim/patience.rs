@@ -1,42 +1,39 @@
 //! Computes how long a writer waits at the gate, from the busy timeout that its app has set.
 //!
-//! SQLite doesn't tell a VFS that timeout. After each `SQLITE_BUSY` it calls the busy handler. The usual one
-//! (`sqliteDefaultBusyCallback`) adds up the pauses that it has made, not the time that has passed, so time
-//! that a VFS waits isn't counted. But it pauses by `xSleep` of the connection's VFS, which is this one. So
-//! after a BUSY of the gate, the VFS notes the pause instead of sleeping, and the next attempt waits that
-//! long at the gate, where its turn may come at any time. All waits together are then as long as the pauses,
-//! and thus as the timeout.
+//! SQLite doesn't pass that timeout to a VFS. After each `SQLITE_BUSY` it calls the busy handler. The default one
+//! (`sqliteDefaultBusyCallback`) adds up its own sleeps, not the elapsed time, so time spent in the VFS isn't counted.
+//! But it sleeps through `xSleep` of the connection's VFS, which is this one. So after a BUSY from the gate, the VFS
+//! defers the sleep, and the next attempt spends that time queued at the gate, where it can be granted at any time. The
+//! waits then add up to the sleeps, and thus to the timeout.
 //!
 //! | attempt | waits for |
 //! |---|---|
-//! | the first | [`FIRST`], in advance of the pauses to come |
-//! | after pauses that were noted | what they exceed the time that was waited already; if that is less than [`SHORT`], it is BUSY at once |
-//! | after a BUSY without such a pause | [`SHORT`]: the app has a busy handler of its own, or none and tries again |
+//! | the first | [`FIRST`], credited against later sleeps |
+//! | after deferred sleeps | their total, less the time already waited; if that is below [`SHORT`], it returns BUSY at once |
+//! | after a BUSY without a deferred sleep | [`SHORT`]: the app has its own busy handler, or retries without one |
 //!
-//! Sans-io: the caller says what time it is.
+//! Sans-io: the caller passes the current time.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A writer's first wait, also without a busy timeout: another writer's transaction takes a round trip
-/// between nodes.
+/// A writer's first wait, even without a busy timeout: another writer's transaction takes a round trip between nodes.
 const FIRST: Duration = Duration::from_millis(100);
-/// The shortest wait, as a busy node needs some time to answer.
+/// The shortest wait: a busy node needs some time to respond.
 const SHORT: Duration = Duration::from_millis(20);
-/// An app that pauses for longer than this between attempts begins anew.
+/// After a gap this long between attempts, the next attempt counts as a first one.
 const FORGOTTEN: Duration = Duration::from_secs(1);
-/// The longest pause of SQLite's busy handler. Longer ones are the app's own (`sqlite3_sleep`), and are
-/// slept.
+/// The longest sleep of SQLite's busy handler. Longer ones come from the app (`sqlite3_sleep`), and are not deferred.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// The connection that was told BUSY on this thread, and the pause that was noted since. The busy handler runs on the
-    /// thread that waits.
+    /// The connection that last got BUSY on this thread, and the sleep deferred since. The busy handler runs on the
+    /// waiting thread.
     static PAUSED: Cell<Option<(u64, Option<Duration>)>> = const { Cell::new(None) };
 }
 
-/// Takes a call of `xSleep`. True if it noted the pause, which must not be slept then.
+/// Handles `xSleep`. Returns true if the sleep was deferred, in which case the caller must not sleep.
 pub(super) fn pauses(time: Duration) -> bool {
     match PAUSED.get() {
         Some((connection, None)) if time <= LONGEST_PAUSE => {
@@ -51,17 +48,17 @@ pub(super) fn pauses(time: Duration) -> bool {
     }
 }
 
-/// One connection's account.
+/// One connection's balance of time waited and sleeps requested.
 #[derive(Debug)]
 pub(super) struct Patience {
     connection: u64,
-    /// When it was last told BUSY.
+    /// When the connection last got BUSY.
     told: Option<Instant>,
-    /// Time that was waited ahead of SQLite's pauses.
+    /// Time already waited that no requested sleep has accounted for yet.
     advance: Duration,
-    /// Pauses that SQLite has asked for, and that were not waited yet.
+    /// Sleeps that SQLite has requested and that have not been waited yet.
     owed: Duration,
-    /// Whether its turn is kept for a moment, as it came with an old snapshot.
+    /// The last grant came on a stale snapshot, so the node keeps the lease briefly for a retry.
     was_late: bool,
 }
 
@@ -71,12 +68,12 @@ pub(super) struct Attempt {
     began: Instant,
     /// The longest wait.
     pub(super) wait: Duration,
-    /// The part that replaces pauses, and has to pass even if the answer comes earlier.
+    /// The part that replaces deferred sleeps. It must elapse even if the node refuses earlier.
     owed: Duration,
 }
 
 impl Attempt {
-    /// An attempt without a later one.
+    /// An attempt that will not be retried.
     pub(super) fn only(began: Instant, wait: Duration) -> Attempt {
         Attempt { began, wait, owed: Duration::ZERO }
     }
@@ -94,8 +91,8 @@ impl Patience {
         }
     }
 
-    /// Begins an attempt to get the turn. `None`: the writer has waited for longer than its pauses, so it
-    /// gets BUSY.
+    /// Starts an attempt to acquire the gate. `None` means return BUSY at once: too little sleep is owed to be worth a
+    /// request.
     pub(super) fn attempt(&mut self, now: Instant) -> Option<Attempt> {
         let noted = PAUSED.take().filter(|(connection, _)| *connection == self.connection);
         let noted = noted.and_then(|(_, pause)| pause);
@@ -117,7 +114,7 @@ impl Patience {
         None
     }
 
-    /// Notes a failed attempt. Returns how long to wait before SQLite gets BUSY.
+    /// Records a failed attempt. Returns how long to wait before SQLite gets BUSY.
     pub(super) fn in_vain(&mut self, attempt: Attempt, now: Instant) -> Duration {
         let took = now.saturating_duration_since(attempt.began);
         self.advance += took.saturating_sub(attempt.owed);
@@ -126,12 +123,12 @@ impl Patience {
         rest
     }
 
-    /// Notes that the writer got its turn.
+    /// Records that the gate was acquired.
     pub(super) fn had_turn(&mut self) {
         (self.told, self.was_late) = (None, false);
     }
 
-    /// Notes that the turn came with an old snapshot: SQLite pauses, as after a BUSY, and tries again.
+    /// Records that the grant came on a stale snapshot. SQLite then sleeps and retries, as after a BUSY.
     pub(super) fn was_late(&mut self, now: Instant) {
         self.busy(now);
         self.was_late = true;
@@ -156,7 +153,7 @@ mod tests {
         Patience::new()
     }
 
-    /// SQLite's busy handler: what it pauses for after so many attempts, until the timeout is used up.
+    /// Models SQLite's busy handler: its sleep after `count` attempts, or `None` once the timeout is used up.
     fn pause(count: usize, timeout: u32) -> Option<Duration> {
         const DELAYS: [u32; 12] = [1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100];
         let before: u32 = (0..count).map(|n| DELAYS[n.min(11)]).sum();
@@ -164,8 +161,8 @@ mod tests {
         (delay > 0).then_some(delay * MS)
     }
 
-    /// Has a writer try in vain until its busy handler gives up. `answer` is how long the node takes, at most what it may.
-    /// Returns the time that has passed and how often the node was asked.
+    /// Fails a writer's attempts until its busy handler gives up. `answer` maps the allowed wait to the node's response
+    /// time. Returns the elapsed time and the number of requests.
     fn until_given_up(timeout: u32, answer: impl Fn(Duration) -> Duration) -> (Duration, u32) {
         let mut patience = anew();
         let begin = Instant::now();
@@ -189,7 +186,7 @@ mod tests {
     fn all_waits_together_are_as_long_as_the_timeout() {
         for timeout in [0, 10, 100, 101, 300, 1000, 5000, 60_000] {
             let expected = timeout.max(100) * MS;
-            // The node answers when the time is over, a little later, or far away.
+            // The node responds on time, slightly late, or after a long round trip.
             for late in [0, 3, 140] {
                 let (waited, asked) = until_given_up(timeout, |wait| wait + late * MS);
                 let most = expected + late * MS;
@@ -231,7 +228,7 @@ mod tests {
         assert_eq!(one.in_vain(attempt, now + FIRST), Duration::ZERO);
         assert!(pauses(50 * MS) && !pauses(50 * MS), "once");
         assert_eq!(other.attempt(now + FIRST).unwrap().wait, FIRST);
-        // A handler of the app's own: no pause comes here.
+        // The app has its own busy handler, so `xSleep` is not called.
         let attempt = one.attempt(now + 2 * FIRST).unwrap();
         assert_eq!(attempt.wait, SHORT);
         one.in_vain(attempt, now + 3 * FIRST);

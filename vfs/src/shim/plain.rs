@@ -1,5 +1,4 @@
-//! The WAL of a connection whose SQLite runs in another process: a plain file that the shim uses like a
-//! VFS's.
+//! The WAL of a connection whose SQLite runs in another process: a plain file wrapped as a `sqlite3_file`.
 
 use super::connection::Connection;
 use super::ffi::*;
@@ -17,7 +16,7 @@ pub struct PlainFile {
     file: File,
 }
 
-// SAFETY: `base` points to a static table of functions, which use the file alone.
+// SAFETY: `base` points to a static table of functions, which access only `file`.
 unsafe impl Send for PlainFile {}
 
 static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -48,8 +47,7 @@ impl PlainFile {
         Box::new(PlainFile { base: sqlite3_file { methods: &METHODS }, file })
     }
 
-    /// Has a connection carry out the action for a write to this file, which is its WAL
-    /// ([`Connection::wal_act`]).
+    /// Performs a write to this WAL through `connection` ([`Connection::wal_act`]).
     pub fn act(&mut self, connection: &mut Connection, action: Action, data: &[u8], offset: u64) -> c_int {
         // SAFETY: `base` comes first, so this is a file object. It is open as long as `self`, and the connection keeps no copy of
         // the value.

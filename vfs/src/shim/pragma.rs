@@ -1,9 +1,9 @@
-//! Answers some pragmas of replicated databases instead of SQLite (`SQLITE_FCNTL_PRAGMA`): Quire's own, and
-//! those that would end replication. Many apps run the latter on each connection, so they get the answer that
-//! SQLite gives when it keeps the mode.
+//! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, and those that would break
+//! replication. Many apps run the latter on each connection, so they get the result that SQLite returns when it can't
+//! change the mode.
 //!
-//! SQLite runs such a pragma when the statement is prepared. It prepares it anew for each run, so hosts may
-//! keep statements.
+//! SQLite runs such a pragma when the statement is prepared, and prepares it again for each execution, so hosts may
+//! cache the statement.
 
 use super::connection::Connection;
 use super::reads::{ReadLevel, parse_token};
@@ -14,15 +14,15 @@ const OURS: &str = "quire_status, quire_leader, quire_index, quire_checksum, qui
 /// What to do with a pragma.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It is SQLite's.
+    /// Let SQLite handle it.
     Pass,
     /// One row with this text.
     Row(String),
-    /// Fail with this message.
+    /// Fail with this error.
     Error(String),
 }
 
-/// Answers a pragma.
+/// Handles a pragma.
 pub fn answer(connection: &mut Connection, name: &str, value: Option<&str>) -> Answer {
     let value = value.map(|v| v.trim_matches(|c: char| c == '\'' || c == '"' || c.is_whitespace()));
     if let Some(mode) = kept(name, value) {
@@ -73,7 +73,8 @@ fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<
     }
 }
 
-/// The fixed answer to a pragma: replication needs the WAL, and the node shares the file.
+/// The fixed result of a pragma that tries to change a required mode: replication needs the WAL, and the node shares
+/// the file.
 fn kept(name: &str, value: Option<&str>) -> Option<&'static str> {
     let value = value?;
     if name.eq_ignore_ascii_case("journal_mode") && !value.eq_ignore_ascii_case("wal") {

@@ -1,15 +1,15 @@
-//! Decides how fresh a read has to be, and what to ask the node for before a read transaction begins.
+//! Decides how fresh a read has to be, and what the node must confirm before a read transaction begins.
 //!
 //! | level | a read transaction sees |
 //! |---|---|
-//! | `local` | a committed state of this node's copy; nothing is asked |
+//! | `local` | a committed state of the local replica, without contacting the node |
 //! | `session` | at least what the session's token names, and what this connection has committed |
 //! | `bounded:T` | everything that was committed longer ago than T |
 //! | `linearizable` | everything that was committed before it began |
 //!
-//! A confirmation stays valid, as a copy never goes back. So a token is confirmed once, and `bounded` asks
-//! again only when the last confirmation has become too old. `linearizable` asks each time. Sans-io:
-//! [`Reads`] says what to ask, and is told the answer and the time.
+//! A confirmation stays valid, as a replica never goes backwards. So a token is confirmed once, `bounded` is
+//! reconfirmed only when the last confirmation is too old, and `linearizable` every time. Sans-io: [`Reads`] returns
+//! the goals to confirm, and the caller passes in the results and the time.
 
 use crate::gate::proto::ReadGoal;
 use std::fmt;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// How fresh a read has to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadLevel {
-    /// As fresh as this node's copy is.
+    /// Whatever the local replica has.
     #[default]
     Local,
     /// Everything that the session has seen elsewhere.
@@ -69,7 +69,7 @@ impl fmt::Display for ReadLevel {
     }
 }
 
-/// A session's token, as `PRAGMA quire_index` gives it.
+/// Parses a session token, as returned by `PRAGMA quire_index`.
 pub fn parse_token(text: &str) -> Result<u64, String> {
     let token = text.trim().parse();
     token.map_err(|_| format!("{text:?} is no token: it is the number that PRAGMA quire_index returned"))
@@ -79,16 +79,16 @@ pub fn parse_token(text: &str) -> Result<u64, String> {
 #[derive(Debug, Default)]
 pub struct Reads {
     level: ReadLevel,
-    /// The newest position that the session has been told of.
+    /// The highest log index that the session has seen.
     token: u64,
-    /// Entries up to here are in this node's copy.
+    /// The local replica is known to have applied the log up to this index.
     seen: u64,
     /// When the last confirmation becomes too old for the bound.
     fresh_until: Option<Instant>,
 }
 
 impl Reads {
-    /// Reads of a level, with the session's token from elsewhere.
+    /// Starts at `level`, with a session token from another connection (0 for none).
     pub fn new(level: ReadLevel, token: u64) -> Reads {
         let mut reads = Reads { level, ..Reads::default() };
         reads.join_session(token);
@@ -106,12 +106,12 @@ impl Reads {
         self.fresh_until = None;
     }
 
-    /// The newest position that the session has been told of, or has written.
+    /// The highest log index that the session has seen or written.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Takes over a session's token, and raises the level to `session` if it is lower.
+    /// Adopts a session's token, and raises the level to `session` if it is lower.
     pub fn join_session(&mut self, token: u64) {
         self.token = self.token.max(token);
         if token > 0 && self.level == ReadLevel::Local {
@@ -119,19 +119,19 @@ impl Reads {
         }
     }
 
-    /// Notes a commit of this connection, which this node's copy has at once.
+    /// Records a commit of this connection, which the local replica has immediately.
     pub fn committed(&mut self, index: u64) {
         self.token = self.token.max(index);
         self.seen = self.seen.max(index);
     }
 
-    /// What to ask of the node before a read transaction begins.
+    /// The goals that the node must confirm before a read transaction begins.
     pub fn goals(&self, now: Instant) -> impl Iterator<Item = ReadGoal> + use<> {
         let token = (self.token > self.seen).then_some(ReadGoal::Index(self.token));
         let goals = match self.level {
             ReadLevel::Local => [None, None],
             ReadLevel::Session => [token, None],
-            // A token only names committed entries.
+            // `Newest` implies the token, which only names committed entries.
             ReadLevel::Linearizable => [Some(ReadGoal::Newest), None],
             ReadLevel::Bounded(bound) => {
                 let is_fresh = self.fresh_until.is_some_and(|until| now < until);
@@ -141,11 +141,11 @@ impl Reads {
         goals.into_iter().flatten()
     }
 
-    /// The node has reached a goal that was asked for at `asked`: everything up to `index`, and all that was
-    /// committed `age` before its answer.
+    /// Records the confirmation of a goal that was requested at `asked`: the replica has everything up to `index`, and
+    /// everything that was committed `age` before the response.
     pub fn reached(&mut self, goal: ReadGoal, asked: Instant, index: u64, age: Duration) {
         self.seen = self.seen.max(index);
-        // Counts from the question, which came before the answer, so the age is never underestimated.
+        // Measure from the request, not the response, so that the age is never underestimated.
         if let (ReadGoal::Age(_), ReadLevel::Bounded(bound)) = (goal, self.level) {
             self.fresh_until = bound.checked_sub(age).map(|left| asked + left);
         }
@@ -221,10 +221,10 @@ mod tests {
         reads.reached(ReadGoal::Age(500), now, 7, ms(200));
         assert_eq!(goals(&reads, now + ms(299)), []);
         assert_eq!(goals(&reads, now + ms(300)), [ReadGoal::Age(500)]);
-        // An answer that is too old is as good as none.
+        // A confirmation that is already too old doesn't count.
         reads.reached(ReadGoal::Age(500), now, 7, ms(501));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(500)]);
-        // Another bound counts anew.
+        // Changing the bound discards the confirmation.
         reads.reached(ReadGoal::Age(500), now, 7, ms(0));
         reads.set_level(ReadLevel::Bounded(ms(5)));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(5)]);

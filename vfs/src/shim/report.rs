@@ -1,11 +1,11 @@
 //! Reports why an open or a statement failed, for apps whose driver hides SQLite's error log (Python, PHP, Node.js).
 //!
-//! `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment gets a line for each reason, and `SELECT
-//! quire_error()`, on a connection that has loaded the extension, returns the newest one.
+//! `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment gets a line for each error, and
+//! `SELECT quire_error()`, on a connection that has loaded the extension, returns the newest one.
 //!
-//! Nothing here may stop an app or wait: a line that can't be written at once is lost. So there is no lock, which a
-//! `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
-//! writes `MOST_LINES` in each `WINDOW`; a file that has `MOST_BYTES` is renamed to `FILE.1`.
+//! Nothing here may block or kill the app: a line that can't be written at once is dropped. So there is no lock, which
+//! a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
+//! writes at most `MOST_LINES` per `WINDOW`; a file that reaches `MOST_BYTES` is renamed to `FILE.1`.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The environment variable.
 pub const VARIABLE: &str = "QUIRE_VFS_LOG";
-/// The longest line: a pipe takes this many bytes whole or not at all (`PIPE_BUF`).
+/// The longest line that a pipe writes atomically (`PIPE_BUF`).
 const MOST_LINE: usize = 4096;
 const MOST_LINES: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
@@ -39,14 +39,14 @@ enum Target {
 static TARGET: OnceLock<Target> = OnceLock::new();
 static NEWEST: Mutex<String> = Mutex::new(String::new());
 
-/// Starts reports, as an app has loaded the extension. A node doesn't report here.
+/// Enables reporting. Called when an app loads the extension; a node doesn't use this log.
 pub fn begin() {
-    // SAFETY: asks for a number. A program with rights of its own must not write where its caller says.
+    // SAFETY: `getauxval` has no preconditions. (A setuid program must not write to a path that its caller chooses.)
     let is_trusted = unsafe { libc::getauxval(libc::AT_SECURE) } == 0;
     begin_with(std::env::var_os(VARIABLE).filter(|_| is_trusted));
 }
 
-/// The same with the variable's value.
+/// Like [`begin`], with an explicit value for the variable.
 pub fn begin_with(value: Option<OsString>) {
     TARGET.get_or_init(|| target(value));
 }
@@ -61,7 +61,7 @@ fn target(value: Option<OsString>) -> Target {
     }
 }
 
-/// The reason why a file that has replaced the link to a replicated database isn't opened.
+/// The error for a file that has replaced the link to a replicated database.
 pub fn replaced_link(path: &Path) -> String {
     format!(
         "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
@@ -71,7 +71,7 @@ pub fn replaced_link(path: &Path) -> String {
     )
 }
 
-/// Reports a reason.
+/// Logs a message, and keeps it for `quire_error()`.
 pub fn tell(message: &str) {
     let Some(target) = TARGET.get() else { return };
     if let Ok(mut newest) = NEWEST.try_lock() {
@@ -99,12 +99,12 @@ pub fn tell(message: &str) {
     }
 }
 
-/// The newest reason in this process, or nothing.
+/// The last message of this process, or an empty string.
 pub fn newest() -> String {
     NEWEST.try_lock().map(|newest| newest.clone()).unwrap_or_default()
 }
 
-/// Counts recent lines.
+/// Limits the number of lines per time window.
 struct Pace {
     window: AtomicU64,
     lines: AtomicU64,
@@ -113,7 +113,8 @@ struct Pace {
 static PACE: Pace = Pace { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
 
 impl Pace {
-    /// Whether another line may be written, and how many were left out in the last window.
+    /// Returns `None` if the line must be dropped. Otherwise returns the number of lines dropped in the previous
+    /// window, once.
     fn next(&self, now: Duration) -> Option<u64> {
         let window = now.as_secs() / WINDOW.as_secs();
         let is_new = self.window.swap(window, Ordering::Relaxed) != window;
@@ -123,7 +124,8 @@ impl Pace {
     }
 }
 
-/// `2026-01-31T23:59:59.123Z quire[PID]: MESSAGE`, in which a message can begin no line of its own.
+/// Formats `2026-01-31T23:59:59.123Z quire[PID]: MESSAGE`. Control characters are escaped, so a message can't forge a
+/// line.
 fn line(now: Duration, pid: u32, message: &str) -> String {
     let (year, month, day) = date(now.as_secs() / 86_400);
     let second = now.as_secs() % 86_400;
@@ -158,7 +160,8 @@ fn date(days: u64) -> (u64, u64, u64) {
     (400 * era + year + u64::from(month <= 2), month, day)
 }
 
-/// The file, new if the one before is full. It is opened for each line, so that others may rename or remove it.
+/// Opens the log file, and rotates it if it is full. It is reopened for each line, so that other programs may rename or
+/// remove it.
 fn open(path: &Path) -> Option<File> {
     let open = || {
         let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
@@ -183,7 +186,7 @@ fn open(path: &Path) -> Option<File> {
     open()
 }
 
-/// Writes if that needs no wait, and never raises SIGPIPE.
+/// Writes unless that would block, and never raises SIGPIPE.
 fn write(fd: BorrowedFd<'_>, text: &str) {
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
     if send(fd.as_raw_fd(), text.as_bytes(), flags) != Err(Errno::ENOTSOCK) {
@@ -199,11 +202,11 @@ fn write(fd: BorrowedFd<'_>, text: &str) {
     }
 }
 
-/// Runs `write` without SIGPIPE, also if a pipe's reader has ended.
+/// Runs `body` with SIGPIPE suppressed, in case a pipe's reader has exited.
 fn without_sigpipe(body: impl FnOnce()) {
     let empty = || {
         let mut set = MaybeUninit::<libc::sigset_t>::uninit();
-        // SAFETY: `sigemptyset` fills in the set for which there is room.
+        // SAFETY: `sigemptyset` initializes the set.
         unsafe {
             libc::sigemptyset(set.as_mut_ptr());
             set.assume_init()

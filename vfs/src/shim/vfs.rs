@@ -21,14 +21,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// The node's socket in that directory.
+/// The name of the node's socket in the database directory.
 pub const SOCKET: &str = "quire.sock";
 /// The extension of a database file.
 pub const EXTENSION: &str = "db";
-/// The environment's variable in which `quire run` lists the links to an app's databases, separated by colons.
+/// The environment variable in which `quire run` lists the links to an app's databases, separated by colons.
 pub const LINKS_VARIABLE: &str = "QUIRE_LINKS";
 
-/// What an app asks for when it opens a main database file.
+/// The options with which an app opens a main database file.
 #[derive(Debug, Default)]
 pub struct OpenRequest {
     /// The file.
@@ -45,20 +45,20 @@ pub struct OpenRequest {
     pub reads: ReadLevel,
     /// URI parameter `session`, or 0.
     pub session: u64,
-    /// URI parameter `at`: the database as it was at this moment.
+    /// URI parameter `at`: the point in time to read.
     pub at: Option<String>,
 }
 
-/// Finds the gate for a database that is opened; the error is a line for the log.
+/// Creates the gate for a database that is being opened.
 pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, String> + Send + Sync>;
 
-/// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. The first versions of this library read
-/// `host` in the struct of whichever copy came first, so that its place must stay.
+/// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. Early versions of this library
+/// read `host` from the struct of whichever copy was loaded first, so its offset must not change.
 pub struct QuireVfs {
     api: Api,
     host: *mut sqlite3_vfs,
     opener: Arc<Opener>,
-    /// Whether it is the process's default VFS: then only paths in a node's directory are ours.
+    /// Whether it is the process's default VFS: then it only handles paths in a node's directory.
     is_default: bool,
     /// Open main files by SQLite's pointer to their name, so that a WAL finds its database.
     open: Mutex<HashMap<usize, Arc<Mutex<Connection>>>>,
@@ -73,7 +73,7 @@ pub enum RegisterError {
     /// The VFS to wrap can't do WAL mode.
     #[error("this SQLite's default VFS is of version {0}; shared memory needs 2")]
     TooOld(c_int),
-    /// SQLite said no.
+    /// `sqlite3_vfs_register` failed.
     #[error("sqlite3_vfs_register failed with code {0}")]
     Refused(c_int),
 }
@@ -154,7 +154,7 @@ unsafe fn register_one(
     }
 }
 
-/// The opener of an app: the node's socket, from the URI parameter `node`, the environment variable
+/// The opener that apps use. It finds the node's socket through the URI parameter `node`, the environment variable
 /// `QUIRE_SOCKET`, or the database's directory.
 pub fn socket_opener() -> Opener {
     Box::new(|request| {
@@ -172,7 +172,7 @@ fn links() -> Option<&'static [PathBuf]> {
     LINKS.get_or_init(|| Some(std::env::split_paths(&std::env::var_os(LINKS_VARIABLE)?).collect())).as_deref()
 }
 
-/// Opens the gate of a database for a process, which may be another one, and for its claim.
+/// Opens a database's gate on behalf of the process `pid`, which need not be this one, under its claim.
 pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, String> {
     let (directory, name) = locate(&request.path)?;
     let metadata = std::fs::metadata(&directory).map_err(|error| unseen(&directory, &error))?;
@@ -206,14 +206,14 @@ fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
     request.node.clone().or_else(variable)
 }
 
-/// Opens a past state of a database, which may have been dropped since.
+/// Opens a database as of a point in time. The database may have been dropped since.
 fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, String> {
     let (directory, name) = locate(&request.path)?;
     let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
     PastGate::open(socket, name, at).map_err(|error| format!("as it was at {at}: {error}"))
 }
 
-/// Why a directory or a file in it can't be read, and the remedy.
+/// Explains why a directory or a file can't be read, with the remedy.
 fn unseen(path: &Path, error: &std::io::Error) -> String {
     let path = path.display();
     match error.kind() {
@@ -277,7 +277,7 @@ impl QuireVfs {
         self.open_files().remove(&(name as usize));
     }
 
-    /// The options in the URI of a main file, if it is ours.
+    /// Parses the URI parameters of a main file. Returns `None` if the file is not replicated.
     ///
     /// # Safety
     /// `name` must be a file name that SQLite passed to `xOpen`.
@@ -298,7 +298,7 @@ impl QuireVfs {
             (path, node, parameter(c"page_size"), text(c"reads"), text(c"session"), at, forbidden)
         };
         if self.is_default && !is_replicated(&path) {
-            // SQLite has followed the link, if that is still there.
+            // If the link were still there, SQLite would have resolved it to the database's real path.
             let is_replaced =
                 flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
             return if is_replaced { Err(report::replaced_link(&path)) } else { Ok(None) };
@@ -348,7 +348,7 @@ impl QuireVfs {
         }
     }
 
-    /// Opens with the host's VFS, in place.
+    /// Opens a file with the host's VFS, directly in `file`.
     unsafe fn host_open(
         &self,
         name: *const c_char,
@@ -365,7 +365,7 @@ impl QuireVfs {
         }
     }
 
-    /// Opens one of our files: first the host's file, then ours in front of it.
+    /// Opens a replicated file: first the host's file, then the wrapper.
     unsafe fn open_ours(
         &self,
         kind: Kind,
@@ -375,7 +375,7 @@ impl QuireVfs {
         flags: c_int,
         out: *mut c_int,
     ) -> c_int {
-        // SAFETY: SQLite allocated `szOsFile` bytes at `file`, which has room for both objects.
+        // SAFETY: SQLite allocated `szOsFile` bytes at `file`, which is enough for both objects.
         unsafe {
             let host = file::host_object(file);
             (*host).methods = std::ptr::null();
@@ -395,7 +395,7 @@ impl QuireVfs {
     }
 }
 
-/// Whether another database has taken the place of the one whose WAL SQLite is about to open; the log is told.
+/// Checks whether the database whose WAL SQLite is about to open has been replaced, and logs it if so.
 fn refuses_replaced(connection: &Connection, database: *const c_char) -> bool {
     let is_replaced = connection.is_replaced();
     if is_replaced {
@@ -414,7 +414,7 @@ fn is_replicated(path: &Path) -> bool {
         && path.parent().is_some_and(|directory| directory.join(MARKER).exists())
 }
 
-/// Our object behind a VFS pointer.
+/// The [`QuireVfs`] behind a VFS pointer.
 ///
 /// # Safety
 /// `vfs` must be one that [`register_one`] made.
@@ -440,8 +440,7 @@ unsafe extern "C" fn x_open(
                 let database = (vfs.api.filename_database)(name);
                 let connection = vfs.open_files().get(&(database as usize)).cloned();
                 if let Some(connection) = connection {
-                    // SQLite opens the WAL by name, at the first read. Another database may have that name by
-                    // now.
+                    // SQLite opens the WAL by name, at the first read. Another database may have taken that name since.
                     if refuses_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database)
                     {
                         return SQLITE_CANTOPEN;
@@ -495,7 +494,7 @@ unsafe extern "C" fn x_open(
                 connection::log(&vfs.api, code, &unseen(&request.path, &error));
             }
             if code == SQLITE_OK {
-                // The host's VFS falls back to reading where it may not write.
+                // The host's VFS falls back to read-only if it lacks write permission.
                 if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
                     connection.lock().unwrap_or_else(PoisonError::into_inner).only_reads();
                 }
@@ -561,14 +560,14 @@ forward! {
     x_next_system_call => next_system_call(name: *const c_char) -> *const c_char = std::ptr::null();
 }
 
-/// Here SQLite first notices that it may not read a path (`unixFullPathname`).
+/// This is where SQLite first hits a permission error on a path (`unixFullPathname`), so the cause is logged here.
 unsafe extern "C" fn x_full_pathname(
     vfs: *mut sqlite3_vfs,
     name: *const c_char,
     len: c_int,
     out: *mut c_char,
 ) -> c_int {
-    // SAFETY: SQLite passes a registered VFS, a C string and `len` bytes of room, which go to the host's method as they are.
+    // SAFETY: SQLite passes a registered VFS, a C string and a buffer of `len` bytes, which are forwarded unchanged.
     unsafe {
         let ours = ours(vfs);
         let code =
@@ -586,7 +585,7 @@ unsafe extern "C" fn x_full_pathname(
     }
 }
 
-/// The gate waits for a pause of the busy handler instead; see [`patience`].
+/// The busy handler's sleeps are spent waiting at the gate instead; see [`patience`].
 unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_int {
     let time = Duration::from_micros(microseconds.max(0) as u64);
     if file::guard(0, || c_int::from(patience::pauses(time))) != 0 {
@@ -599,7 +598,7 @@ unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_in
     }
 }
 
-/// The path of a file in a directory, as a C string.
+/// Converts a path to a C string.
 pub(crate) fn c_path(path: &Path) -> Option<CString> {
     CString::new(path.as_os_str().as_bytes()).ok()
 }

@@ -4,15 +4,15 @@
 //! doesn't report a crash in between. Here the second may be refused after the first is on all nodes. So a handle may
 //! write to one replicated database at a time; the second is read-only to it until the transaction ends.
 //!
-//! A transaction that has only read so far may reserve its turn to write ([`super::habits`]). It waits for that turn.
-//! So it must hold nothing that another transaction waits for, and must not wait for its own thread.
+//! A transaction may wait for a reservation before it reads ([`super::habits`]). To avoid deadlock, it must not hold
+//! anything that another transaction waits for, and must not wait for its own thread.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 
-/// The database that a handle writes, and its thread.
+/// Maps a handle to the database that it holds, and to its thread.
 type Turns = BTreeMap<usize, (String, ThreadId)>;
 
 static WRITING: Mutex<Turns> = Mutex::new(BTreeMap::new());
@@ -27,8 +27,8 @@ fn lock(turns: &'static Mutex<Turns>) -> MutexGuard<'static, Turns> {
 pub(super) struct Writing(usize);
 
 impl Writing {
-    /// Registers a handle, by its address, that is about to write. The error names the database that it
-    /// writes already. `None` where the host doesn't tell the handle.
+    /// Registers a handle, by its address, that is about to write. Fails if it is already writing to a database.
+    /// Returns `None` if the host doesn't provide the handle.
     pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, String> {
         if handle == 0 {
             return Ok(None);
@@ -49,13 +49,12 @@ impl Drop for Writing {
     }
 }
 
-/// A handle's reserved turn, or its wait for one.
+/// A handle that holds a reservation, or is waiting for one.
 #[derive(Debug)]
 pub(super) struct Reserving(usize);
 
 impl Reserving {
-    /// Registers a handle that is about to wait for its turn, and goes on without it after a while. `None`:
-    /// it must not wait.
+    /// Registers a handle that is about to wait for a reservation. Returns `None` if waiting could deadlock.
     pub(super) fn begin(handle: usize, database: &str) -> Option<Reserving> {
         let thread = std::thread::current().id();
         let is_in_the_way = |turns: &Turns| {

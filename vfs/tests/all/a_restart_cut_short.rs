@@ -1,7 +1,7 @@
-//! A writer dies while it starts the log anew: the header says that the log is empty, and the count of backfilled frames still
-//! speaks of the log before. SQLite would take the next log's frames, up to that count, to be in the database file: rows that
-//! were committed would be missing, and a transaction that spills its cache would read old pages and write them back. Apps
-//! that write through the VFS find a log that is in order.
+//! A writer dies while it restarts the WAL: the header says that the WAL is empty, but the backfill count still refers
+//! to the previous one. SQLite would assume that the new frames up to that count are in the database file. Committed
+//! rows would then be missing, and a transaction that spills its cache would read stale pages and write them back. The
+//! VFS must repair this before an app writes.
 
 use crate::common::{Replica, answer, new_database};
 use quire_vfs::format::transaction::TxnId;
@@ -12,7 +12,7 @@ use rusqlite::{Connection, OpenFlags, ffi};
 use std::path::Path;
 use std::time::Duration;
 
-/// Of a node that lets everybody in and commits everything.
+/// A fake gate that grants and commits everything.
 struct OpenGate(DatabaseInfo);
 
 impl Gate for OpenGate {
@@ -44,7 +44,7 @@ fn app(path: &Path) -> Connection {
     app
 }
 
-/// What everybody else finds: how many rows have this value, and whether the database is sound.
+/// Returns the number of rows with this value and the result of an integrity check, as stock SQLite sees them.
 fn judge(path: &Path, n: i64) -> (i64, String) {
     let stock = Connection::open(path).unwrap();
     let rows = stock.query_row("SELECT count(*) FROM t WHERE n = ?", [n], |row| row.get(0)).unwrap();
@@ -68,8 +68,8 @@ fn the_next_writer_finds_the_log_in_order_and_who_began_before_begins_again() {
     writer.execute_batch(&rows).unwrap();
     let update = "UPDATE t SET n = n + 1, data = randomblob(1500)";
 
-    // One that began when the restart was cut short, and writes before and after the log is brought to order; one that
-    // begins after it.
+    // Round 0 begins before the repair and triggers it; round 1 has no earlier reader; round 2 begins before the repair
+    // and writes after it.
     for round in 0..3 {
         replica.checkpoint();
         let before = replica.header().max_frame;
@@ -87,7 +87,7 @@ fn the_next_writer_finds_the_log_in_order_and_who_began_before_begins_again() {
             assert_eq!(replica.header().max_frame, FrameNo(0), "it wrote nothing");
             writer.execute_batch("ROLLBACK").unwrap();
         }
-        // Fewer frames than the log before had, and then more.
+        // Write fewer frames than the previous WAL had, and then more.
         writer.execute_batch("UPDATE t SET n = n WHERE id = 1").unwrap();
         assert!(replica.header().max_frame < before);
         assert_eq!(judge(&path, round), (ROWS, "ok".into()), "round {round}");

@@ -1,5 +1,5 @@
-//! A transaction that reads first fails when somebody else commits before it writes, as in plain SQLite. Those that begin like it
-//! have their turn reserved from then on, until they turn out to write nothing.
+//! A transaction that reads first fails when another commits before it writes, as in plain SQLite. Later transactions
+//! with the same first statement get a reservation, until they stop writing.
 
 use crate::common::{Replica, answer, new_database};
 use quire_vfs::format::PageSize;
@@ -11,9 +11,9 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// What the node was asked for.
+/// The requests that the fake node has received.
 static ASKED: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
-/// What it answers to those who want a reservation.
+/// Whether it refuses reservations.
 static REFUSES: Mutex<bool> = Mutex::new(false);
 
 fn asked() -> Vec<&'static str> {
@@ -103,7 +103,7 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
         asked()
     };
 
-    // As long as all goes well, nothing is reserved.
+    // Without a conflict, nothing is reserved.
     asked();
     assert_eq!(transaction(READ, WRITE), ["acquire", "release"]);
     assert_eq!(transaction(READ, READ), Vec::<&str>::new());
@@ -111,7 +111,7 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
     for _ in 0..20 {
         assert_eq!(transaction(READ, WRITE), ["reserve", "acquire", "release"]);
     }
-    // Others go on as before: those that begin with another statement, or say that they write, and single statements.
+    // Unaffected: transactions with another first statement, those that begin with a write, and single statements.
     assert_eq!(transaction("PRAGMA schema_version", WRITE), ["acquire", "release"]);
     assert_eq!(transaction(WRITE, READ), ["acquire", "release"]);
     run(&db, "BEGIN IMMEDIATE; COMMIT");
@@ -125,11 +125,11 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
     run(&other, READ);
     run(&other, "COMMIT");
     assert_eq!(asked(), ["reserve"]);
-    // Its connection may be closed amid a transaction.
+    // Closing a connection inside a transaction releases its reservation.
     drop(db);
     assert_eq!(asked(), ["release"]);
 
-    // Those that only read stop it, and so does one that waited in vain.
+    // Read-only transactions end the prediction, and so does a reservation that times out.
     let db = open(&path);
     let reads = |db: &Connection| {
         run(db, "BEGIN");

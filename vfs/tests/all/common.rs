@@ -1,5 +1,5 @@
-//! What the integration tests share: an applier in miniature over [`Holder`], the transactions that stock
-//! SQLite wrote into a WAL, and stock SQLites to judge the result.
+//! What the integration tests share: a minimal applier over [`Holder`], the transactions that stock SQLite wrote into a
+//! WAL, and stock SQLites to check the result.
 //!
 //! The tests never open a database file or a `-shm` by `std::fs` while this process holds one: closing any
 //! descriptor would drop all of its POSIX locks. They copy such files with `cp`. WAL files carry no locks.
@@ -68,7 +68,7 @@ pub(crate) fn api() -> Api {
 
 type MakeGate = Box<dyn Fn(DatabaseInfo) -> Box<dyn Gate> + Send>;
 
-/// What stands for the node, by database.
+/// The fake gate of each database.
 static GATES: Mutex<BTreeMap<PathBuf, MakeGate>> = Mutex::new(BTreeMap::new());
 
 fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, String> {
@@ -79,7 +79,7 @@ fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, String> {
     Ok(make(database_info(name)))
 }
 
-/// Has a gate of this kind answer whoever opens the database through the VFS, which is registered for that.
+/// Registers the VFS, and makes opens of this database use the given gate.
 pub(crate) fn answer<G: Gate + 'static>(path: &Path, gate: impl Fn(DatabaseInfo) -> G + Send + 'static) {
     let mut gates = GATES.lock().unwrap();
     gates.insert(path.canonicalize().unwrap(), Box::new(move |info| Box::new(gate(info))));
@@ -190,7 +190,7 @@ pub(crate) struct Replica {
     pub(crate) holder: Holder,
     wal: File,
     page_size: PageSize,
-    /// How often the WAL was started anew.
+    /// The number of WAL restarts.
     pub(crate) restarts: u32,
 }
 
@@ -215,8 +215,8 @@ impl Replica {
         wal_index::recover_header(self.holder.region(0).unwrap()).unwrap()
     }
 
-    /// Brings the index to order after a writer's death, and returns the published header. The index itself tells whether a
-    /// restart was cut short: the next to come may be another than the one who saw that.
+    /// Repairs the index after a writer's crash, and returns the published header. An interrupted restart is detected
+    /// from the index alone, as any process may be the next writer.
     pub(crate) fn tidy(&self) -> IndexHeader {
         wal_index::finish_restart(self.holder.region(0).unwrap(), self.header())
     }
@@ -275,7 +275,7 @@ impl Replica {
         appender.finish(txn.db_size)
     }
 
-    /// Starts the WAL anew if that is possible now.
+    /// Restarts the WAL if that is possible now.
     pub(crate) fn try_restart(&mut self) -> bool {
         self.restart(true)
     }
@@ -321,7 +321,7 @@ impl Replica {
     }
 }
 
-/// Whether a test's long form is asked for, as for the end-to-end tests.
+/// Whether the long variant of a test is requested, as for the end-to-end tests.
 pub(crate) fn is_long(variable: &str) -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os(variable).is_some_and(|form| form == "long")
@@ -353,7 +353,7 @@ fn tool(path: &'static str) -> Option<&'static Path> {
     None
 }
 
-/// Runs a command that must succeed and not complain; its standard output.
+/// Runs a command that must succeed with an empty stderr, and returns its stdout.
 pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let complaint = String::from_utf8_lossy(&output.stderr);
@@ -361,7 +361,7 @@ pub(crate) fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Copies a file with all locks left alone.
+/// Copies a file without dropping this process's POSIX locks.
 pub(crate) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg(from).arg(to));
 }
@@ -371,7 +371,7 @@ pub(crate) fn cli_output(cli: &Path, db: &Path, script: &[&str]) -> String {
     run(Command::new(cli).arg("-batch").arg("-bail").arg(db).args(script))
 }
 
-/// What a gate that is none says of a database: no limit is near.
+/// The info of a fake gate, with limits that tests never reach.
 fn database_info(name: String) -> DatabaseInfo {
     DatabaseInfo {
         name,

@@ -1,5 +1,5 @@
-//! The loadable extension as hosts see it: its symbols, the places at which it takes SQLite's functions, and
-//! how it behaves in the machine's `sqlite3` and Python while no node runs.
+//! The loadable extension as hosts see it: its symbols, the indexes at which it reads SQLite's functions, and how it
+//! behaves in the machine's `sqlite3` and Python while no node runs.
 
 use crate::common::{cli, python, run};
 use quire_vfs::gate::proto::{self, Refusal, RefusalCode, Request, Response};
@@ -217,7 +217,7 @@ fn no_node_no_database() {
     let err = refused(&format!("file:{}/a.db?vfs=quire&node={}", dir.path().display(), elsewhere.display()));
     assert!(err.contains(elsewhere.to_str().unwrap()), "{err}");
 
-    // A socket at which nobody listens any more.
+    // A stale socket without a listener.
     drop(UnixListener::bind(&socket).unwrap());
     let err = refused(&format!("file:{}/a.db?vfs=quire", dir.path().display()));
     assert!(err.contains(socket.to_str().unwrap()), "{err}");
@@ -257,7 +257,7 @@ fn databases_that_are_not_replicated_are_as_in_plain_sqlite() {
     for mode in ["delete", "truncate", "persist", "wal", "memory", "off"] {
         for exclusive in ["normal", "exclusive"] {
             let pragmas = format!("PRAGMA locking_mode = {exclusive}; PRAGMA journal_mode = {mode};");
-            // Without a journal there is no way back.
+            // Without a journal, ROLLBACK is undefined.
             let sql = if mode == "off" { "CREATE TABLE t(a); INSERT INTO t VALUES (1);" } else { PLAIN_SQL };
             let [plain, shimmed] = ["plain", "shimmed"].map(|name| {
                 let home = dir.path().join(format!("{name}-{mode}-{exclusive}"));
@@ -286,7 +286,7 @@ fn databases_that_are_not_replicated_are_as_in_plain_sqlite() {
     }
 }
 
-/// A node that refuses each open, and names the database that it was asked for. One that is away would be waited for.
+/// A fake node that refuses each open, and names the requested database. Without a node, the open would keep retrying.
 fn refusing_node(socket: &Path) {
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
@@ -303,7 +303,7 @@ fn refusing_node(socket: &Path) {
     });
 }
 
-/// What the default VFS takes for ours: `NAME.db` in a directory that a node has marked.
+/// The default VFS replicates only `NAME.db` in a directory that a node has marked.
 #[test]
 fn the_default_vfs_knows_a_nodes_directory() {
     let Some(cli) = cli() else { return };
@@ -313,7 +313,7 @@ fn the_default_vfs_knows_a_nodes_directory() {
     std::fs::write(marked.join(MARKER), "").unwrap();
     refusing_node(&marked.join(SOCKET));
     let default = load("sqlite3_quiredefault_init");
-    // `.open`, as a connection keeps to the VFS that was the default when it was made.
+    // `.open`, as a connection keeps the VFS that was the default when it was made.
     let open = |name: &str| {
         let open = format!(".open {}", marked.join(name).display());
         shell(cli, ":memory:", &[&default, ".log stderr", &open, "CREATE TABLE t(x);"])

@@ -1,4 +1,4 @@
-//! Transactions, the gate's protocol, and what the database checksum is made of, against golden files.
+//! Transactions, the gate's protocol, and the inputs of the database checksum, against golden files.
 
 #[path = "../../../tests/golden/golden.rs"]
 mod files;
@@ -51,7 +51,7 @@ fn golden_transactions() {
     assert!(why.contains("version 2, this build reads 1"), "{why}");
 }
 
-/// Splits a file of messages, each behind its length.
+/// Splits a file into its length-prefixed messages.
 fn messages(bytes: &[u8]) -> Vec<&[u8]> {
     let (mut rest, mut all) = (bytes, Vec::new());
     while let Some((length, tail)) = rest.split_first_chunk::<4>() {
@@ -127,7 +127,7 @@ fn golden_gate_messages() {
     assert_eq!(read, responses);
 }
 
-/// Messages that came to version 3 later.
+/// Checks messages that were added to version 3 later.
 fn golden_dialogue(name: &str, requests: &[Request], responses: &[Response]) {
     let mut bytes: Vec<u8> = requests.iter().flat_map(Request::encode).collect();
     bytes.extend(responses.iter().flat_map(Response::encode));

@@ -1,9 +1,9 @@
 //! Stock readers in other processes never see a part of a transaction, whatever Quire does to the WAL.
 //!
-//! All rows of a table, over many pages, carry one generation number, which each transaction raises. Readers
-//! of several SQLite versions read the table over and over while transactions are appended, the WAL is
-//! checkpointed and started anew; others hold a snapshot open across all of that. Every read transaction
-//! must find one generation in all rows, none older than the read before it, and the last one at the end.
+//! All rows of a table, over many pages, carry one generation number, which each transaction raises. Readers of several
+//! SQLite versions read the table over and over while transactions are appended, the WAL is checkpointed and restarted;
+//! others hold a snapshot open across all of that. Every read transaction must find one generation in all rows, none
+//! older than the read before it, and the last one at the end.
 
 use crate::common::{Replica, WalTail, cli, is_long, new_database, python, stock};
 use quire_vfs::format::{FrameNo, PageSize};
@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const ROWS: i64 = 200;
-/// Restarts of the WAL that must have happened under the readers' eyes.
+/// The minimum number of WAL restarts while the readers run.
 const RESTARTS: u32 = 6;
 /// How long a reader may take to find a generation. Other programs may keep the machine busy.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ while True:
         break
 ";
 
-/// The generation that a line of a reader proves, if it is of one.
+/// Parses a reader's line into its generation. Panics if the line shows a mix.
 fn generation(line: &str) -> u32 {
     let words: Vec<&str> = line.split(' ').collect();
     let rows = ROWS.to_string();
@@ -130,7 +130,7 @@ impl Reader {
         self.reads += 1;
     }
 
-    /// Takes what has come, and waits until there is something of at least that generation.
+    /// Consumes the available lines, and waits for one of at least this generation.
     fn catch_up(&mut self, generation: u32) {
         let deadline = Instant::now() + PATIENCE;
         while let Ok(line) = self.lines.try_recv() {
@@ -146,7 +146,7 @@ impl Reader {
         }
     }
 
-    /// The rest of its output, which ends with the last generation and a sound database.
+    /// Checks the remaining output, which must end with the last generation and a passed integrity check.
     fn finish(mut self, generation: u32) {
         let status = self.child.wait().unwrap();
         let mut lines = vec![];
@@ -200,7 +200,7 @@ impl Shell {
         line.trim_end().to_owned()
     }
 
-    /// One line for all that a snapshot holds.
+    /// The snapshot's entire content, as one line.
     fn content(&mut self) -> String {
         self.ask(
             "SELECT group_concat(id || ':' || gen || ':' || hex(pad)) FROM (SELECT * FROM t ORDER BY id);",
@@ -284,7 +284,7 @@ fn looping_readers() {
     while setup.replica.restarts < RESTARTS || setup.generation < generations {
         assert!(setup.generation < 10_000, "only {} restarts", setup.replica.restarts);
         setup.next_generation();
-        // Readers that stand in the way leave soon; new ones need the WAL no more once all is copied.
+        // Readers that block the restart finish soon, and new ones don't need the WAL once it is checkpointed.
         if setup.generation.is_multiple_of(10) {
             for _ in 0..50 {
                 setup.replica.checkpoint();
@@ -317,8 +317,8 @@ fn long_readers() {
     let mut setup = Setup::new();
     let path = setup.path();
 
-    // Each snapshot lies elsewhere in the WAL. There are four reader slots beyond that of the file, and the
-    // fifth and later readers share one.
+    // Each snapshot ends at a different frame. There are four reader slots besides slot 0, so the fifth and later
+    // readers share one.
     let mut readers = vec![];
     for _ in 0..7 {
         setup.next_generation();
@@ -330,7 +330,7 @@ fn long_readers() {
         readers.push((shell, found, content));
     }
     assert_eq!(readers[0].1, 1);
-    // A checkpoint copies what they allow; the WAL can't start anew while they read it.
+    // A checkpoint copies what they allow; the WAL can't restart while they read it.
     for _ in 0..40 {
         setup.next_generation();
         setup.replica.checkpoint();
@@ -347,7 +347,7 @@ fn long_readers() {
         shell.finish();
     }
 
-    // A snapshot of the newest frame lets all be copied, but not the WAL start anew: it still reads there.
+    // A snapshot of the newest frame lets all be copied, but blocks a restart: it still reads from the WAL.
     setup.next_generation();
     let mut shell = Shell::start(cli, &path);
     let line = shell.ask(&format!("BEGIN; {READ}"));
@@ -367,7 +367,7 @@ fn long_readers() {
     shell.finish();
     assert_eq!(setup.replica.restarts, 0);
 
-    // A snapshot of the database file alone lets the WAL start anew under it, but nothing be copied.
+    // A snapshot of the database file alone lets the WAL restart under it, but nothing be copied.
     setup.replica.checkpoint();
     assert!(setup.replica.is_backfilled());
     let mut shell = Shell::start(cli, &path);
@@ -387,7 +387,7 @@ fn long_readers() {
     assert_eq!(generation(&format!("{line} {line}")), setup.generation);
     shell.finish();
 
-    // Nobody reads: all is copied, and the WAL starts anew.
+    // Without readers, everything is checkpointed and the WAL restarts.
     setup.replica.checkpoint();
     assert!(setup.replica.is_backfilled() && setup.replica.try_restart());
     setup.next_generation();

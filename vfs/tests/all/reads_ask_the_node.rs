@@ -1,5 +1,5 @@
-//! What a connection asks of its node before it reads, and that it then finds what it asked for: with SQLite
-//! itself, and a node that appends to the WAL while it is asked.
+//! What a connection requests from its node before it reads, and that it then sees that state. Uses real SQLite, and a
+//! fake node that appends to the WAL during each request.
 
 use crate::common::{Replica, Txn, answer, new_database};
 use quire_vfs::format::transaction::TxnId;
@@ -17,7 +17,7 @@ struct Node {
     replica: Replica,
     version: u32,
     asked: Vec<ReadGoal>,
-    /// Transactions that arrive while it is asked.
+    /// The number of transactions that arrive during each request.
     arriving: u32,
     refuses: bool,
 }
@@ -115,13 +115,13 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     assert_eq!((read(&local), pragma(&local, "quire_reads").unwrap()), (1, "local".into()));
     assert_eq!(asked(), []);
 
-    // Whatever arrives during the question is found, and no question is asked twice.
+    // The read sees whatever arrives during the request, and sends only one request.
     let db = open(&path, "&reads=linearizable");
     for arriving in [0, 1, 3] {
         for round in 0..150 {
             node().arriving = arriving;
             if round % 50 == 7 {
-                // All in the database file: another of SQLite's ways to begin.
+                // With everything checkpointed, SQLite begins the read in slot 0.
                 node().replica.checkpoint();
             }
             let found = read(&db);
@@ -145,7 +145,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     assert_eq!((read(&db), pragma(&db, "quire_barrier").unwrap()), (node().version, "1000".into()));
     asked();
 
-    // A token is asked for once; bounded asks when the last answer is too old.
+    // A token is confirmed once; `bounded` is reconfirmed when the last confirmation is too old.
     let db = open(&path, "&session=900");
     assert_eq!(pragma(&db, "quire_reads").unwrap(), "session");
     read(&db);
@@ -166,7 +166,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     read(&db);
     assert_eq!(asked(), []);
 
-    // Pragmas that don't make sense say what does.
+    // Errors of invalid pragmas list the valid forms.
     for (text, why) in [
         ("quire_reads = strongest", "is no read level: there are local, session"),
         ("quire_session = 'x'", "is no token: it is the number that PRAGMA quire_index returned"),
@@ -178,7 +178,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     }
     assert_eq!(pragma(&db, "quire_leader").unwrap(), "2 127.0.0.1:4001");
     assert_eq!(pragma(&db, "quire_checksum").unwrap(), "c0ffee");
-    // A statement that is kept is answered anew.
+    // A cached statement returns the current value.
     let mut kept = db.prepare("PRAGMA quire_reads").unwrap();
     for level in ["local", "linearizable"] {
         pragma(&db, &format!("quire_reads = {level}")).unwrap();
@@ -187,7 +187,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     }
     drop(kept);
 
-    // A writer that starts the WAL anew takes another reader slot in its COMMIT. That is no new read.
+    // A writer that restarts the WAL takes another reader slot in its COMMIT. That doesn't count as a new read.
     node().replica.checkpoint();
     asked();
     db.execute_batch("BEGIN IMMEDIATE; PRAGMA user_version = 12345; COMMIT").unwrap();

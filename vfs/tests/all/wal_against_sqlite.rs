@@ -1,11 +1,11 @@
-//! Quire appends to WALs, stock SQLite judges them; stock SQLite appends, and Quire goes on.
+//! Quire appends to WALs and stock SQLite checks them; then stock SQLite appends, and Quire continues.
 //!
-//! Two databases start equal. On one of them stock SQLite runs random SQL; each transaction's pages are
-//! taken from its WAL and appended to the other by Quire's formats alone. Now and then the two change
-//! places. The judges are the SQLite that is linked into this test, the machine's `sqlite3` and Python's
-//! `sqlite3`, the latter two in processes of their own: over the live wal-index while Quire holds the
-//! database, over a copy of database and WAL without an index (so that recovery has only checksums and
-//! salts to go by), and after a checkpoint, when both files must be equal byte for byte.
+//! Two databases start equal. On one of them stock SQLite runs random SQL; each transaction's pages are taken from its
+//! WAL and appended to the other by Quire's formats alone. Now and then the two swap roles. The checkers are the SQLite
+//! that is linked into this test, the machine's `sqlite3` and Python's `sqlite3`, the latter two in processes of their
+//! own: over the live wal-index while Quire holds the database, over a copy of database and WAL without an index (so
+//! that recovery has only checksums and salts to go by), and after a checkpoint, when both files must be equal byte for
+//! byte.
 
 use crate::common::{
     Replica, WalTail, cli, cli_output, copy, is_long, new_database, python, run, stock, wal_path,
@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const DUMP: &[&str] = &["PRAGMA integrity_check;", ".dump"];
 
-/// Prints what each of two databases has, its rows as a hash: to print them all takes much longer.
+/// Prints the content of two databases. Rows are hashed, as printing them takes much longer.
 const PYTHON_DUMP: &str = "
 import hashlib, marshal, sqlite3, sys
 for path in sys.argv[1:]:
@@ -100,7 +100,7 @@ impl Pair {
         Pair { dir, page_size, origin, conn, tail, replica }
     }
 
-    /// Runs SQL at the origin and has Quire repeat its transactions.
+    /// Runs SQL at the origin and replicates its transactions.
     fn sql(&mut self, sql: &str) {
         self.conn.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
         for txn in self.tail.take() {
@@ -108,7 +108,7 @@ impl Pair {
         }
     }
 
-    /// As [`Pair::sql`], but each transaction is first begun and left by a writer that dies.
+    /// As [`Pair::sql`], but each transaction is first half written by a writer that dies.
     fn sql_after_a_dead_writer(&mut self, sql: &str) {
         self.conn.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
         for txn in self.tail.take() {
@@ -118,7 +118,7 @@ impl Pair {
         }
     }
 
-    /// Quire's database through the live wal-index, by all judges.
+    /// Checks the replica through the live wal-index, with every available SQLite.
     fn check_live(&self, is_equal: bool) {
         let judge = |expected: String, found: String, who: &str| {
             assert!(found.starts_with("ok\n") || found.starts_with("[('ok',)]\n"), "{who}: {}", head(&found));
@@ -172,7 +172,7 @@ impl Pair {
         );
     }
 
-    /// Both change places: what Quire wrote, stock SQLite goes on from, and the reverse.
+    /// Swaps roles: stock SQLite continues Quire's WAL, and Quire continues SQLite's.
     fn swap(self) -> Pair {
         let Pair { dir, page_size, origin, conn, tail, replica, .. } = self;
         let path = replica.path.clone();
@@ -347,7 +347,7 @@ fn every_page_size_and_both_directions() {
         pair.sql(&insert(50, 700));
         pair.check_live(true);
         pair.check_recovered();
-        // Stock SQLite goes on where Quire stopped…
+        // Stock SQLite continues where Quire stopped…
         pair = pair.swap();
         pair.sql(&insert(30, 300));
         pair.sql("DELETE FROM t WHERE id % 2 = 0");
@@ -385,7 +385,7 @@ fn a_restarted_wal_is_read_and_recovered() {
             pair.check_recovered();
         }
     }
-    // A restart that its writer's death cuts short.
+    // A restart that is interrupted by its writer's crash.
     assert!(pair.replica.restart_cut_short());
     pair.check_live(true);
     pair.check_recovered();
@@ -466,7 +466,7 @@ fn several_regions_of_the_index() {
     pair.finish();
 }
 
-/// Dead writers' remains: at the boundary of two regions, and more of them than a hash table has slots.
+/// Frames left by crashed writers: across a region boundary, and more of them than a hash table has slots.
 #[test]
 fn remains_are_swept() {
     let mut pair = Pair::new(512);
@@ -493,8 +493,8 @@ fn remains_are_swept() {
     pair.finish();
 }
 
-/// A writer that dies between the copies of the header has published: the next one completes it. Readers
-/// can't go on until then, since nobody but Quire may recover the WAL.
+/// A writer that dies between the copies of the header has published: the next one completes it. Readers block until
+/// then, since only Quire may recover the WAL.
 #[test]
 fn a_half_published_header_is_completed() {
     let mut pair = Pair::new(1024);
@@ -525,7 +525,7 @@ fn a_half_published_header_is_completed() {
     pair.finish();
 }
 
-/// WALs from machines of the other byte order: both SQLite and Quire go on in the order that they find.
+/// WALs from machines of the other byte order: both SQLite and Quire continue in the byte order that they find.
 #[test]
 fn foreign_byte_order() {
     let foreign = match ByteOrder::NATIVE {
@@ -582,7 +582,7 @@ fn foreign_byte_order() {
     pair.finish();
 }
 
-/// The holder's own view of the database file, past the WAL.
+/// The holder reads the database file directly, ignoring the WAL.
 #[test]
 fn pages_of_the_file_are_read_past_the_wal() {
     let mut pair = Pair::new(1024);

@@ -102,8 +102,7 @@ fn put_target(out: &mut Vec<u8>, target: &WalTarget) {
 }
 
 impl Request {
-    /// The message with its length, ready to send. A Commit is made by [`finish_commit`], a Part by
-    /// [`finish_part`].
+    /// The message with its length, ready to send. A Commit is built by [`finish_commit`], a Part by [`finish_part`].
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
@@ -263,7 +262,7 @@ impl Request {
 }
 
 impl Response {
-    /// The message with its length, ready to send.
+    /// Encodes the message with its length prefix.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
@@ -342,7 +341,7 @@ impl Response {
         frame(out)
     }
 
-    /// Reads a message without its length.
+    /// Decodes a message without its length prefix.
     pub fn decode(bytes: &[u8]) -> Result<Response, FormatError> {
         let mut r = Reader { what: "gate response", bytes, at: 0 };
         let response = match r.u8()? {
@@ -358,7 +357,7 @@ impl Response {
                 let size = r.u32()?;
                 let page_size =
                     PageSize::new(size).ok_or_else(|| r.err(format!("{size} is no page size")))?;
-                // In the order of the message.
+                // Fields are read in wire order.
                 Response::Welcome(Welcome {
                     page_size,
                     node_id: r.u64()?,

@@ -115,7 +115,7 @@ proptest! {
     }
 }
 
-/// The greeting is where versions meet: neither side may take the other's for something else.
+/// Each side must detect the other's version in the handshake.
 #[test]
 fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
     let hello = Hello {
@@ -140,7 +140,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
     }
     let why = Request::decode(body(&hello)).unwrap_err().to_string();
     assert!(why.contains("gate protocol 1, this node 3: use the libquire_vfs"), "{why}");
-    // A node of version 1 says less in its Welcome.
+    // Version 1 has a shorter Welcome.
     let why = Response::decode(&body(&welcome)[..36]).unwrap_err().to_string();
     assert!(why.contains("gate protocol 1, this VFS 3: use the libquire_vfs"), "{why}");
 }
