@@ -17,7 +17,7 @@ fn numbers<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().split_whitespace()
 }
 
-/// Runs a function with the user and the groups of a program's thread, or with another user and those groups.
+/// Runs a function with the credentials of a program's thread. `user` overrides the thread's user id.
 pub(super) fn as_user_of<T: Send>(
     thread: u32,
     user: Option<u32>,
@@ -28,12 +28,13 @@ pub(super) fn as_user_of<T: Send>(
     }
     let status = std::fs::read_to_string(format!("/proc/{thread}/status"))?;
     let ids = |name| numbers(&status, name).filter_map(|id| id.parse().ok()).collect::<Vec<libc::gid_t>>();
-    // The last of the four ids counts for files.
+    // The last of the four ids is the filesystem id.
     let (user, group, groups) = (user.or(ids("Uid:").pop()), ids("Gid:").pop(), ids("Groups:"));
     let (Some(user @ 1..), Some(group)) = (user, group) else { return run() };
-    // A thread of its own gets these rights, and ends after that.
+    // Change credentials on a temporary thread, which exits afterwards.
     let as_user = move || {
-        // SAFETY: these calls take numbers and a list of them. Unlike the C library's, they concern this thread alone.
+        // SAFETY: these calls take integers and a valid array. Unlike the C library's wrappers, they affect only this
+        // thread.
         let is_changed = unsafe {
             libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
                 && libc::syscall(libc::SYS_setresgid, group, group, -1) == 0
@@ -55,7 +56,7 @@ pub fn loses_privileges(program: &Path) -> bool {
     !geteuid().is_root() && (has_capabilities || sets_id)
 }
 
-/// Returns the limits on open files of a thread's process, and replaces them if there are new ones.
+/// Returns the open-file limits of a thread's process, and sets them to `new` if given.
 fn swap_limits(thread: u32, new: Option<libc::rlimit>) -> nix::Result<libc::rlimit> {
     let swap = || {
         let mut before = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -68,7 +69,7 @@ fn swap_limits(thread: u32, new: Option<libc::rlimit>) -> nix::Result<libc::rlim
     swap().or_else(|error| as_user_of(thread, None, || Ok(swap()?)).map_err(|_| error))
 }
 
-/// Runs a function while a thread's process may have at least so many descriptors.
+/// Runs a function with the descriptor limit of a thread's process temporarily raised to at least `limit`.
 pub(super) fn with_descriptor_limit(
     thread: u32,
     limit: u64,
@@ -94,9 +95,9 @@ fn can_raise_limits() -> bool {
 }
 
 impl Supervisor {
-    /// Handles a program's change of its limits on open files, with the addresses of the new and the old ones.
-    /// Databases couldn't get their numbers below a lower hard limit. So unless this process can raise it
-    /// again, the hard limit stops there; the soft limit, which is the one in effect, is set as requested.
+    /// Handles a change of `RLIMIT_NOFILE`; `new` and `old` are addresses in the program. A hard limit below the
+    /// reserved descriptor range would keep databases from opening. So unless this process can raise it again, the hard
+    /// limit is clamped to that range. The soft limit, which is the one in effect, is set as requested.
     pub(super) fn set_limit(&self, question: &Question<'_>, new: u64, old: u64) -> SyscallReply {
         let (thread, needed) = (question.thread(), u64::from(self.numbers.lowest().end));
         let mut limits = [[0; 8]; 2];

@@ -4,16 +4,16 @@
 //! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a
 //! time. So one connection of the shim is enough for all of them.
 //!
-//! | SQLite's lock of `-shm` | answer |
+//! | SQLite's lock of `-shm` | handling |
 //! |---|---|
 //! | a reader's slot, shared | the kernel takes it, and keeps it if this process ends |
-//! | the same exclusively, to give the slot another mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
+//! | the same exclusively, to give the slot another read mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
 //! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
 //! | CKPT, RECOVER | refused: the node has them |
-//! | the one that says who maps the file | shared, by the kernel. Exclusively it would have the program make a new index |
+//! | DMS, held by every process that maps the index | shared: the kernel takes it. Exclusive: refused, as the program would rebuild the index |
 //!
-//! **Each call is idempotent.** A signal can make the kernel discard an answer that it has accepted, and restart
-//! the call. The second time, it gets the same answer and has no further effect.
+//! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
+//! call. The second time, it gets the same reply and has no further effect.
 
 use super::kernel::SyscallReply;
 use super::locks::{ReadMarks, ReaderSlots, each};
@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
 const FIRST_LOCK: i64 = 120;
-/// After the eight locks comes the one of every process that maps the index (`UNIX_SHM_DMS`).
+/// The lock that follows the eight others, held by every process that maps the index (`UNIX_SHM_DMS`).
 const MAPPED: i64 = 8;
 /// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
 const TURN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -56,9 +56,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
 /// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
-/// How long a transaction waits for the WAL to become shorter. SQLite gives up looking for a place to begin after 9 s.
+/// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
 const ROOM: Duration = Duration::from_secs(5);
-/// The reader lock that the shim sees, whichever one the program has.
+/// The reader slot that is reported to the shim, whichever one the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
 
 pub(super) struct SupervisedDb {
@@ -66,7 +66,7 @@ pub(super) struct SupervisedDb {
     target: DbFile,
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
     has_extension: AtomicBool,
-    /// Whether the process may have a descriptor of the WAL whose writes don't come here.
+    /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
     is_unguarded: AtomicBool,
 }
 
@@ -77,23 +77,23 @@ struct State {
     last_write: Option<WalWrite>,
     /// The wal-index header before the transaction's commit is published, once that is decided.
     unpublished: Option<[u32; 12]>,
-    /// The newest process of the machine when the program got its copy of the gate lock.
+    /// The system's newest pid when the program got its copy of the gate lock. A change means that it may have forked.
     gate_given: Option<u32>,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
-    /// Whether the last grant was taken back on the evidence of `locks`. No write passes until the next one.
+    /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
     is_revoked: bool,
     index: &'static Region,
     /// Dropped after the connection and `index`, which use it.
     _region: MmapRaw,
 }
 
-/// A write to the WAL, which may be restarted.
+/// A write to the WAL. It is remembered because the call may be restarted.
 struct WalWrite {
     range: Range<u64>,
     /// Its content, if it is a header.
     head: [u8; HEADER_SIZE],
-    /// What is yet to be done; then the answer.
+    /// The reply once the write is done; until then, the pending action.
     progress: Result<SyscallReply, Action>,
 }
 
@@ -101,7 +101,7 @@ struct WalWrite {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriteOffset {
     Given(u64),
-    /// The file's position, which the caller moves if the write is answered here.
+    /// The file's position, which the caller advances if the supervisor performs the write.
     Position(u64),
 }
 
@@ -159,7 +159,8 @@ impl SupervisedDb {
         self.is_unguarded.store(true, Relaxed);
     }
 
-    /// The state for a call. Another thread may use it until a quorum has answered.
+    /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
+    /// it blocks.
     fn state_for(&self, question: &Question<'_>) -> MutexGuard<'_, State> {
         try_lock(&self.state).unwrap_or_else(|| {
             question.pass_on();
@@ -167,7 +168,7 @@ impl SupervisedDb {
         })
     }
 
-    /// The state, once no other connection of the process writes, if that happens in time.
+    /// Locks the state once no other connection of the process is writing. Returns `None` on timeout.
     fn turn(&self) -> Option<MutexGuard<'_, State>> {
         let began = Instant::now();
         loop {
@@ -186,7 +187,7 @@ impl SupervisedDb {
         try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
     }
 
-    /// A lock call on `-shm`, by way of `open`.
+    /// Handles a lock call on the `-shm` file `open`.
     pub(super) fn lock_index(
         &self,
         question: &Question<'_>,
@@ -239,13 +240,13 @@ impl SupervisedDb {
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
         if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.lets_read()) {
-            // SQLite has a mutex during the call, and none while it waits to retry. Where another connection of the
-            // process reads, the WAL couldn't restart.
+            // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
+            // useless if another connection of the process is reading: the WAL couldn't restart.
             let is_alone = !lock(&open.locks).is_reading();
             if first > READER && is_alone && state.connection.lacks_room(ROOM) {
                 return SyscallReply::Fail(EAGAIN);
             }
-            // A writer without pauses sometimes waits here for a checkpoint, so that the WAL can restart.
+            // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
             question.pass_on();
             if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
             {
@@ -258,8 +259,8 @@ impl SupervisedDb {
 
     fn lock_write(&self, question: &Question<'_>, process: &Process, open: &OpenFile) -> SyscallReply {
         question.pass_on();
-        // A reader that found a torn header tries again. A writer without a guarded WAL must not go on, as its
-        // commit would bypass the node.
+        // A reader that found a torn header must retry. A writer whose WAL writes aren't intercepted must not proceed,
+        // as its commit would bypass the node.
         let is_reading = lock(&open.locks).is_reading();
         if !is_reading || !process.has_wal(&open.database) || self.is_unguarded.load(Relaxed) {
             return SyscallReply::Fail(EAGAIN);
@@ -296,8 +297,8 @@ impl SupervisedDb {
             }
             state.gate_given = matches!(given, Some(Ok(()))).then_some(newest);
         }
-        // An interrupted call keeps the grant for its restart, which could be interrupted as well while it waits
-        // for another one.
+        // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
+        // could be interrupted again.
         if state.gate_given.is_none() && question.is_pending() {
             state.release();
             return SyscallReply::Fail(EAGAIN);
@@ -308,7 +309,7 @@ impl SupervisedDb {
         SyscallReply::Done(0)
     }
 
-    /// Ends the transaction that has WRITE through a descriptor of the index, if there is one.
+    /// Ends the transaction that holds WRITE through this index descriptor, if any.
     pub(super) fn unlock_write(&self, question: &Question<'_>, open: &OpenFile) {
         if lock(&open.locks).is_writing() {
             let mut state = self.state_for(question);
@@ -334,9 +335,9 @@ impl SupervisedDb {
         true
     }
 
-    /// Handles a write to the WAL from this address in the program's memory. The program makes the write
-    /// itself, except for a commit frame: the call with its second half is answered when the outcome is
-    /// known. Also returns the file's new position, if the caller has to set it.
+    /// Handles a write to the WAL from this address in the program's memory. The program performs the write itself,
+    /// except for a commit frame: the call with its second half returns when the outcome is known. Also returns the
+    /// file's new position, if the caller has to set it.
     pub(super) fn write_wal(
         &self,
         question: &Question<'_>,
@@ -351,9 +352,10 @@ impl SupervisedDb {
         let (WriteOffset::Given(at) | WriteOffset::Position(at)) = offset;
         let range = at..at.saturating_add(len as u64);
         if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
-            // The disk was full within the last write, so the program gets that error for the rest.
+            // The disk filled up during the last write. Let the kernel report that error for the remainder.
             let is_rest = *reply == SyscallReply::GoOn && last.start < at && range.end == last.end;
-            // Headers and pages alternate, so the same length again is a restart, after the position has moved.
+            // Headers and pages alternate, so a second write of the same length is a restarted call whose position has
+            // already advanced.
             let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
             if is_rest || has_moved && *reply == SyscallReply::Done(len as i64) {
                 return Ok((*reply, None));
@@ -384,7 +386,7 @@ impl SupervisedDb {
         Ok((reply, moves.then_some(end)))
     }
 
-    /// Whether a write to the WAL is one of the extension. Any other SQLite needs WRITE for it, and has to ask here.
+    /// Whether a WAL write comes from the extension. Any other SQLite must first get WRITE from the supervisor.
     fn is_extension_writing(&self, state: &State) -> bool {
         self.has_extension.load(Relaxed) && !state.connection.is_writing() && !state.is_revoked
     }
@@ -405,11 +407,11 @@ impl SupervisedDb {
         }
     }
 
-    /// The process is gone. The node must see a broken connection, so nothing is sent. But the gate lock is
-    /// released, as a forked child may have a copy.
+    /// Called when the process has exited. The node must see a broken connection, so nothing is sent. But the gate lock
+    /// is released, as a forked child may have a copy.
     pub(super) fn end(&self) {
         if let Some(gate) = lock(&self.state).connection.gate_lock() {
-            // It fails for no lock that is there.
+            // Unlocking can't fail.
             let _ = set_lock(gate, libc::F_UNLCK, 0, 0);
         }
     }
@@ -426,7 +428,7 @@ impl State {
             && wal_index::read_header(self.index).is_some()
     }
 
-    /// Gets the node's grant and the gate lock. The error is that of the program's call.
+    /// Gets the node's grant and the gate lock. The error is the errno for the program's call.
     fn acquire(&mut self) -> Result<(), i32> {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
@@ -436,7 +438,7 @@ impl State {
         if self.gate_given.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }
-        // The present header is that of the program's snapshot or a newer one; SQLite compares them itself.
+        // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
         self.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
         let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
         if verdict == Verdict::Answer(SQLITE_OK) {
@@ -451,7 +453,7 @@ impl State {
         Err(EAGAIN)
     }
 
-    /// Ends the transaction that the shim was told of.
+    /// Ends the shim's current transaction.
     fn release(&mut self) {
         (self.last_write, self.unpublished) = (None, None);
         if self.connection.is_writing() {
@@ -461,7 +463,7 @@ impl State {
         self.connection.shm_locked(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
     }
 
-    /// Makes a write in the program's place, and commits if it completes the transaction.
+    /// Performs a write on the program's behalf, and commits if it completes the transaction.
     fn carry_out(
         &mut self,
         question: &Question<'_>,
@@ -501,7 +503,7 @@ fn set_lock(file: impl AsFd, kind: c_int, start: i64, len: i64) -> Result<(), Er
     fcntl(file, FcntlArg::F_OFD_SETLK(&request)).map(drop)
 }
 
-/// Releases those of these slots that this process holds for the program.
+/// Releases whichever of these slots the supervisor holds for the program.
 fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
     let mut locks = lock(&open.locks);
     unlock_slots(open, locks.unlock_exclusive(slots));
@@ -509,7 +511,7 @@ fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
 
 fn unlock_slots(open: &OpenFile, slots: ReaderSlots) {
     for (file, slot) in each(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
-        // Releasing a lock doesn't fail.
+        // Unlocking can't fail.
         let _ = set_lock(file, libc::F_UNLCK, FIRST_LOCK + i64::from(READER) + slot as i64, 1);
     }
 }

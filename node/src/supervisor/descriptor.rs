@@ -1,4 +1,4 @@
-//! Answers calls on reserved descriptor numbers. One that isn't a database's is left to the kernel.
+//! Handles calls on reserved descriptor numbers. A descriptor that doesn't belong to a database is left to the kernel.
 
 use super::Supervisor;
 use super::database::WriteOffset;
@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The longest write to a WAL, as a driver may combine frames.
+/// The longest accepted write to a WAL. A driver may combine several frames in one write.
 const MAX_WRITE: u64 = 1 << 20;
 
 impl Supervisor {
@@ -39,7 +39,7 @@ impl Supervisor {
             }
             (Some((Held::File(open), process)), _) => (process, open),
             (Some(_), libc::SYS_close) => return Ok(SyscallReply::Done(0)),
-            // Forked children close descriptors of databases that they never use, which needs no connection.
+            // Forked children close descriptors of databases that they never use, so don't open a connection for that.
             (Some(_), _) | (None, libc::SYS_close) => return Ok(SyscallReply::GoOn),
             (None, _) => match self.inherited(question, number)? {
                 Some(found) => found,
@@ -52,7 +52,7 @@ impl Supervisor {
             (_, FileKind::Index) if is_lock => {
                 database.lock_index(question, &process, &open, &read_lock(question, args[2])?)
             }
-            // SQLite asks for more than a shared lock to leave WAL mode, or to delete the WAL.
+            // SQLite requests more than a shared lock to leave WAL mode, or to delete the WAL.
             (_, FileKind::Main)
                 if is_lock && i32::from(read_lock(question, args[2])?.l_type) == libc::F_WRLCK =>
             {
@@ -91,7 +91,7 @@ impl Supervisor {
 
     pub(super) fn close_range(&self, question: &Question<'_>) -> SyscallReply {
         let (_, [first, last, flags, ..]) = question.call();
-        // This flag has them closed later, when another program runs.
+        // With this flag, the descriptors are only marked close-on-exec.
         if flags & u64::from(libc::CLOSE_RANGE_CLOEXEC) == 0
             && let Some(process) = self.known(question.thread())
         {
@@ -102,8 +102,8 @@ impl Supervisor {
         SyscallReply::GoOn
     }
 
-    /// The file of a database that the asking process has inherited by a fork. `None` if the number is another
-    /// file's.
+    /// Registers a database file that the calling process inherited through a fork. Returns `None` if the descriptor
+    /// refers to another file.
     fn inherited(
         self: &Arc<Self>,
         question: &Question<'_>,
@@ -118,7 +118,7 @@ impl Supervisor {
         }
         question.pass_on();
         let target = match paths::look(thread, libc::AT_FDCWD, path, &self.links) {
-            // No node guards that file any more.
+            // The file was deleted, so no node manages it any more.
             Ok(Resolved::Database(_)) if deleted.is_some() => return Err(Errno::EIO.into()),
             Ok(Resolved::Database(target)) => target,
             Err(error) if paths::is_passing(error) => return Err(error.into()),
@@ -138,17 +138,17 @@ impl Supervisor {
 }
 
 fn close(question: &Question<'_>, process: &Process, number: u32) {
-    // Closing an index ends all locks on it.
+    // Closing an index releases all locks on it.
     if let Some(Held::File(open)) = process.held(number) {
         open.database.unlock_write(question, &open);
     }
     process.forget(number);
 }
 
-/// The lock that a thread asks for.
+/// Reads a `struct flock` from the program's memory.
 fn read_lock(question: &Question<'_>, at: u64) -> io::Result<libc::flock> {
     let mut bytes = [0; size_of::<libc::flock>()];
     question.read(at, &mut bytes)?;
-    // SAFETY: the struct is made of numbers, and has this size.
+    // SAFETY: the struct consists of integers, and has this size.
     Ok(unsafe { std::mem::transmute::<[u8; size_of::<libc::flock>()], libc::flock>(bytes) })
 }

@@ -28,7 +28,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The most bytes of URI parameters between the names of a database and its journal.
+/// The maximum length of URI parameters between the names of a database and its journal.
 const MAX_PARAMETERS: usize = 4096;
 
 const HARD_LINKS: &[libc::c_long] = &[
@@ -37,8 +37,7 @@ const HARD_LINKS: &[libc::c_long] = &[
     libc::SYS_link,
 ];
 
-/// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last part may be a
-/// link. Errors are messages for the user.
+/// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last part may be a link.
 pub trait ManagedDirectory: Send + Sync {
     /// Whether a database at this path is to be replicated.
     fn covers(&self, path: &Path) -> bool;
@@ -52,7 +51,8 @@ pub trait ManagedDirectory: Send + Sync {
     /// Whether renaming or deleting at these paths changes the directory's replicated databases.
     fn is_affected_by(&self, paths: &[PathBuf]) -> bool;
 
-    /// Runs an operation that renames or deletes at these paths, and has all machines follow. Returns its result.
+    /// Runs an operation that renames or deletes at these paths, and replicates the change to all nodes. Returns its
+    /// result.
     fn change(
         &self,
         paths: &[PathBuf],
@@ -64,7 +64,7 @@ pub trait ManagedDirectory: Send + Sync {
 /// A path in a system call: the descriptor that it is relative to, and its address.
 type PathArgument = (u64, u64);
 
-/// The path of this process for one in a thread's call.
+/// Translates a path argument of a thread's call into a path that is valid in this process.
 fn locate(thread: u32, (directory, address): PathArgument) -> Option<PathBuf> {
     let path = process::read_path(thread, address).ok()?;
     Some(paths::entry(thread, directory as i32, &path).ok()??.path())
@@ -85,8 +85,8 @@ fn follows_journal(thread: u32, address: u64) -> bool {
 }
 
 impl Supervisor {
-    /// Handles the opening of a file that isn't replicated, by a name at an address. Returns whether it is
-    /// replicated now. Fails if SQLite would write a database below the directory without replication.
+    /// Handles the open of a file that isn't replicated yet; `name` is at `address` in the program. Returns whether the
+    /// file is replicated now. Fails if SQLite would write a database below the directory without replication.
     pub(super) fn replicate(
         &self,
         question: &Question<'_>,
@@ -123,7 +123,7 @@ impl Supervisor {
             main.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) || has_sqlite_header(&main)
         };
         match kind {
-            // Had this SQLite opened the file to write, it would be replicated.
+            // If this SQLite had opened the file for writing, it would already be replicated.
             FileKind::Wal if follows_journal(thread, address) && has_sqlite_header(&main) => {
                 return Ok(false);
             }
@@ -152,7 +152,7 @@ impl Supervisor {
         flags: u32,
     ) -> io::Result<SyscallReply> {
         question.pass_on();
-        // `mv` tries this first. Nothing is to be imported for it.
+        // `mv` tries `RENAME_NOREPLACE` first. Fail early, so that nothing is imported for a rename that can't succeed.
         let exists = || locate(question.thread(), to).is_some_and(|to| to.symlink_metadata().is_ok());
         if flags & libc::RENAME_NOREPLACE != 0
             && locate(question.thread(), from).is_some_and(|from| from.is_file())
@@ -203,7 +203,7 @@ impl Supervisor {
         SyscallReply::Fail(libc::EPERM)
     }
 
-    /// Runs a call in the program's place if it affects replicated databases, so that the cluster learns of it.
+    /// Runs a call on the program's behalf if it affects replicated databases, so that the cluster learns of it.
     fn change<const N: usize>(
         &self,
         question: &Question<'_>,
@@ -221,7 +221,7 @@ impl Supervisor {
             }
         }
         question.check_pending()?;
-        // Where a path leads nowhere, the kernel says why.
+        // If a path doesn't resolve, let the kernel report the error.
         let (Ok(entries), Some(directory)) = (<[DirEntry; N]>::try_from(entries), &self.settings.directory)
         else {
             return Ok(SyscallReply::GoOn);

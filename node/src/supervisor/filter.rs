@@ -1,27 +1,27 @@
-//! Selects the system calls of a program that the kernel asks about. All others run at full speed.
+//! The seccomp filter: selects the system calls that the supervisor intercepts. All others run at full speed.
 //!
-//! A filter sees numbers and not memory. So the files of replicated databases get descriptor numbers from
-//! reserved [`ReservedFds`], by which the filter tells their calls from all others. A program with many files
-//! reaches these numbers by itself, so the filter only ever asks: the supervisor knows which file is meant.
+//! A filter sees a call's arguments, but not the program's memory. So the files of replicated databases get descriptor
+//! numbers from [`ReservedFds`], which lets the filter recognize their calls. A program with many open files can reach
+//! these numbers too, so the filter never denies a call: it notifies the supervisor, which knows the file.
 
 use nix::libc::{self, SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_int, c_long, sock_filter};
 use std::ops::Range;
 
-/// The architecture of the call numbers. Programs of 32 bits have other numbers, so the filter ignores them.
-/// They can read, but not write, as the node holds the locks that a writer needs.
+/// The architecture of the call numbers. 32-bit programs have other numbers, so the filter ignores them. They can read,
+/// but not write, as the node holds the locks that a writer needs.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
 const ARCHITECTURE: u32 = 0xC000_00B7;
 
-/// Takes the shared and the exclusive locks of a file (`fcntl(2)`), also those of an open file description.
+/// The `fcntl(2)` commands that set locks, including open file description locks.
 pub(super) const LOCKS: [c_int; 4] = [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
-/// Calls that give a file another number, which the filter wouldn't know.
+/// The `fcntl(2)` commands that duplicate a descriptor to a number that the filter wouldn't recognize.
 const COPIES: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
-/// Have a file take its content from another one (`ioctl_ficlonerange(2)`).
+/// The ioctls that clone another file's content into a file (`ioctl_ficlonerange(2)`).
 const CLONES: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
-/// Calls that write to the descriptor in their first argument, sync it, copy it or close it.
+/// Calls that write to the descriptor in their first argument, sync it, duplicate it or close it.
 const ON_DESCRIPTOR: &[c_long] = &[
     libc::SYS_write,
     libc::SYS_pwrite64,
@@ -79,7 +79,7 @@ impl ReservedFds {
     }
 }
 
-/// Calls beyond those on databases that a supervisor needs to see.
+/// Optional groups of calls to intercept, besides those on databases.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Extras {
     /// Deleting, renaming and linking files, for `--dir`.
@@ -105,7 +105,7 @@ const fn argument(place: u32) -> u32 {
     16 + 8 * place
 }
 
-/// A condition on the argument at a place.
+/// A condition on the argument with the given index.
 #[derive(Clone, Copy, Debug)]
 enum Test<'a> {
     OneOf(u32, &'a [c_int]),
@@ -114,7 +114,7 @@ enum Test<'a> {
     Within(u32, &'a ReservedFds),
 }
 
-/// A jump says how many instructions to skip if its condition holds, and if it doesn't.
+/// Builds a BPF instruction. A jump skips `if_so` instructions if its condition holds, and `if_not` otherwise.
 fn instruction(code: u16, k: u32, if_so: usize, if_not: usize) -> sock_filter {
     sock_filter { code, jt: if_so as u8, jf: if_not as u8, k }
 }
@@ -145,9 +145,9 @@ impl Test<'_> {
     }
 }
 
-/// The filter of a program whose databases have these numbers.
+/// Builds the filter for a program whose databases use these descriptor ranges.
 pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> {
-    /// Opening to read needs no question.
+    /// Read-only opens are not intercepted.
     const WRITES: u32 = (libc::O_ACCMODE | libc::O_CREAT) as u32;
     const OPEN_FILES: &[c_int] = &[libc::RLIMIT_NOFILE as c_int];
     let mut program = vec![
@@ -156,7 +156,7 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         ALLOW,
         instruction(LOAD, NUMBER, 0, 0),
     ];
-    // Asks about these calls if all conditions hold. Each call has one rule.
+    // Intercepts these calls if all conditions hold. Each call has one rule.
     let mut ask = |calls: &[c_long], tests: &[Test<'_>]| {
         let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([ASK]).collect();
         for (n, call) in calls.iter().enumerate() {
@@ -197,7 +197,7 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
     program
 }
 
-/// `renameat(2)`, which the C libraries' lists for aarch64 leave out.
+/// `renameat(2)`, which the C library's constants for aarch64 omit.
 #[cfg(target_arch = "aarch64")]
 pub(super) const RENAMEAT: c_long = 38;
 #[cfg(target_arch = "x86_64")]
@@ -207,7 +207,7 @@ pub(super) const RENAMEAT: c_long = libc::SYS_renameat;
 mod tests {
     use super::*;
 
-    /// Whether a filter asks about a call. Runs it as the kernel does.
+    /// Interprets a filter as the kernel does, and returns whether it intercepts the call.
     fn asks(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> bool {
         let (mut at, mut value) = (0, 0);
         loop {
@@ -287,11 +287,11 @@ mod tests {
         assert!(asks(libc::SYS_prlimit64, [0, limit, 0x1000, 0]));
         assert!(!asks(libc::SYS_prlimit64, [0, limit, 0, 0x1000]));
         assert!(!asks(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
-        // A program of 32 bits on x86-64.
+        // A 32-bit program on x86-64.
         assert!(!self::asks(&program, 0x4000_0003, libc::SYS_pwrite64, [ours, 0, 0, 0]));
     }
 
-    /// A signal can fail any call that is asked about, and `unlink` of unrelated files did.
+    /// A signal can make any intercepted call fail, which used to break `unlink` of unrelated files.
     #[test]
     fn deletions_users_and_handlers_are_asked_about_only_on_request() {
         let numbers = ReservedFds::below(1024).unwrap();

@@ -1,12 +1,12 @@
-//! Speaks with the kernel by seccomp's user notification (`seccomp_unotify(2)`): a thread of the program waits in a
-//! system call until this process has answered it.
+//! The kernel interface, seccomp user notification (`seccomp_unotify(2)`): a thread of the program blocks in a system
+//! call until this process replies.
 //!
-//! | Linux | what it brings |
+//! | Linux | feature |
 //! |---|---|
-//! | 5.9 | descriptors that are put into the program: nothing works without |
-//! | 5.14 | the same together with the answer |
-//! | 5.19 | a signal doesn't interrupt a call that this process has received, unless it kills |
-//! | 6.6 | the answer's thread goes on at once, on the same core |
+//! | 5.9 | adding descriptors to the program (required) |
+//! | 5.14 | adding a descriptor and replying in one step |
+//! | 5.19 | only fatal signals interrupt a call that this process has received |
+//! | 6.6 | the woken thread runs at once, on the same core |
 
 use nix::errno::Errno;
 use nix::libc::{self, seccomp_notif, seccomp_notif_addfd, seccomp_notif_resp, sock_filter};
@@ -24,13 +24,13 @@ const SYNC_WAKE_UP: usize = 1;
 
 #[derive(Debug)]
 pub(super) struct Installed {
-    /// Gets the questions.
+    /// Receives the notifications.
     pub(super) listener: OwnedFd,
-    /// Whether a signal can interrupt a call that is being answered, which the program then makes again.
+    /// Whether a signal can interrupt a call while it is being handled. The program then restarts the call.
     pub(super) is_interruptible: bool,
 }
 
-/// Installs a filter in this thread, for good. Processes that it starts inherit it.
+/// Installs a filter on this thread, irrevocably. Child processes inherit it.
 pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
     let killable = if is_on_old_kernel() { 0 } else { libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV };
@@ -43,11 +43,11 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
         };
         match Errno::result(installed) {
             Ok(number) => {
-                // SAFETY: a new descriptor, which nobody else has.
+                // SAFETY: a new descriptor that nothing else owns.
                 let listener = unsafe { OwnedFd::from_raw_fd(number as i32) };
                 return Ok(Installed { listener, is_interruptible: killable == 0 || flags & killable == 0 });
             }
-            // Without root, the process must first give up gaining rights by setuid programs.
+            // Without root, a filter requires `no_new_privs`.
             Err(Errno::EACCES) if std::mem::take(&mut may_gain_rights) => {
                 nix::sys::prctl::set_no_new_privs()?;
             }
@@ -59,21 +59,22 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyscallReply {
-    /// The kernel runs it.
+    /// The kernel runs the call.
     GoOn,
-    /// It returns this value without being run.
+    /// The call returns this value without running.
     Done(i64),
-    /// It fails with this error without being run.
+    /// The call fails with this errno without running.
     Fail(i32),
 }
 
-/// The source of the questions.
+/// The seccomp listener, which delivers notifications.
 #[derive(Debug)]
 pub(super) struct Listener {
     fd: OwnedFd,
-    /// Whether this kernel leaves a listening thread asleep when no process with the filter is left.
+    /// Whether to poll before receiving: older kernels don't wake a blocked receiver when the last filtered process
+    /// exits.
     polls: bool,
-    /// The id of the last question. The kernel numbers them consecutively.
+    /// The id of the last notification. The kernel numbers them consecutively.
     last: AtomicU64,
     interrupted: AtomicU64,
 }
@@ -89,24 +90,24 @@ impl Listener {
     }
 
     fn ask<T>(&self, request: libc::Ioctl, argument: *mut T) -> nix::Result<i32> {
-        // SAFETY: each caller passes the struct that the request is defined with, and that may be written to.
+        // SAFETY: each caller passes a writable struct of the type that the request expects.
         Errno::result(unsafe { libc::ioctl(self.fd.as_raw_fd(), request, argument) })
     }
 
-    /// Waits for the program's next call, or its end.
+    /// Waits for the program's next call, or for its exit.
     fn poll(&self, patience: PollTimeout) -> PollFlags {
         let mut polled = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
         let _ = poll(&mut polled, patience);
         polled[0].revents().unwrap_or(PollFlags::empty())
     }
 
-    /// The next question; `None` once no process has the filter any more.
+    /// The next notification; `None` once no process has the filter any more.
     pub(super) fn next(&self) -> Option<seccomp_notif> {
         loop {
             if self.polls && self.poll(PollTimeout::NONE).contains(PollFlags::POLLHUP) {
                 return None;
             }
-            // SAFETY: it is made of numbers, and has to be zero.
+            // SAFETY: the struct consists of integers, and the kernel requires it to be zeroed.
             let mut notice: seccomp_notif = unsafe { std::mem::zeroed() };
             match self.ask(libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notice) {
                 Ok(_) => {
@@ -115,7 +116,7 @@ impl Listener {
                     }
                     return Some(notice);
                 }
-                // ENOENT: the asking thread was interrupted or killed meanwhile, or no process is left.
+                // ENOENT: the calling thread was interrupted or killed meanwhile, or no process is left.
                 Err(error @ (Errno::EINTR | Errno::ENOENT)) => {
                     self.interrupted.fetch_add(u64::from(error == Errno::ENOENT), Relaxed);
                     if self.poll(PollTimeout::ZERO).contains(PollFlags::POLLHUP) {
@@ -127,19 +128,19 @@ impl Listener {
         }
     }
 
-    /// A number that grows whenever a call turns out to have been interrupted.
+    /// A counter that increases whenever a call is found to have been interrupted.
     pub(super) fn interrupted(&self) -> u64 {
         self.interrupted.load(Relaxed)
     }
 
-    /// Whether the thread still waits for the answer to this call.
+    /// Whether the thread is still blocked in this call.
     pub(super) fn is_pending(&self, mut id: u64) -> bool {
         let is_pending = self.ask(libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw mut id).is_ok();
         self.interrupted.fetch_add(u64::from(!is_pending), Relaxed);
         is_pending
     }
 
-    /// Answers a call. If a signal arrives at the same time, the thread may not get the answer.
+    /// Replies to a call. If a signal arrives at the same time, the thread may not get the reply.
     pub(super) fn answer(&self, id: u64, reply: SyscallReply) {
         let (val, error, flags) = match reply {
             SyscallReply::GoOn => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
@@ -151,12 +152,12 @@ impl Listener {
         self.interrupted.fetch_add(u64::from(is_late), Relaxed);
     }
 
-    /// Puts a file into the asking program. It replaces any other under that number.
+    /// Installs a file in the calling process under `number`, replacing any descriptor with that number.
     pub(super) fn put(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.add(id, file, number, libc::SECCOMP_ADDFD_FLAG_SETFD)
     }
 
-    /// The same; the number is what the call returns.
+    /// Like `add_fd`, and makes the call return `number`.
     pub(super) fn answer_with(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         let both = libc::SECCOMP_ADDFD_FLAG_SETFD | libc::SECCOMP_ADDFD_FLAG_SEND;
         let done = if is_on_old_kernel() { Err(Errno::EINVAL) } else { self.add(id, file, number, both) };
@@ -181,9 +182,9 @@ impl Listener {
         self.ask(libc::SECCOMP_IOCTL_NOTIF_ADDFD, &raw mut add).map(drop)
     }
 
-    /// Whether this kernel can put files into a program.
+    /// Whether this kernel can add descriptors to a process.
     pub(super) fn can_put(&self) -> bool {
-        // No call has this number.
+        // No notification has this id, so a kernel with the feature returns ENOENT.
         self.put(u64::MAX, self.fd.as_fd(), 0) == Err(Errno::ENOENT)
     }
 }

@@ -1,5 +1,5 @@
-//! Launches a program with its supervisor: installs the filter in a new process before that becomes the program, and
-//! sends the listener to `quire run` over a socket.
+//! Launches a program with its supervisor: installs the filter in a new process before it execs the program, and sends
+//! the listener to `quire run` over a socket.
 
 use super::SupervisorSettings;
 use super::filter::{Extras, ReservedFds, filter};
@@ -17,16 +17,16 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Environment variable with the number of the socket, followed by the [`Extras`] that settings ask for.
+/// Environment variable with the socket's descriptor number, followed by the [`Extras`] to enable.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
 pub const SUPERVISED: &str = "QUIRE_SUPERVISED";
 const RENAMES: &str = "+renames";
 const HANDLERS: &str = "+handlers";
 
-/// Why programs can't have a supervisor on this machine, if so.
+/// Checks that programs can be supervised on this machine.
 pub fn check() -> Result<(), String> {
-    // A filter stays with its thread for good.
+    // A filter can't be removed, so probe on a temporary thread.
     let tried = std::thread::spawn(|| {
         let all = [sock_filter { code: 0x06, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW }];
         let installed = install(&all)?;
@@ -69,8 +69,8 @@ pub(super) fn explain(error: &io::Error) -> String {
     }
 }
 
-/// The limits on open files that programs get. This process raises its own limit to the maximum, as it opens
-/// one file for each of their connections.
+/// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
+/// file for each of their connections.
 fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
     static GIVEN: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
     *GIVEN.get_or_init(|| {
@@ -80,7 +80,7 @@ fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
     })
 }
 
-/// Gives a command, which will call [`submit`], one end of a socket. Returns the other end.
+/// Passes one end of a socket pair to a command that will call [`submit`]. Returns the other end.
 pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
@@ -97,13 +97,14 @@ pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io:
     Ok(ours)
 }
 
-/// Gives this process a supervisor, if one is offered, and all programs that it becomes or starts.
+/// Puts this process, and every program that it execs or starts, under the supervisor named in the environment. Returns
+/// whether a filter was installed.
 pub fn submit() -> io::Result<bool> {
     let offered = std::env::var(VARIABLE).unwrap_or_default();
     let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
     let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
     let extras = Extras { renames, handlers, users: nix::unistd::geteuid().is_root() };
-    // SAFETY: the number of a socket that was left open for this process by `offer`, and is used here alone.
+    // SAFETY: `offer` left this socket open for this process, and nothing else uses it.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
     let submitted = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
@@ -125,8 +126,8 @@ fn numbers(limit: u32) -> io::Result<ReservedFds> {
     ReservedFds::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
-/// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process has
-/// ended before.
+/// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process
+/// exited first.
 pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, ReservedFds)>> {
     let mut bytes = [0; 12];
     let mut room = cmsg_space!(RawFd);
@@ -145,7 +146,7 @@ pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Rese
     }
     let word = |n: usize| bytes[4 * n..].first_chunk().map_or(0, |word| u32::from_ne_bytes(*word));
     let Some(listener) = listener else { return Err(io::Error::from_raw_os_error(word(0) as i32)) };
-    // SAFETY: a new descriptor, which nobody else has.
+    // SAFETY: a new descriptor that nothing else owns.
     let listener = unsafe { OwnedFd::from_raw_fd(listener) };
     let installed = Installed { listener, is_interruptible: word(2) != 0 };
     Ok(Some((installed, numbers(word(1))?)))

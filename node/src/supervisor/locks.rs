@@ -1,9 +1,9 @@
-//! Tracks the locks that a program holds through one descriptor of a wal-index, and finds those that it has
-//! failed to release. Decisions without I/O.
+//! Tracks the locks that a program holds through one descriptor of a wal-index, and finds those that it has failed to
+//! release. Sans-io.
 //!
-//! Until the supervisor has received a call, a signal can interrupt it. If the handler lacks `SA_RESTART`, the
-//! call then fails with `EINTR`, and SQLite doesn't repeat an unlock. Locks that block others are the
-//! supervisor's, so it can release them in the program's place:
+//! Until the supervisor has received a call, a signal can interrupt it. If the handler lacks `SA_RESTART`, the call
+//! then fails with `EINTR`, and SQLite doesn't retry an unlock. Locks that block others are held by the supervisor, so
+//! it can release them on the program's behalf:
 //!
 //! | lock | its unlock was lost if |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | WRITE, otherwise | no reader slot that the transaction can have used is held any more |
 //! | a reader slot, exclusively | it is still held: SQLite keeps it for a few instructions |
 //!
-//! These states also occur for a moment in a healthy program. They count only after [`GRACE_TICKS`],
-//! and only if a call was interrupted since the lock was taken.
+//! These states also occur briefly in a healthy program. They count only after [`GRACE_TICKS`], and only if a call was
+//! interrupted since the lock was taken.
 
 use quire_vfs::format::wal_index::READ_MARK_COUNT;
 
@@ -22,7 +22,7 @@ const GRACE_TICKS: u8 = 5;
 /// Reader slots, with bit `n` for slot `n`.
 pub(super) type ReaderSlots = u8;
 
-/// The slots of a set.
+/// Iterates over the slots in a set.
 pub(super) fn each(slots: ReaderSlots) -> impl Iterator<Item = usize> {
     (0..READ_MARK_COUNT).filter(move |slot| slots & 1 << slot != 0)
 }
@@ -36,7 +36,7 @@ struct Age {
 }
 
 impl Age {
-    /// Counts a tick at which the lock looks lost. Returns whether it is.
+    /// Counts a tick at which the lock looks lost. Returns true once it counts as lost.
     fn tick(&mut self, interrupted: u64) -> bool {
         self.ticks = self.ticks.saturating_add(1);
         self.ticks >= GRACE_TICKS && interrupted > self.interrupted
@@ -125,8 +125,8 @@ impl IndexLocks {
         self.write.take().is_some()
     }
 
-    /// Takes a tick of the watchdog, the number of calls that were interrupted so far, and whether the
-    /// writer's commit is published.
+    /// Advances the watchdog, and returns the lost locks. `interrupted` counts the calls interrupted so far;
+    /// `is_published` is whether the writer's commit is published.
     pub(super) fn tick(&mut self, interrupted: u64, is_published: bool) -> LostLocks {
         let ended = self.write.as_mut().filter(|write| is_published || write.slots == 0);
         let write = ended.is_some_and(|write| write.age.tick(interrupted));

@@ -1,18 +1,17 @@
-//! Supports programs that can't load the extension: static ones, and those whose SQLite is linked into them
-//! or written in Go. `quire run` is their *supervisor*: the kernel asks it about a few system calls
-//! (`seccomp_unotify(2)`).
+//! Supports programs that can't load the extension: static ones, and those whose SQLite is linked into them or written
+//! in Go. `quire run` is their *supervisor*: the kernel notifies it of a few system calls (`seccomp_unotify(2)`).
 //!
-//! The program opens the real files of a database, and maps and reads them itself. Three kinds of calls come
-//! here: opening a file to write, locks, and writes; the filter knows the last two by the files' descriptor
-//! numbers. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the answers.
+//! The program opens the real files of a database, and maps and reads them itself. Three kinds of calls are
+//! intercepted: opening a file to write, locks, and writes; the filter knows the last two by the files' descriptor
+//! numbers. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the replies.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `filter` | says which calls the kernel asks about |
-//! | `kernel` | has the questions, and answers them |
-//! | `question` | has threads answer them |
-//! | `launch` | has a program get the filter before it runs |
-//! | `paths` | finds the database that a path of the program leads to |
+//! | `filter` | selects the calls to intercept |
+//! | `kernel` | receives notifications, and sends replies |
+//! | `question` | dispatches notifications to threads |
+//! | `launch` | installs the filter before a program runs |
+//! | `paths` | resolves the program's paths to databases |
 //! | `process` | a process of the program: its memory, and what it has open |
 //! | `credentials` | a process's user and its limit on open files |
 //! | `open` | opens a database's files for a process |
@@ -20,21 +19,21 @@
 //! | `descriptor` | calls on those files |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //!
-//! | a call on | answer |
+//! | a call on | handling |
 //! |---|---|
 //! | a database, opened to write, also by a link | the node opens or creates it; the program gets the real file |
 //! | `-shm`, a lock | see `database` |
-//! | `-wal`, a write | the shim takes note of it; the one that completes a commit waits for the quorum |
+//! | `-wal`, a write | the shim captures it; the one that completes a commit waits for the quorum |
 //! | the database file, a write or an exclusive lock | refused: only the node writes there |
 //! | any other file | the kernel runs it |
 //!
-//! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
-//! without a filter, such as one of 32 bits, gets "database is locked".
+//! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program without a
+//! filter, such as a 32-bit one, gets "database is locked".
 //!
-//! | what ends | what follows |
+//! | what exits | effect |
 //! |---|---|
-//! | the program, also in a COMMIT | its locks go, and the connection to the node is closed, as for an app with the extension |
-//! | this process | the kernel kills each process that has a database open (`process::tether`): it could go on with nothing, and would keep the gate lock |
+//! | the program, even during a COMMIT | its locks are released and its connection to the node is closed, as for an app with the extension |
+//! | this process | the kernel kills each process that has a database open (`process::tether`): it could make no progress, and would hold the gate lock |
 //! | the node | the program stays attached by its own lock, so that the restarted node keeps the WAL |
 
 mod credentials;
@@ -72,11 +71,12 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How many threads of the program are remembered before ended ones are forgotten.
+/// The size of the thread cache at which exited threads are evicted.
 const MOST_THREADS: usize = 4096;
-/// How long a thread's process is remembered. The kernel reuses thread numbers later than that.
+/// How long a cached thread-to-process mapping is trusted without a check. The kernel doesn't reuse thread ids that
+/// quickly.
 const RECENT: Duration = Duration::from_millis(1);
-/// Most different warnings that are printed.
+/// The maximum number of distinct warnings to print.
 const MAX_WARNINGS: usize = 64;
 /// The error for a database that can't be opened. After any other one, SQLite opens the file read-only instead,
 /// and the connection can never write.
@@ -89,7 +89,7 @@ pub struct SupervisorSettings {
     pub api: Api,
     /// The claim under which the program runs, if it runs on one node of the cluster at a time.
     pub claim: Option<u64>,
-    /// The links from its databases' own paths.
+    /// The paths at which the app has links to its databases.
     pub links: Vec<PathBuf>,
     /// The directory of the node's databases.
     pub databases: PathBuf,
@@ -97,7 +97,7 @@ pub struct SupervisorSettings {
     pub directory: Option<Arc<dyn ManagedDirectory>>,
     /// Whether all of the program's signal handlers get `SA_RESTART`.
     pub restarts_syscalls: bool,
-    /// Tells the user something.
+    /// Prints a warning for the user.
     pub tell: fn(&str),
 }
 
@@ -115,13 +115,13 @@ struct Supervisor {
 pub struct Launch(UnixStream, SupervisorSettings);
 
 impl Launch {
-    /// Prepares the command, which calls [`submit`] before it becomes the program.
+    /// Prepares the command, which calls [`submit`] before it execs the program.
     pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
         Ok(Launch(launch::offer(command, &settings)?, settings))
     }
 
-    /// Waits for the program in the background, and then answers its calls until its last process has ended.
-    /// If that is impossible, `failed` gets the reason.
+    /// Waits for the program in the background, and then handles its calls until its last process has exited. If that
+    /// is impossible, `failed` gets the reason.
     pub fn supervise(self, failed: impl FnOnce(String) + Send + 'static) {
         let Launch(socket, settings) = self;
         std::thread::spawn(move || match launch::receive(&socket) {
@@ -143,7 +143,7 @@ impl Supervisor {
         Arc::new(Supervisor { numbers, settings, links, processes, threads, warnings })
     }
 
-    /// The reply to a call; `None` if it was answered already.
+    /// Handles a call. Returns `None` if the reply was already sent.
     fn answer(self: &Arc<Self>, question: &Question<'_>) -> Option<SyscallReply> {
         let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(question)));
         match handled.unwrap_or_else(|_| Err(Errno::EIO.into())) {
@@ -200,8 +200,8 @@ impl Supervisor {
         Some(process)
     }
 
-    /// The asking process, which is about to use a database. It is tied to this one, and watched until it
-    /// ends.
+    /// Returns the calling process, which is about to use a database. On first use, tethers it to this process and
+    /// watches it until it exits.
     fn meet(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Arc<Process>> {
         question.pass_on();
         if let Some(known) = self.known(question.thread()) {
@@ -241,7 +241,7 @@ impl Supervisor {
         }
     }
 
-    /// Called when a process has ended, or runs another program.
+    /// Called when a process has exited, or has exec'd another program.
     fn forget(&self, gone: &Arc<Process>) {
         let mut processes = lock(&self.processes);
         if processes.get(&gone.pid).is_some_and(|process| Arc::ptr_eq(process, gone)) {
@@ -274,7 +274,7 @@ impl Supervisor {
             libc::SYS_symlinkat => self.link(question, (HERE, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
-                // The first field of `struct open_how`. If it can't be read, the kernel says why.
+                // The first field of `struct open_how`. If it can't be read, the kernel reports the error.
                 let mut flags = [0; 8];
                 match question.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
                     Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {

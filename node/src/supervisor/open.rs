@@ -1,5 +1,5 @@
-//! Answers calls that open a file to write. A replicated database's files are opened here, and given to the
-//! program under reserved numbers.
+//! Handles calls that open a file for writing. A replicated database's files are opened here, and given to the program
+//! under reserved numbers.
 //!
 //! A process may have both the extension and another SQLite. For each database, the one that opens it first
 //! decides. If that is the extension, the kernel opens its files, and the node's locks keep the other one from
@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 impl Supervisor {
-    /// Handles the opening of the path at an address, relative to a descriptor.
+    /// Handles an open of the path at `address`, relative to the descriptor `directory`.
     pub(super) fn open(
         self: &Arc<Self>,
         question: &Question<'_>,
@@ -83,7 +83,7 @@ impl Supervisor {
                 if let Errno::EMFILE | Errno::ENFILE = error {
                     self.warn_of_limit(error);
                 }
-                // The flags with which SQLite opens its files.
+                // SQLite opens its files with `O_RDWR`.
                 let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
                 SyscallReply::Fail(if is_sqlite { CANT_OPEN } else { error as i32 })
             }
@@ -91,9 +91,9 @@ impl Supervisor {
         }))
     }
 
-    /// False if a path is that of a WAL, and may be another database's than the connection has. SQLite opens the
-    /// WAL at its first read, by the name that it had for the main file. For the connection that has created the
-    /// database, that name is a link by now, which may have changed since.
+    /// Returns false if `path` is a WAL that may belong to a different database than the connection's main file. SQLite
+    /// opens the WAL at its first read, by the name that it used for the main file. If the connection created the
+    /// database, that name has since become a link, whose target may have changed.
     fn fits_main_file(&self, thread: u32, path: &Path, resolved: &nix::Result<Resolved>) -> bool {
         let (FileKind::Wal, main) = FileKind::split(path.as_os_str()) else { return true };
         let awaiting =
@@ -119,7 +119,7 @@ impl Supervisor {
     ) -> io::Result<Option<SyscallReply>> {
         let (thread, main, kind) = (question.thread(), target.path(), target.kind);
         let mappings = Mappings::of(thread)?;
-        // SQLite opens no file only to write. A program that does so copies one, also if it has the extension.
+        // SQLite never opens a file write-only. A program that does is copying a file, even if it has the extension.
         let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
         let is_supervised = || self.known(thread).is_some_and(|process| process.database(&main).is_some());
         if !copies && mappings.has_opened(&main) && !is_supervised() {
@@ -159,8 +159,8 @@ impl Supervisor {
             flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE | libc::O_NOFOLLOW);
         let open = || File::options().read(true).write(true).custom_flags(flags).open(&file);
         let opened = as_user_of(thread, None, open)?;
-        // This process keeps no copy of a file with locks, as some drivers use locks that last as long as any
-        // copy.
+        // Keep no duplicate of a file that carries locks: some drivers use locks that last until every duplicate is
+        // closed.
         let own = match kind {
             FileKind::Wal => Some(opened.try_clone()?),
             FileKind::Index => Some(open()?),
@@ -172,7 +172,7 @@ impl Supervisor {
         Ok(None)
     }
 
-    /// The process's connection to a database, made if necessary.
+    /// Returns the process's connection to a database, and opens it if necessary.
     pub(super) fn database(
         &self,
         question: &Question<'_>,
@@ -192,7 +192,8 @@ impl Supervisor {
         let user = (process.pid, self.settings.claim);
         let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
         process.opened(&main, &database);
-        // From here on, all its files of the database are opened here. Before, the kernel may have opened some.
+        // From here on, the supervisor opens all of the process's files of this database. If the extension has opened
+        // some before, their writes aren't intercepted.
         if Mappings::of(question.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
             database.refuse_writers();
         }
@@ -200,7 +201,7 @@ impl Supervisor {
     }
 }
 
-/// Says how the content of a file gets into a database.
+/// Logs that a file can't be copied over a database, and what to do instead.
 pub(super) fn refuse_copy(path: &Path, main: &Path) {
     report::tell(&format!(
         "no program can copy a file to {}, which is a replicated database: `quire restore FILE --db {}` does that",

@@ -14,9 +14,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Most links that are followed, as they may form a circle.
+/// The maximum number of symlinks to follow, as they may form a loop.
 const MAX_LINKS: usize = 40;
-/// Attempts to resolve a path while others rename files.
+/// How often to retry a path resolution that fails because of concurrent renames.
 const MOST_RENAMES: usize = 1000;
 
 /// One of a database's files.
@@ -30,7 +30,7 @@ pub(super) enum FileKind {
 }
 
 impl FileKind {
-    /// The kind of file that a name means, and the name of its main file.
+    /// Splits a file name into its kind and the name of its main file.
     pub(super) fn split(name: &OsStr) -> (FileKind, &OsStr) {
         let split = |kind: FileKind| Some((kind, name.as_bytes().strip_suffix(kind.ending().as_bytes())?));
         let found = [FileKind::Wal, FileKind::Index, FileKind::Journal].into_iter().find_map(split);
@@ -67,7 +67,7 @@ pub(super) struct DbFile {
 #[derive(Debug)]
 pub(super) enum Resolved {
     Database(DbFile),
-    /// The link to a replicated database that should be here is missing.
+    /// A regular file, or nothing, is where the link to a replicated database should be.
     Ordinary,
     /// Another file, which may be missing.
     Other(DirEntry),
@@ -96,7 +96,7 @@ impl Links {
     }
 }
 
-/// Opens a directory by which files in it are named.
+/// Flags for opening a directory only to resolve names in it.
 const PLACE: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
 fn open_place(path: &str) -> nix::Result<OwnedFd> {
@@ -107,14 +107,14 @@ fn open_place(path: &str) -> nix::Result<OwnedFd> {
 fn open_inside(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
     let root = open_place(&format!("/proc/{thread}/root"))?;
     let how = OpenHow::new().flags(PLACE).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-    // While any file is renamed, the kernel may refuse to follow a `..`, and has to be asked again.
+    // During any concurrent rename, the kernel may fail a `..` lookup with EAGAIN.
     let tried = (0..MOST_RENAMES)
         .map(|_| openat2(&root, path, how))
         .find(|tried| !matches!(tried, Err(Errno::EAGAIN)));
     tried.unwrap_or(Err(Errno::EAGAIN))
 }
 
-/// The directory of a path, and the name there, which may be a link. `base` is the directory of a relative path.
+/// Opens the parent directory of a path, without following the last component. `base` anchors a relative path.
 fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else { return Ok(None) };
     let directory = if let Ok(inside) = parent.strip_prefix("/") {
@@ -140,7 +140,7 @@ fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntr
     Err(Errno::ELOOP)
 }
 
-/// The directory of a thread's relative paths, if it names the directory by this descriptor.
+/// Opens the directory that a thread's `dirfd` argument refers to.
 fn base(thread: u32, directory: i32) -> nix::Result<OwnedFd> {
     match directory {
         libc::AT_FDCWD => open_place(&format!("/proc/{thread}/cwd")),
@@ -148,8 +148,7 @@ fn base(thread: u32, directory: i32) -> nix::Result<OwnedFd> {
     }
 }
 
-/// Whether a path might be resolved later, as when this process has too many files open. Its target is
-/// unknown then.
+/// Whether a resolution error is transient, such as running out of descriptors. The path's target is unknown then.
 pub(super) fn is_passing(error: Errno) -> bool {
     matches!(error, Errno::EAGAIN | Errno::EINTR | Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM)
 }
@@ -203,7 +202,7 @@ impl DirEntry {
     pub(super) fn path(&self) -> PathBuf {
         let here = PathBuf::from(format!("/proc/self/fd/{}", self.directory.as_raw_fd()));
         let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
-        // A file on a mount of the program's own has no other name here.
+        // A file on a mount that only the program has is reachable only through the descriptor.
         let named =
             std::fs::read_link(&here).ok().filter(|named| id(named).is_some() && id(named) == id(&here));
         named.unwrap_or(here).join(&self.name)
@@ -223,7 +222,7 @@ mod tests {
         std::fs::create_dir_all(&node).unwrap();
         std::fs::create_dir_all(&app).unwrap();
         std::fs::write(node.join(MARKER), "").unwrap();
-        // It leads nowhere until the app creates the database.
+        // The link dangles until the app creates the database.
         symlink("../node/db/shop.db", app.join("data.sqlite")).unwrap();
         symlink(&app, root.join("moved")).unwrap();
         let links = Links::new(&[app.join("data.sqlite"), app.join("lost.db")]);
@@ -252,7 +251,7 @@ mod tests {
         assert_eq!(found(&root.join("moved/lost.db")), Some((PathBuf::new(), FileKind::Main)));
     }
 
-    /// The kernel refuses to follow a `..` then.
+    /// A concurrent rename makes the kernel fail `..` lookups.
     #[test]
     fn paths_are_followed_while_files_are_renamed() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! A process of the program: its memory, and the files of replicated databases that it has open.
 //!
-//! `/proc` is read by the id of the asking thread: the main thread may have ended, and shows nothing then.
+//! `/proc` is read by the calling thread's id: the main thread may have exited, and its entries are empty then.
 
 use super::credentials::with_descriptor_limit;
 use super::database::SupervisedDb;
@@ -37,8 +37,8 @@ const QUIRE: &str = "quire";
 pub(super) struct OpenFile {
     pub(super) kind: FileKind,
     pub(super) database: Arc<SupervisedDb>,
-    /// For a WAL, a file that shares its position with the program, as some drivers write at the position. For an
-    /// index, one that this process locks reader slots with.
+    /// For a WAL, a duplicate that shares the file position with the program, as some drivers use `write(2)`. For an
+    /// index, the supervisor's own descriptor for locking reader slots.
     pub(super) file: Option<File>,
     /// What is locked through an index.
     pub(super) locks: Mutex<IndexLocks>,
@@ -52,12 +52,12 @@ impl OpenFile {
     }
 }
 
-/// The file that a descriptor number means.
+/// What a descriptor of the program refers to.
 #[derive(Clone)]
 pub(super) enum Held {
     File(Arc<OpenFile>),
-    /// The gate lock of a database, which the program must not close. Once that is closed, the next one
-    /// takes the number.
+    /// The gate lock of a database, which the program must not close. After the database is closed, the next gate lock
+    /// reuses the number.
     Gate(Weak<SupervisedDb>),
     /// The [`tether`], which the program must not close either.
     Tether,
@@ -66,7 +66,7 @@ pub(super) enum Held {
 pub(super) struct Process {
     pub(super) pid: u32,
     numbers: ReservedFds,
-    /// An open file of its memory. It fails once the process runs another program.
+    /// Its `/proc/PID/mem`. Reads fail once the process has exec'd another program.
     memory: File,
     held: Mutex<HashMap<u32, Held>>,
     /// Databases by device and inode of the main file.
@@ -99,12 +99,12 @@ pub(super) fn write_all(thread: u32, at: u64, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// As much of a range of a thread's memory as is mapped, from its start.
+/// Reads up to `len` bytes of a thread's memory, stopping at the first unmapped page.
 pub(super) fn read_mapped(thread: u32, at: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let mut filled = 0;
     while filled < len {
-        // A read that ends in a missing page may fail as a whole.
+        // A read that extends into an unmapped page may fail entirely.
         let next = at + filled as u64;
         let end = len.min(filled + 4096 - next as usize % 4096);
         match read(thread, next, &mut bytes[filled..end]) {
@@ -171,18 +171,17 @@ impl Mappings {
     }
 }
 
-/// Whether a thread is one of a `quire`, which uses the node itself.
+/// Whether a thread belongs to a `quire` process, which talks to the node directly.
 pub(super) fn is_quire(thread: u32) -> bool {
     let program = std::fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
     let name = program.file_name().unwrap_or_default();
     name == QUIRE || std::env::current_exe().is_ok_and(|own| own == program)
 }
 
-/// Has the kernel kill a process when this one ends, however it ends. Otherwise the process would keep the gate
-/// lock, and nobody could write. The process has this end of a socket pair, which raises a signal there once
-/// the other end is closed.
+/// Makes the kernel kill a process when this one exits for any reason. Otherwise the process would keep the gate lock,
+/// and block all writers. The process holds `end` of a socket pair, which raises SIGKILL when the other end closes.
 fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
-    /// `F_SETSIG`, which isn't in every C library's list.
+    /// `F_SETSIG`, which not every C library defines.
     const SET_SIGNAL: i32 = 10;
     for (command, value) in
         [(libc::F_SETOWN, pid as i32), (SET_SIGNAL, libc::SIGKILL), (libc::F_SETFL, libc::O_ASYNC)]
@@ -194,21 +193,21 @@ fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
 }
 
 impl Process {
-    /// Registers the asking process, and ties it to this one by a [`tether`].
+    /// Registers the calling process, and ties it to this one by a [`tether`].
     pub(super) fn new(question: &Question<'_>, pid: u32, numbers: ReservedFds) -> io::Result<Process> {
         let memory = File::open(format!("/proc/{}/mem", question.thread()))?;
         let (ours, theirs) = UnixStream::pair()?;
         let (held, databases, opening) = Default::default();
         let process = Process { pid, numbers, memory, held, databases, opening, tether: ours };
         process.give(question, Held::Tether, |number| question.put(theirs.as_fd(), number))?;
-        // Last, as dropping the process would kill it from here on.
+        // Do this last: from here on, dropping the `Process` kills the process.
         tether(pid, &theirs)?;
         Ok(process)
     }
 
     /// Whether a known thread still belongs to this process, as numbers are reused.
     pub(super) fn has(&self, thread: u32) -> bool {
-        // SAFETY: takes numbers; signal 0 is none.
+        // SAFETY: takes only integers, and signal 0 only checks that the thread exists.
         let told = unsafe { libc::syscall(libc::SYS_tgkill, self.pid, thread, 0) };
         Errno::result(told) != Err(Errno::ESRCH)
     }
@@ -218,12 +217,12 @@ impl Process {
         self.memory.read_at(&mut [0], at).is_ok_and(|n| n == 1)
     }
 
-    /// The file under a number.
+    /// What the descriptor `number` refers to, if it is tracked.
     pub(super) fn held(&self, number: u32) -> Option<Held> {
         lock(&self.held).get(&number).cloned()
     }
 
-    /// All known numbers from this one on.
+    /// The tracked descriptors from `first` to `last`.
     pub(super) fn held_from(&self, first: u32, last: u32) -> Vec<u32> {
         lock(&self.held).keys().copied().filter(|number| (first..=last).contains(number)).collect()
     }
@@ -236,7 +235,7 @@ impl Process {
         lock(&self.held).remove(&number);
     }
 
-    /// Whether it has a WAL of this database open whose writes come here.
+    /// Whether the process has an intercepted descriptor of this database's WAL.
     pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
         let is_one = |held: &Held| match held {
             Held::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
@@ -261,7 +260,7 @@ impl Process {
             .any(|held| matches!(held, Held::Gate(of) if of.as_ptr() == Arc::as_ptr(database)))
     }
 
-    /// Gives it a copy of a database's gate lock, in the place of an earlier one if there is any.
+    /// Installs a copy of a database's gate lock in the process, replacing an earlier one if there is any.
     pub(super) fn give_gate(
         &self,
         question: &Question<'_>,
@@ -284,7 +283,7 @@ impl Process {
         Ok(())
     }
 
-    /// Gives it a descriptor under a free number. `put` does that, while no other thread gets one.
+    /// Picks a free descriptor number, and calls `put` to install a file under it. Concurrent calls are serialized.
     pub(super) fn give(
         &self,
         question: &Question<'_>,
@@ -296,8 +295,8 @@ impl Process {
             !all.contains_key(number)
                 && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", question.thread())).is_err()
         };
-        // The program's own files take the lowest free number, and one could take this number before `put`. So
-        // the search begins at the top of a range that they haven't reached, or else of the highest one.
+        // The program's own opens take the lowest free number, and could take the chosen one before `put` runs. So
+        // search from the top of a range that the program hasn't reached, or else of the highest range.
         let ranges = self.numbers.ranges().iter();
         let unreached = ranges.clone().filter(|range| is_free(&range.start));
         let mut error = Errno::EMFILE;
@@ -332,7 +331,7 @@ impl Process {
         }
     }
 
-    /// Its descriptors of an index through which it blocks others.
+    /// The wal-index descriptors through which the process holds locks that block others.
     pub(super) fn blocking(&self) -> Vec<Arc<OpenFile>> {
         let blocking = |held: &Held| match held {
             Held::File(open) if lock(&open.locks).blocks_others() => Some(open.clone()),
@@ -341,14 +340,14 @@ impl Process {
         lock(&self.held).values().filter_map(blocking).collect()
     }
 
-    /// Waits until the process has ended, or runs another program. Calls `tick` regularly meanwhile.
+    /// Waits until the process has exited, or has exec'd another program. Calls `tick` regularly meanwhile.
     pub(super) fn wait(&self, tick: impl Fn()) {
         // SAFETY: takes numbers, and returns a new descriptor.
         let end = unsafe {
             let end = libc::syscall(libc::SYS_pidfd_open, self.pid, 0);
             (end >= 0).then(|| OwnedFd::from_raw_fd(end as i32))
         };
-        // The tether shows it as well, unless a forked child has a copy.
+        // The tether also signals the exit, unless a forked child holds a copy.
         let mut polled = vec![PollFd::new(self.tether.as_fd(), PollFlags::empty())];
         polled.extend(end.as_ref().map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN)));
         while matches!(poll(&mut polled, PollTimeout::from(TICK_MS)), Ok(0) | Err(Errno::EINTR)) {
@@ -358,7 +357,7 @@ impl Process {
 
     /// Releases locks of a process that has ended, as a forked child may still have the files open.
     pub(super) fn end(&self) {
-        // Not under the lock: a call that has a database's state may be waiting for it.
+        // Release the lock first: a call that holds a database's state may be waiting for it.
         let all = std::mem::take(&mut *lock(&self.held));
         for held in all.into_values() {
             if let Held::File(open) = held {
@@ -368,7 +367,8 @@ impl Process {
     }
 }
 
-/// Calls `put`, also if the number exceeds the program's limit, which the kernel checks only at this moment.
+/// Calls `put`, and temporarily raises the program's descriptor limit if `number` exceeds it. The kernel checks the
+/// limit only when a descriptor is created.
 fn put_beyond_limit(
     question: &Question<'_>,
     number: u32,

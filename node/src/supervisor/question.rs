@@ -1,8 +1,8 @@
-//! Receives the calls that the kernel asks about, and distributes them among threads.
+//! Receives seccomp notifications, and dispatches them to threads.
 //!
-//! Only one thread listens at a time, as the kernel wakes all listeners. It answers quick calls itself, and
-//! listens again: that takes two switches between processes. Before it waits for anything, it lets another
-//! thread listen ([`Question::pass_on`]), so that no call of the program waits for another one.
+//! Only one thread listens at a time, as the kernel wakes all listeners. It handles quick calls itself and then listens
+//! again, which costs two context switches. Before it blocks, it lets another thread listen ([`Question::pass_on`]), so
+//! that no call of the program waits for another one.
 
 use super::kernel::{Installed, Listener, SyscallReply};
 use super::process;
@@ -15,32 +15,32 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-/// Idle threads that are kept. More are started while others wait for a quorum, and end after that.
+/// The maximum number of idle threads. More are started while others wait for a quorum, and exit afterwards.
 const MOST_IDLE: usize = 8;
 
 /// A call's number and its arguments.
 pub(super) type Syscall = (i32, [u64; 6]);
 
-/// The right to listen.
+/// Which threads are listening or idle.
 #[derive(Default)]
 struct Turn {
     is_taken: bool,
     idle: usize,
-    /// No process is left to ask.
+    /// All supervised processes have exited.
     is_over: bool,
 }
 
-/// Returns the reply to a call; `None` if it was answered already.
+/// Returns the reply to a call, or `None` if the reply was already sent.
 type Answer = dyn Fn(&Question<'_>) -> Option<SyscallReply> + Send + Sync;
 
-/// The questions of one program.
+/// Dispatches the notifications of one program.
 pub(super) struct Questions {
     listener: Listener,
     answer: Box<Answer>,
     turn: Mutex<Turn>,
     is_free: Condvar,
     is_interruptible: bool,
-    /// The threads whose call is being answered, on kernels that can interrupt such a call.
+    /// The threads whose call is being handled, on kernels that can interrupt such a call.
     asking: Mutex<HashSet<u32>>,
     answered: Condvar,
 }
@@ -61,7 +61,7 @@ impl Questions {
         })
     }
 
-    /// Answers until no process is left, or enough other threads do.
+    /// Handles notifications until all processes have exited, or enough other threads are idle.
     pub(super) fn serve(self: &Arc<Self>) {
         while self.take_turn() {
             let Some(notice) = self.listener.next() else {
@@ -78,7 +78,7 @@ impl Questions {
         }
     }
 
-    /// A number that grows whenever a call turns out to have been interrupted.
+    /// A counter that increases whenever a call is found to have been interrupted.
     pub(super) fn interrupted(&self) -> u64 {
         self.listener.interrupted()
     }
@@ -98,7 +98,7 @@ impl Questions {
     }
 }
 
-/// A call that the kernel asks about.
+/// An intercepted system call.
 pub(super) struct Question<'a> {
     questions: &'a Arc<Questions>,
     notice: seccomp_notif,
@@ -115,12 +115,12 @@ impl Question<'_> {
         (self.notice.data.nr, self.notice.data.args)
     }
 
-    /// An address of the program that makes the call.
+    /// The address from which the program made the call.
     pub(super) fn place(&self) -> u64 {
         self.notice.data.instruction_pointer
     }
 
-    /// Lets another thread listen, as this one may have to wait.
+    /// Lets another thread listen, because this one may block.
     pub(super) fn pass_on(&self) {
         if !self.listens.get() {
             return;
@@ -137,7 +137,7 @@ impl Question<'_> {
         self.questions.is_free.notify_one();
     }
 
-    /// All calls of the program.
+    /// The dispatcher that received this call.
     pub(super) fn source(&self) -> &Arc<Questions> {
         self.questions
     }
@@ -147,17 +147,17 @@ impl Question<'_> {
         self.interrupted
     }
 
-    /// Whether the thread still waits in this call.
+    /// Whether the thread is still blocked in this call.
     pub(super) fn is_pending(&self) -> bool {
         self.questions.listener.is_pending(self.notice.id)
     }
 
-    /// Fails if a signal has ended the call, so that its arguments may point to other data by now.
+    /// Fails if a signal has interrupted the call, as its arguments may then point to other data.
     pub(super) fn check_pending(&self) -> io::Result<()> {
         if !self.questions.is_interruptible || self.is_pending() { Ok(()) } else { Err(Errno::EINTR.into()) }
     }
 
-    /// Fills `out` from the memory of the asking process.
+    /// Fills `out` from the memory of the calling process.
     pub(super) fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
         if out.is_empty() {
             return Ok(());
@@ -166,7 +166,7 @@ impl Question<'_> {
         self.check_pending()
     }
 
-    /// Writes to the memory of the asking process, if it still waits in this call.
+    /// Writes to the memory of the calling process, if it is still blocked in this call.
     pub(super) fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         if self.is_pending() {
             process::write_all(self.thread(), at, bytes)
@@ -175,18 +175,18 @@ impl Question<'_> {
         }
     }
 
-    /// Puts a file into the program. It replaces any other under that number.
+    /// Installs a file in the calling process under `number`, replacing any descriptor with that number.
     pub(super) fn put(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.questions.listener.put(self.notice.id, file, number)
     }
 
-    /// The same; the number is the answer to the call.
+    /// Like `add_fd`, and makes the call return `number`.
     pub(super) fn answer_with(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         self.questions.listener.answer_with(self.notice.id, file, number)
     }
 
-    /// Waits until the thread's interrupted call is done with, so that its calls take effect in order. False if
-    /// this one was interrupted, too.
+    /// Waits until the same thread's previous, interrupted call has been handled, so that its calls take effect in
+    /// order. Returns false if this call was interrupted too.
     fn begin(&self) -> bool {
         if !self.questions.is_interruptible {
             return true;
@@ -209,7 +209,7 @@ impl Drop for Question<'_> {
         if std::thread::panicking() {
             self.pass_on();
         } else if self.listens.get() {
-            // Notified when this thread listens again.
+            // No wakeup is needed: this thread is about to listen again.
             lock(&self.questions.turn).is_taken = false;
         }
     }
