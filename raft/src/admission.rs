@@ -1,10 +1,10 @@
 //! Decides whether this node takes part in Raft yet.
 //!
-//! A voter whose disk was lost must not vote or take entries under its old id again. Its promises are gone,
-//! and with an empty log it would complete majorities that lack entries which it once had. It can't know by
-//! itself that it made promises. So a node with an empty log answers requests, but no Raft message, until its
-//! caller knows that its id is new and calls [`crate::Raft::admit`]. The file `DIR/raft/log/admitted` records
-//! that, and is lost together with the log. A node with a vote, an entry or applied state needs no such file.
+//! A voter whose disk was lost must not vote or accept entries under its old id again. Its promises are gone, and with
+//! an empty log it would complete majorities that lack entries which it once had. The node can't detect this by itself.
+//! So a node with an empty log serves requests, but ignores Raft messages, until its caller knows that its id is new
+//! and calls [`crate::Raft::admit`]. The file `DIR/raft/log/admitted` records that, and is lost together with the log.
+//! A node with a vote, an entry or applied state needs no such file.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Whether the file is there.
+    /// Determines whether the node is already admitted.
     pub(crate) fn new(config: &RaftConfig, log: &LogStore, applied: &AppliedState) -> Result<Self, LogError> {
         let path = config.dir.join("log").join("admitted");
         let has_past =

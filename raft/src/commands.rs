@@ -17,10 +17,10 @@ impl std::fmt::Debug for Commands {
 }
 
 impl Commands {
-    /// Reads the command of an entry that was handed over. Blocks on the disk.
+    /// Reads the command of an entry that was passed to the state machine. Blocks on the disk.
     ///
     /// # Errors
-    /// The entry was purged, is damaged, or is no command.
+    /// The entry was purged, is corrupt, or is not a command.
     pub fn read(&self, index: u64) -> io::Result<Bytes> {
         match self.0.read_here(index, index.saturating_add(1))?.pop().map(|entry| entry.payload) {
             Some(EntryPayload::Normal(command)) => Ok(command.bytes),

@@ -23,15 +23,15 @@ pub struct RaftConfig {
     pub heartbeat: Duration,
     /// Shortest election timeout; at least three heartbeats. Default 1 s.
     pub election_min: Duration,
-    /// A leader or member that has been silent this long counts as gone; above `election_min`. Default 2 s.
+    /// A leader or member that is silent for this long is considered down. Must exceed `election_min`. Default 2 s.
     pub election_max: Duration,
-    /// Lengthen both election times by the measured round trips, where voters are far away. Default true.
+    /// Raise both election timeouts according to the measured round-trip times. Default true.
     pub adapts: bool,
     /// Size of one log segment file in bytes. Default 64 MiB.
     pub segment_bytes: u64,
     /// With an empty log, ignore Raft messages until [`crate::Raft::admit`] is called. Default false.
     pub await_admission: bool,
-    /// The newest protocol version to speak, so that a test can play an older node. Default: all.
+    /// The newest protocol version to speak, so that a test can emulate an older node. Default: all.
     pub protocol: u8,
     /// Bounds on memory and time.
     pub limits: Limits,
@@ -42,21 +42,21 @@ pub struct RaftConfig {
 pub struct Limits {
     /// Longest command in bytes. Default 64 MiB.
     pub command_bytes: usize,
-    /// Commands proposed on this node and not yet resolved, in bytes altogether. Default 256 MiB.
+    /// Total bytes of unresolved proposals on this node. Default 256 MiB.
     pub inflight_bytes: usize,
     /// Longest body of a forwarded request or response, in bytes. Default 65 MiB.
     pub request_bytes: usize,
-    /// Bodies of requests being received or handled, in bytes altogether. Default 256 MiB.
+    /// Total bytes of request bodies being received or handled. Default 256 MiB.
     pub requests_inflight_bytes: usize,
-    /// Bytes of log kept in memory for readers, beside entries that aren't on disk yet. Default 64 MiB.
+    /// Bytes of log kept in memory for readers, in addition to entries that aren't on disk yet. Default 64 MiB.
     pub cache_bytes: usize,
     /// Bytes of appends in flight to one follower. Default 16 MiB.
     pub append_window_bytes: usize,
-    /// Bytes of entries in one append frame, where entries allow it. Default 4 MiB.
+    /// Bytes of entries in one append frame, unless a single entry is larger. Default 4 MiB.
     pub append_frame_bytes: usize,
-    /// Bytes of log that a leader keeps after a snapshot that a member is still getting. Default 1 GiB.
+    /// Bytes of log that a leader keeps after a snapshot that a member is still receiving. Default 1 GiB.
     pub after_snapshot_bytes: u64,
-    /// How long a proposal waits for room in `inflight_bytes`, and then for its commit. Default 30 s.
+    /// How long a proposal waits for capacity in `inflight_bytes`, and then for its commit. Default 30 s.
     pub propose_timeout: Duration,
 }
 

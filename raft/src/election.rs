@@ -1,21 +1,21 @@
-//! Decides whether this node has a leader, when it stands for election, and whom it lets stand.
+//! Decides whether this node has a live leader, when it campaigns, and which candidates it considers.
 //!
-//! openraft elects by itself, but by times that suit the longest distance (`timing.rs`). This task is quicker:
+//! openraft has its own election timer, but with timeouts sized for the longest supported round trip (`timing.rs`).
+//! This task reacts faster:
 //!
 //! - **The leader** sends a heartbeat at each interval.
-//! - **A leader counts as gone** when it was silent for [`Timing::patience`]. It counts as gone sooner if it asks for
-//!   votes itself, as it has restarted then, or if the kernel at its address refuses a packet, as no process has its
-//!   port any more (`net/probe.rs`). The kernel is asked only when heartbeats are late.
-//! - **Standing** always begins with a pre-vote. Each voter checks whether its own leader is gone, and refuses if not.
-//!   So a wrong guess costs a message, and a leader that a majority hears stays.
-//! - **Turns**: the voters stand one after the other, in the order of their ids, each with enough time to be elected,
-//!   so that they don't split the votes. After each attempt they wait longer. A term without a leader has a candidate
-//!   that a majority agreed to: it gets a whole round of turns. A voter whose log is shorter than this node's, as that of
-//!   a spare member is (`majority.rs`), can't get this node's vote, so this node doesn't wait for its turn to end.
+//! - **A leader is considered down** after [`Timing::patience`] of silence. This is detected sooner if it requests
+//!   votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed only when
+//!   heartbeats are late.
+//! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses it. So a false alarm
+//!   costs only a message, and a leader that reaches a majority stays in place.
+//! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
+//!   split the vote. They back off after each attempt. A term without a leader means that some candidate won a
+//!   pre-vote: it gets a full round of slots. A voter whose log is shorter than this node's, such as a spare member
+//!   (`majority.rs`), can't get this node's vote, so this node doesn't wait for its slot to end.
 //!
-//! openraft refuses to stand, and to vote, while the lease lasts that its leader's last message gave. That lease only
-//! serves stability, as no read and no write relies on it; a node whose leader is gone ends it
-//! ([`Elections::end_lease`]).
+//! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only serves
+//! stability: no read or write relies on it. A node whose leader is down ends it early ([`Elections::end_lease`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,17 +33,17 @@ use crate::timing::Timing;
 
 use crate::{NodeId, RaftStatus, ServerState};
 
-/// How often a node that can't stand checks again; also the longest pause between two checks.
+/// The longest delay between two ticks, and the tick interval of a node that can't campaign.
 const IDLE: Duration = Duration::from_secs(1);
-/// A node that hasn't checked for this long was stalled.
+/// A gap this long between ticks means that the process was stalled.
 const PAUSED: Duration = Duration::from_secs(3);
-/// Pause between two attempts of a node that is the only voter.
+/// The delay between election attempts of a sole voter.
 const ALONE: Duration = Duration::from_millis(500);
-/// Pause between two probes of the leader's port.
+/// The interval between probes of the leader's port.
 const PROBE_PAUSE: Duration = Duration::from_millis(50);
-/// Time for the nodes to store a vote on disk; two round trips are added.
+/// Time for the voters to sync a vote. An election slot is this plus two round trips.
 const ELECTION: Duration = Duration::from_millis(150);
-/// After this many attempts, the waits stop growing.
+/// The backoff stops doubling after this many attempts.
 const MAX_GROWTH: u32 = 4;
 /// An id that no node has.
 const NOBODY: NodeId = 0;
@@ -58,23 +58,23 @@ pub(crate) struct Elections {
     history: Arc<History>,
     stands: AtomicBool,
     heard: Mutex<Heard>,
-    /// This node's turn has come closer.
+    /// Wakes the timer when this node's slot has moved earlier.
     sooner: Notify,
 }
 
-/// The leader's last message.
+/// The last contact with the leader.
 struct Heard {
-    /// When it came; at first, when this node started.
+    /// When the leader's last message arrived; initially, when this node started.
     at: Instant,
     from: Option<SocketAddr>,
-    /// The term whose leader is known to be gone.
+    /// The term whose leader is known to be down.
     gone: Option<u64>,
-    /// Turns that candidates with a shorter log have taken since.
+    /// Slots that candidates with a shorter log have used up since then.
     lost_turns: u32,
-    /// When this node last led with a quorum; at first, when it started.
+    /// When this node last led with a quorum; initially, when it started.
     led: Instant,
-    /// When this node last checked for a leader, and since when it has done so without a long break. After a
-    /// stall, silence says nothing about the leader.
+    /// The last tick, and since when ticks have run without a stall. Silence during a stall says nothing about the
+    /// leader.
     looked: Instant,
     awake: Instant,
 }
@@ -121,12 +121,12 @@ impl Elections {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this node may stand for election.
+    /// Sets whether this node may campaign.
     pub(crate) fn stand(&self, stand: bool) {
         self.stands.store(stand, Ordering::Relaxed);
     }
 
-    /// A message has come from the leader of a term.
+    /// Records a message from the leader of `term`.
     pub(crate) fn heard(&self, term: u64, from: SocketAddr) {
         if term < self.status.borrow().term {
             return;
@@ -138,14 +138,14 @@ impl Elections {
         heard.lost_turns = 0;
     }
 
-    /// A candidate has asked for a pre-vote with a shorter log than this node's.
+    /// Records a pre-vote request from a candidate whose log is shorter than this node's.
     pub(crate) fn candidate_lags(&self) {
         let mut heard = self.last_heard();
         heard.lost_turns = heard.lost_turns.saturating_add(1);
         self.sooner.notify_one();
     }
 
-    /// The leader, as far as this node can tell now, or how long it has had none.
+    /// Returns the live leader, or how long this node has been without one.
     pub(crate) fn leader(&self) -> Result<NodeId, Duration> {
         let status = self.status.borrow();
         let is_led = self.is_led(&status);
@@ -158,7 +158,7 @@ impl Elections {
             }
         } else {
             match status.leader {
-                // Right after a start, the core still names the leader from before.
+                // Right after a restart, the core still reports the previous leader.
                 Some(leader) if is_led && heard.from.is_some() => return Ok(leader),
                 _ => heard.at.max(heard.led).elapsed(),
             }
@@ -166,7 +166,7 @@ impl Elections {
         Err(if heard.was_paused() { Duration::ZERO } else { silence.min(heard.awake.elapsed()) })
     }
 
-    /// Whether this node follows a live leader, as far as it can tell.
+    /// Whether this node follows a live leader, as far as it knows.
     fn is_led(&self, status: &RaftStatus) -> bool {
         let heard = self.last_heard();
         status.leader.is_some_and(|leader| leader != self.node)
@@ -174,7 +174,8 @@ impl Elections {
             && heard.at.elapsed() < self.timing.patience()
     }
 
-    /// Whether the core may judge a candidate's request for a vote. If not, this node has a leader, and refuses.
+    /// Whether to pass a candidate's vote request to the core. False if this node has a live leader. Otherwise ends
+    /// that leader's lease first.
     pub(crate) async fn lets_stand(&self, candidate: NodeId) -> bool {
         let term = {
             let status = self.status.borrow();
@@ -182,7 +183,7 @@ impl Elections {
                 return true;
             }
             if status.leader == Some(candidate) {
-                // A leader asks for no votes: this one has restarted.
+                // A leader never requests votes, so this one has restarted.
                 self.last_heard().gone = Some(status.term);
             }
             if self.is_led(&status) {
@@ -194,8 +195,8 @@ impl Elections {
         true
     }
 
-    /// Ends the lease that the leader of a term has from this node. openraft ends it only when a leader hands
-    /// over to a certain node.
+    /// Ends the lease of the leader of `term`. openraft does that only for a leadership transfer, so this fakes a
+    /// transfer to no node.
     async fn end_lease(&self, term: u64) {
         let Ok(vote) = look(&self.core, |state| *state.vote_ref()).await else { return };
         if vote.is_committed() && vote.leader_id().term == term {
@@ -227,7 +228,7 @@ impl Elections {
         }
     }
 
-    /// Does what is due, and returns how long nothing else is.
+    /// Sends a heartbeat, probes the leader or campaigns, as needed. Returns the delay until the next tick.
     async fn look(&self, status: &RaftStatus, turns: &mut Turns) -> Duration {
         {
             let (now, mut heard) = (Instant::now(), self.last_heard());
@@ -261,7 +262,7 @@ impl Elections {
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
             && self.last_heard().gone != Some(status.term);
-        // A leader that is only silent may come back.
+        // A leader that is merely silent may come back.
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
         let slot = ELECTION + 2 * self.timing.round_trip();
         let due = turns.due(Instant::now(), status, grace, slot);
@@ -280,7 +281,7 @@ impl Elections {
         turns.has_stood(Instant::now(), status, slot)
     }
 
-    /// Notices early that the leader's process has ended.
+    /// Probes the leader's port when heartbeats are late, to detect early that its process has exited.
     async fn watch_leader(&self, status: &RaftStatus) -> Duration {
         let (silence, from) = {
             let heard = self.last_heard();
@@ -290,13 +291,13 @@ impl Elections {
         if silence < late {
             return late - silence;
         }
-        // The leader hasn't spoken since this node started, so its address is unknown.
+        // No message has arrived since this node started, so the leader's address is unknown.
         let Some(from) = from else { return PROBE_PAUSE };
         if !probe::refuses(from, PROBE_PAUSE + 2 * self.timing.round_trip()).await {
             return PROBE_PAUSE;
         }
         let mut heard = self.last_heard();
-        // Unless it has spoken meanwhile.
+        // Unless a message has arrived during the probe.
         if heard.at.elapsed() >= late {
             heard.gone = Some(status.term);
             drop(heard);
@@ -308,21 +309,21 @@ impl Elections {
     }
 }
 
-/// This node's turn to stand for election.
+/// When this node campaigns next.
 #[derive(Debug, Default)]
 struct Turns {
-    /// The term that it was computed in, and when it comes.
+    /// The term for which the time was computed, and the time.
     due: Option<(u64, Instant)>,
     attempts: u32,
 }
 
 impl Turns {
-    /// The time until then. `grace` passes before the first turn, and an election takes one `slot`.
+    /// The time until this node's slot. `grace` elapses before the first slot.
     fn due(&mut self, now: Instant, status: &RaftStatus, grace: Duration, slot: Duration) -> Duration {
         let rank = rank(status);
         let due = match self.due {
             Some((term, due)) if term == status.term => due,
-            // Notes a candidate: this node, or the one that it has voted for.
+            // No leader in this term: there is a candidate, either this node or the one that it voted for.
             before if status.leader.is_none() => {
                 let elected = now + slot * (round(status) + rank);
                 before.map_or(elected, |(_, due)| due.max(elected))
@@ -333,12 +334,12 @@ impl Turns {
         due.saturating_duration_since(now)
     }
 
-    /// How many of the turns before its first one this node skips, after other voters have `lost` theirs.
+    /// How many earlier slots this node skips in the first round, given that `lost` voters have forfeited theirs.
     fn skipped(&self, status: &RaftStatus, lost: u32) -> u32 {
         if self.attempts == 0 && status.leader.is_some() { lost.min(rank(status)) } else { 0 }
     }
 
-    /// Notes that this node has stood; returns the time until it does so again.
+    /// Records a campaign, and returns the backoff until the next one.
     fn has_stood(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
         let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_GROWTH)) + part_of(slot);
         self.attempts += 1;
@@ -347,12 +348,12 @@ impl Turns {
     }
 }
 
-/// Turns in a round: one for each voter.
+/// The number of slots in a round: one per voter.
 fn round(status: &RaftStatus) -> u32 {
     status.voters.len().min(8) as u32
 }
 
-/// Voters whose turn comes before this node's.
+/// The number of voters whose slot comes before this node's.
 fn rank(status: &RaftStatus) -> u32 {
     let before = status.voters.iter().filter(|id| **id < status.node_id && Some(**id) != status.leader);
     before.count().min(8) as u32
@@ -409,7 +410,7 @@ mod tests {
         assert_eq!(turns.skipped(&status(4, Some(2), 7), 1), 0);
     }
 
-    /// The old leader had no turn yet, and took its first one at once.
+    /// Regression: the old leader had no schedule yet, and campaigned immediately.
     #[test]
     fn who_takes_the_lead_over_is_given_time_by_the_old_leader() {
         let mut turns = Turns::default();
@@ -421,7 +422,7 @@ mod tests {
         let now = Instant::now();
         let mut turns = Turns::default();
         assert!(turns.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
-        // Node 2 stands.
+        // Node 2 campaigns.
         assert_eq!(turns.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
         let pauses: Vec<_> = (0..8).map(|_| turns.has_stood(now, &status(3, None, 8), SLOT)).collect();
         assert!(pauses[0] >= 5 * SLOT && pauses[2] >= 20 * SLOT, "{pauses:?}");

@@ -7,7 +7,7 @@
 //! | vote | term u64, node u64, u8 committed (17) |
 //! | membership | u8 version 1, optional position, u32 configs, each u32 n and n × u64 voter; u32 nodes, each u64 id, u16 + raft address, u16 + http address |
 //!
-//! A reader checks every length against what is there and against the limits below before it allocates.
+//! A reader checks every length against the remaining bytes and against the limits below before it allocates.
 
 use std::collections::{BTreeMap, BTreeSet};
 

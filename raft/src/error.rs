@@ -1,4 +1,4 @@
-//! The errors this crate returns: one enum per question a caller asks.
+//! The errors this crate returns: one enum per kind of operation.
 
 use std::path::PathBuf;
 
@@ -25,28 +25,28 @@ pub enum LogError {
         /// The lock file.
         path: PathBuf,
     },
-    /// A file is not what it must be: another format, version, cluster or node.
+    /// A file has the wrong format or version, or belongs to another cluster or node.
     #[error("{path} at offset {offset}: {reason}", path = path.display())]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// Where in it.
+        /// The offset in the file.
         offset: u64,
         /// What differs.
         reason: String,
     },
-    /// Bytes that were durable are damaged or missing. This node must not start on them, nor on an older copy
-    /// of the file, which lacks entries or votes that the node has acknowledged.
+    /// Bytes that were durable are corrupt or missing. This node must not start on them, nor on an older copy of the
+    /// file, which lacks entries or votes that the node has acknowledged.
     #[error("{path} at offset {offset}: damaged: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where in it.
+        /// The offset in the file.
         offset: u64,
-        /// What was found.
+        /// What is wrong.
         reason: String,
     },
-    /// An operation of the system failed.
+    /// A system call failed.
     #[error("{path}: {source}", path = path.display())]
     Io {
         /// The file.
@@ -59,7 +59,7 @@ pub enum LogError {
 /// The node can't start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration contradicts itself.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(String),
     /// The log can't be used.
@@ -70,7 +70,7 @@ pub enum StartError {
     Address {
         /// The address.
         address: std::net::SocketAddr,
-        /// Why.
+        /// The underlying error.
         error: std::io::Error,
     },
     /// The network endpoint can't be set up.
@@ -79,7 +79,7 @@ pub enum StartError {
     /// The state machine failed, or what it holds contradicts the log.
     #[error("state machine: {0}")]
     StateMachine(String),
-    /// The node has committed entries that its cluster lacks. The text names them, and the way out.
+    /// The node has committed entries that its cluster lacks. The text names them, and the remedy.
     #[error("this node must not start: {0}")]
     Diverged(String),
     /// The Raft core refused to start.
@@ -90,16 +90,16 @@ pub enum StartError {
 /// An administrative call or a read barrier failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// This node doesn't lead, or leads without a recent quorum (then `leader` is `None`).
+    /// This node is not the leader, or has lost its quorum (then `leader` is `None`).
     #[error("not the leader{}", known_leader(leader))]
     NotLeader {
-        /// The leader, where known and another node.
+        /// The leader, if it is known and is another node.
         leader: Option<(NodeId, Peer)>,
     },
     /// A quorum didn't answer.
     #[error("no quorum: {0}")]
     NoQuorum(String),
-    /// The request isn't possible in the present state.
+    /// The request is not valid in the current state.
     #[error("refused: {0}")]
     Refused(String),
     /// The member is too far behind.
@@ -107,9 +107,9 @@ pub enum RaftError {
     NotCaughtUp {
         /// The member.
         node: NodeId,
-        /// Highest index known to be on it.
+        /// The highest index known to be replicated to it.
         matched: Option<u64>,
-        /// Highest index of the leader.
+        /// The leader's last index.
         last: u64,
     },
     /// The deadline passed; the request may still take effect.
@@ -120,13 +120,13 @@ pub enum RaftError {
     Stopped(String),
 }
 
-/// A proposal failed, or its fate is unknown.
+/// A proposal failed, or its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: this node doesn't lead, or leads without a recent quorum (then `leader` is `None`).
+    /// Not appended: this node is not the leader, or has lost its quorum (then `leader` is `None`).
     #[error("not the leader{}", known_leader(leader))]
     NotLeader {
-        /// The leader, where known and another node.
+        /// The leader, if it is known and is another node.
         leader: Option<(NodeId, Peer)>,
     },
     /// Not appended: the command is longer than the limit.
@@ -137,10 +137,10 @@ pub enum ProposeError {
         /// The limit.
         limit: usize,
     },
-    /// Not appended: too many bytes are in flight, and there was no room for more in time.
+    /// Not appended: timed out waiting for the bytes in flight to drop below the limit.
     #[error("too many bytes of proposals in flight")]
     Overloaded,
-    /// Not appended: the log can't grow. Recovers by itself once there is room on the disk.
+    /// Not appended: the log can't grow. Recovers by itself once the disk has free space.
     #[error("disk full: {0}")]
     DiskFull(String),
     /// Not appended: the node has stopped.
@@ -149,9 +149,9 @@ pub enum ProposeError {
     /// The command may or may not commit, now or later.
     #[error("outcome unknown: {reason}")]
     Unknown {
-        /// Why.
+        /// Why the outcome is unknown.
         reason: String,
-        /// Where the entry was placed in the log, where known.
+        /// The entry's position in the log, if known.
         position: Option<LogPosition>,
     },
 }

@@ -59,7 +59,7 @@ fn golden_segment() {
         let head = Header { kind: *kind, len, position, synced, committed: n as u64 };
         record::put(&mut bytes, header.seed, &head, payload);
     }
-    // The zeros between header and records say nothing.
+    // Skip the zero padding between the header and the records.
     let kept = golden("segment-1", &[&bytes[..128], &bytes[4096..]].concat());
     assert_eq!(SegmentHeader::decode(&kept, Some(&OWNER)), Ok(header.clone()));
     let mut rest = &kept[128..];
@@ -90,7 +90,7 @@ fn golden_vote() {
     }
 }
 
-/// A newer version of the vote file, whatever its checksum: refused by its number, not taken for damage.
+/// A newer vote file is refused for its version, whatever its checksum, and is not reported as corrupt.
 #[test]
 fn golden_vote_of_a_newer_version() {
     let dir = tempfile::tempdir().unwrap();
@@ -119,7 +119,7 @@ fn golden_membership_and_key() {
     let kept = golden("membership-1", &encode::membership(Some(AT), &membership()));
     let stored = StoredMembership::new(Some(log_id(AT)), membership());
     assert_eq!(encode::read_membership(kept.into()).unwrap(), stored);
-    // What a node takes from the key is what any other node takes from it.
+    // All nodes, of any version, must derive the same values from a key.
     let key = ClusterKey::from_bytes([0x5a; 32]);
     golden("cluster-key-1", &[&key.cluster_id()[..], &key.ca_seed(), &key.reset_key(2)].concat());
     let rotating =

@@ -17,7 +17,7 @@ pub struct Histogram<const N: usize> {
 }
 
 impl<const N: usize> Histogram<N> {
-    /// An empty one with these upper bounds, in ascending order.
+    /// An empty histogram with these ascending upper bounds.
     pub const fn new(bounds: [u64; N]) -> Self {
         Histogram {
             bounds,
@@ -34,7 +34,7 @@ impl<const N: usize> Histogram<N> {
         self.sum.fetch_add(value, Relaxed);
     }
 
-    /// Bounds with the number of values up to each, the number of all values, and their sum.
+    /// Returns the cumulative count for each bound, the total count, and the sum.
     pub fn snapshot(&self) -> (Vec<(u64, u64)>, u64, u64) {
         let mut total = 0;
         let buckets = self.bounds.iter().zip(&self.counts).map(|(bound, count)| {

@@ -1,26 +1,27 @@
 //! Protects a node's history from disks that went back in time: VM snapshots, restored backups, lost writes.
 //!
-//! Raft assumes that a node never loses what it has synced. If that is false, one of two things shows in the
-//! messages of a leader, which are therefore checked here before openraft gets them.
+//! Raft assumes that a node never loses what it has synced. A violation shows up in a leader's messages in one of two
+//! ways, so they are checked here before openraft sees them.
 //!
 //! # Divergence
-//! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a
-//! majority has lost that entry and gone on without it. This node's state then has effects that the cluster's lacks,
-//! and no replication can undo them. The node records that in `DIR/diverged`, stops, and refuses to start again.
+//! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a majority
+//! has lost that entry and continued without it. This node's state then has effects that the cluster's lacks, and no
+//! replication can undo them. The node records that in `DIR/diverged`, stops, and refuses to start again.
 //!
-//! - Along a log, leaders never decrease. So two positions can contradict each other even if their indexes differ.
+//! - Along a log, the leader id (term, node) never decreases. So two positions can contradict each other even if their
+//!   indexes differ.
 //! - A snapshot has one position only. Its offer carries the *boundaries* of the leader's history: the first and
 //!   the last entry of each earlier leader. They outlive the log, in `DIR/history` (`history/file.rs`).
 //! - After a restore, a node can be elected twice in one term, and give a position to a second entry. So an entry
 //!   that arrives again is compared with the one in the log.
-//! - The log of a deposed leader proves nothing, but what it calls committed does. A node that has no leader
-//!   stops for that too, or its higher term would depose the leader of the running cluster.
+//! - The log of a deposed leader proves nothing, but what it reports as committed does. A node that has no leader stops
+//!   for that too, or its higher term would depose the leader of the running cluster.
 //!
 //! # Rollback
-//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks it, the log
-//! was rolled back. The node records the entry, and only then answers, which makes the leader send the log again
-//! (`net/appends.rs`). Until it has caught up, it doesn't stand for election, and votes only for candidates that
-//! its lost log would have allowed. Refusing all candidates would deadlock a cluster of two.
+//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks it, the log was
+//! rolled back. The node records the entry, and only then responds, which makes the leader send the log again
+//! (`net/appends.rs`). Until it has caught up, it doesn't stand for election, and votes only for candidates that its
+//! lost log would have allowed. Refusing all candidates would deadlock a cluster of two.
 
 pub(crate) mod file;
 
@@ -45,7 +46,7 @@ pub(crate) const MAX_BOUNDARIES: usize = 8192;
 /// caller checks before it opens its own files.
 ///
 /// # Errors
-/// [`StartError::Diverged`], or that the directory can't be read.
+/// [`StartError::Diverged`], or [`StartError::Log`] if the directory can't be read.
 pub fn refuse_diverged(dir: &Path) -> Result<(), StartError> {
     file::divergence(dir)?.map_or(Ok(()), |why| Err(StartError::Diverged(why)))
 }
@@ -61,7 +62,7 @@ pub(crate) struct History {
     log: LogStore,
     machine: Machine,
     record: Mutex<Record>,
-    /// What the file has. Held while it is written.
+    /// The record as it is on disk. Locked while the file is written.
     stored: tokio::sync::Mutex<Record>,
     diverged: OnceLock<String>,
 }
@@ -88,8 +89,8 @@ impl History {
         self.diverged.get().is_none() && self.lost().is_none()
     }
 
-    /// Whether a candidate with this last entry can have what this node has lost, and what it knows to be committed.
-    /// Raft prefers a higher term to a longer log, which is right only within one history.
+    /// Whether a candidate whose log ends at `last` can have the entries that this node has lost or knows to be
+    /// committed. Raft prefers a higher term to a longer log, which is only correct within one history.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         let last = last.map(position);
         let is_long_enough = self.committed().is_none_or(|committed| {
@@ -104,7 +105,7 @@ impl History {
         self.log.vote().is_some_and(|ours| id(&ours) > id(leader))
     }
 
-    /// Checks positions that a leader calls committed.
+    /// Checks positions that a leader reports as committed.
     pub(crate) fn check_committed(
         &self,
         positions: impl IntoIterator<Item = LogPosition>,
@@ -126,15 +127,15 @@ impl History {
             None => self.compare_resent(&append.entries).await?,
             found => found,
         };
-        // Last, as a later leader may have had this node commit other entries meanwhile.
+        // Checked last: a later leader may have made this node commit other entries meanwhile.
         Ok(found.filter(|_| !self.is_deposed(&append.vote)))
     }
 
-    /// Takes the entry that a leader's heartbeat names as acknowledged by this node.
+    /// Records a rollback if the log lacks the entry that a heartbeat reports as acknowledged by this node.
     pub(crate) async fn note_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
         let has = self.log.position_at(acknowledged.index) == Some(acknowledged)
             || self.committed().is_some_and(|committed| committed.index >= acknowledged.index);
-        // In this order, as a later leader may have truncated the entry.
+        // Check the log before the vote: a later leader may have truncated the entry.
         if !has && !self.is_deposed(leader) {
             if self.lost().is_none() {
                 tracing::warn!(
@@ -206,7 +207,7 @@ impl History {
         }
     }
 
-    /// Finds an entry that the log has at the same position, with another payload.
+    /// Finds a resent entry whose payload differs from the log's entry at the same position.
     async fn compare_resent(&self, entries: &[Entry]) -> io::Result<Option<Contradiction>> {
         // Each node that initializes a cluster writes its own entry 0.
         for theirs in entries.iter().filter(|entry| entry.log_id.index() > 0) {
@@ -282,7 +283,7 @@ fn has_same_payload(a: &Entry, b: &Entry) -> bool {
     }
 }
 
-/// Of positions in one history, keeps the first and the last of each leader. Of the newest leader it keeps only the
+/// Merges positions of one history, keeping each leader's first and last. For the newest leader it keeps only the
 /// first, so that the result changes with elections, not with commits.
 fn merge(a: &[LogPosition], b: &[LogPosition]) -> Vec<LogPosition> {
     let mut all = [a, b].concat();
@@ -309,7 +310,7 @@ mod tests {
     }
 
     proptest! {
-        /// What a snapshot's offer carries decides as the whole log would, however that was purged.
+        /// The boundaries in a snapshot offer give the same verdict as the full log, however that was purged.
         #[test]
         fn boundaries_tell_whether_a_purged_log_had_an_entry(
             terms in proptest::collection::vec(1..8u64, 1..30),

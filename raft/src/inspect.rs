@@ -1,6 +1,6 @@
 //! Reads a Raft directory without opening it for writing: what `quire inspect log` prints.
 //!
-//! Works beside a running node, and on a log that a node refuses to open.
+//! Works while the node is running, and on a log that a node refuses to open.
 
 use std::fs::File;
 use std::io;
@@ -34,7 +34,7 @@ pub struct SegmentHead {
     pub node_id: NodeId,
     /// Index of the next entry when the segment was started.
     pub next_index: u64,
-    /// Where the records of the previous segment end; 0 for the first.
+    /// The offset at which the records of the previous segment end; 0 for the first.
     pub previous_end: u64,
     seed: u64,
 }
@@ -52,7 +52,7 @@ pub enum RecordKind {
     Base,
     /// The purge mark.
     Purge,
-    /// Carries `synced` and `committed` only.
+    /// A record that carries only `synced` and `committed`.
     Mark,
     /// Not a valid record.
     Invalid,
@@ -74,11 +74,11 @@ pub struct RecordInfo {
     pub payload_bytes: u32,
     /// The first bytes of a command, at most [`HEAD_BYTES`].
     pub payload_head: Vec<u8>,
-    /// How far the segment was durable when it was written.
+    /// The segment's synced offset when the record was written.
     pub synced: u64,
-    /// Committed index known then.
+    /// The commit index known at that time.
     pub committed: Option<u64>,
-    /// Why it isn't valid; no record after it can be read.
+    /// Why the record is invalid. No later record can be read.
     pub fault: Option<String>,
 }
 
@@ -109,7 +109,8 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
 }
 
 impl SegmentInfo {
-    /// The segment's records. Ends before free space; a damaged record is the last item, with its fault.
+    /// Iterates over the segment's records, up to its free space. A corrupt record is the last item, and carries its
+    /// fault.
     pub fn records(&self) -> io::Result<Records> {
         let seed = self.header.as_ref().map(|h| h.seed);
         let seed = seed.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.clone()))?;
@@ -189,13 +190,13 @@ impl Iterator for Records {
 /// One slot of the vote file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteSlot {
-    /// Grows by one with each save.
+    /// Incremented by each save.
     pub sequence: u64,
     /// Term and node voted for, and whether that node is known to lead; `None` before the first vote.
     pub vote: Option<(u64, NodeId, bool)>,
 }
 
-/// Both slots of the vote file of a Raft directory; the error says what is wrong with a slot.
+/// Reads both slots of the vote file of a Raft directory.
 pub fn votes(dir: impl AsRef<Path>) -> io::Result<[Result<VoteSlot, String>; 2]> {
     let bytes = std::fs::read(dir.as_ref().join("log").join(vote::FILE_NAME))?;
     let slot = |at: u64| {

@@ -29,7 +29,7 @@ const KEY_BYTES: usize = 32;
 
 const MAGIC: &[u8; 12] = b"QUIREKEY\x02\0\0\0";
 const SECRET_BYTES: usize = 8 + KEY_BYTES;
-/// Each rotation that is interrupted may leave one, until another succeeds.
+/// Each interrupted rotation may leave a secret behind, until a later one succeeds.
 const MAX_SECRETS: usize = 256;
 const MAX_FILE_BYTES: usize = 32 + MAX_SECRETS * SECRET_BYTES;
 
@@ -46,21 +46,21 @@ pub struct ClusterKey {
 /// One secret of a key. A later one compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeySecret {
-    /// 0 for a cluster's first one.
+    /// 0 for a cluster's first secret.
     pub generation: u64,
-    /// Random.
+    /// The secret's random bytes.
     pub bytes: [u8; KEY_BYTES],
 }
 
-/// A phase of a rotation. Each may begin once all members have the one before on disk, so that any two nodes always
+/// A phase of a rotation. Each may begin once all members have stored the previous one, so that any two nodes always
 /// trust each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPhase {
     /// Trusts the new secret, too.
     Trust,
-    /// Signs with it.
+    /// Signs with the new secret.
     Use,
-    /// Trusts no earlier one.
+    /// Stops trusting earlier secrets.
     Retire,
 }
 
@@ -74,7 +74,7 @@ fn fail(path: &Path, reason: impl Into<String>, way_out: impl Into<String>) -> K
     KeyError { path: path.to_owned(), reason: reason.into(), way_out: way_out.into() }
 }
 
-/// Makes a file of mode 0600, durably. It gets its name once it is complete, and replaces no other file.
+/// Durably creates a file with mode 0600. The file appears only once it is complete, and never replaces another.
 fn store(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(format!(".{}.tmp", std::process::id()));
@@ -96,7 +96,7 @@ impl ClusterKey {
         ClusterKey { id: primary.derive(b"cluster id"), primary, others: Vec::new() }
     }
 
-    /// The content of its file, with which any machine can act as a node of the cluster.
+    /// Encodes the key file. Any machine that has these bytes can act as a node of the cluster.
     pub fn encode(&self) -> Vec<u8> {
         if *self == ClusterKey::from_bytes(self.primary.bytes) {
             return self.primary.bytes.to_vec();
@@ -110,7 +110,7 @@ impl ClusterKey {
         out
     }
 
-    /// `None` if the bytes are no key.
+    /// Decodes a key file. Returns `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if let Ok(raw) = bytes.try_into()
             && !bytes.starts_with(MAGIC)
@@ -135,7 +135,7 @@ impl ClusterKey {
         self.primary.generation
     }
 
-    /// All trusted secrets, first the one that signs.
+    /// All trusted secrets, starting with the signing one.
     pub fn secrets(&self) -> impl Iterator<Item = &KeySecret> {
         std::iter::once(&self.primary).chain(&self.others)
     }
@@ -155,8 +155,8 @@ impl ClusterKey {
         Ok(ClusterKey { id: self.id, primary, others: others.into_iter().collect() })
     }
 
-    /// Reads a key file. Refuses one that is malformed or that others than its owner may access,
-    /// except for the group of a set-group-ID directory.
+    /// Reads a key file. Refuses one that is malformed or accessible to other users, except for the group of a
+    /// set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
         let way_out = "give --cluster-key the file that the other nodes use";
@@ -185,8 +185,8 @@ impl ClusterKey {
         })
     }
 
-    /// Makes a new key file (mode 0600), durable when this returns. Never overwrites, and never leaves a part of a key:
-    /// the file has its name only once it is whole.
+    /// Generates a key, and stores it durably in a new file (mode 0600). Never overwrites a file, and never leaves a
+    /// partial one.
     pub fn generate(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
         let mut key = [0; KEY_BYTES];
@@ -286,7 +286,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Two rotations in any order of their steps, each of which may end anywhere.
+        /// Two rotations, interleaved in any order and interrupted at any step.
         #[test]
         fn nodes_trust_each_other_throughout(turns in proptest::collection::vec(0..2_usize, 0..24), other in 1..3_u64) {
             let mut nodes = vec![ClusterKey::from_bytes([9; 32]); 3];
@@ -305,7 +305,7 @@ mod tests {
         }
     }
 
-    /// On a full disk there was a file with a part of a key, or none of it, under the name of the key.
+    /// Regression: a full disk left a partial or empty key file.
     #[test]
     fn a_key_that_could_not_be_written_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();

@@ -9,22 +9,22 @@ use crate::machine::Core;
 use crate::types::Vote;
 use crate::{NodeId, Peer};
 
-/// A leader, as openraft reports it.
+/// This node's state as leader, as openraft reports it.
 pub(crate) struct Lead {
     pub(crate) vote: Vote,
-    /// The voters: two groups while they change.
+    /// The voters: two groups in a joint configuration.
     pub(crate) groups: Vec<BTreeSet<NodeId>>,
     pub(crate) peers: Vec<(NodeId, Peer)>,
-    /// Whether the groups come from the newest membership in the log. openraft may report that later.
+    /// Whether the groups come from the newest membership in the log. openraft's metrics may lag behind it.
     pub(crate) is_newest: bool,
 }
 
 impl Lead {
-    /// `None` if this node doesn't lead.
+    /// `None` if this node is not the leader.
     pub(crate) fn of(core: &Core, log: &LogStore) -> Option<Lead> {
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
-        // After a restart the vote still says that this node leads.
+        // After a restart, the stored vote still names this node as the leader.
         let is_leader = metrics.state == openraft::ServerState::Leader && metrics.vote.is_committed();
         let vote = Some(metrics.vote).filter(|vote| is_leader && log.follows(vote))?;
         let stored = &metrics.membership_config;

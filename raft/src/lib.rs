@@ -4,18 +4,18 @@
 //! is used only inside and does not appear in any public signature.
 //!
 //! # The life of a commit, by file name
-//! `propose.rs` takes a proposal (bounded in bytes) → `log/store.rs` makes it readable and queues it →
-//! `log/writer.rs` writes and syncs it, while `net/client.rs` sends it to the followers, whose `net/server.rs`
-//! hands it to their own log store → a majority has it on disk → `machine.rs` hands it to the caller's
-//! [`StateMachine`], in log order, and the proposal resolves.
+//! `propose.rs` accepts a proposal (bounded in bytes) → `log/store.rs` makes it readable and queues it →
+//! `log/writer.rs` writes and syncs it, while `net/client.rs` sends it to the followers, whose `net/server.rs` hands it
+//! to their own log store → a majority has it on disk → `machine.rs` hands it to the caller's [`StateMachine`], in log
+//! order, and the proposal resolves.
 //!
-//! `election.rs` holds elections, by times that `timing.rs` derives from the distance between the nodes; `read.rs`
-//! confirms who leads, for reads.
+//! `election.rs` runs elections, with timeouts that `timing.rs` derives from round-trip times. `read.rs` confirms
+//! leadership for reads.
 //!
 //! # Invariants
 //! - Nothing is acknowledged, to a client or to a leader, before the local `fdatasync` that covers it has returned.
-//! - A failed write or sync is final: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
-//! - A node refuses to start on a damaged log, and names file and offset. Only a torn tail is cut.
+//! - A failed write or sync is fatal: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
+//! - A node refuses to start on a corrupt log, and names file and offset. Only a torn tail is truncated.
 //! - A committed entry is never truncated or replaced. A node whose leader contradicts one stops (`history.rs`).
 //! - Only peers with the cluster key get Raft messages; every length from the wire is checked before memory
 //!   is allocated for it.
@@ -109,10 +109,10 @@ impl std::fmt::Debug for Payload {
     }
 }
 
-/// The ids of all nodes in a membership ([`Payload::Membership`]), with a vote or without.
+/// The ids of all nodes in a membership ([`Payload::Membership`]), voters and learners.
 ///
 /// # Errors
-/// Bytes that are none.
+/// The bytes are not a valid membership.
 pub fn members_of(membership: &Bytes) -> std::io::Result<std::collections::BTreeSet<NodeId>> {
     let membership = encode::read_membership(membership.clone())?;
     Ok(membership.membership().nodes().map(|(id, _)| *id).collect())
@@ -120,30 +120,31 @@ pub fn members_of(membership: &Bytes) -> std::io::Result<std::collections::BTree
 
 /// The consumer of the log.
 pub trait StateMachine: Send + Sync + 'static {
-    /// The durable state. Called once, at start, on a blocking thread. Entries after it are handed over
-    /// again.
+    /// The durable state. Called once, at start, on a blocking thread. Entries after it are passed to
+    /// [`StateMachine::apply`] again.
     fn applied(&self) -> std::io::Result<AppliedState>;
 
-    /// Takes a reader of the log. Called once, before the first entry is handed over.
+    /// Receives a reader for the log. Called once, before the first entry is applied.
     fn log_opened(&self, commands: Commands) {
         let _ = commands;
     }
 
-    /// Entries that it may have applied before this start, newest first. The log may not know that they are
-    /// committed, as it records that with the entry that follows. Asked again after entries were handed over.
+    /// Indexes of entries that the state machine may have applied before this restart, newest first. The log may not
+    /// know that they are committed, as it records that with the next entry. Called again after more entries were
+    /// applied.
     fn remembered(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Whether it had applied this entry, which the log has at one of those indexes. If so, the entry and all
-    /// before it are committed.
+    /// Whether the state machine had applied this entry, which the log has at one of those indexes. If so, the entry
+    /// and all before it are committed.
     fn remembers(&self, entry: &Committed) -> bool {
         let _ = entry;
         false
     }
 
-    /// Takes a batch of committed entries, in log order, each exactly once per process life. It is called on a
-    /// runtime thread and must be quick (queue the work). An error is fatal for the node.
+    /// Applies a batch of committed entries, in log order, each exactly once per process. It is called on a runtime
+    /// thread and must be quick (queue the work). An error is fatal for the node.
     fn apply(&self, batch: Vec<Committed>) -> std::io::Result<()>;
 
     /// Shortens a long command for a member that has most of its content already. `None`: the member needs
@@ -153,16 +154,16 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// Restores a command, of at most `max` bytes, that another node has shortened by
-    /// [`StateMachine::abridge`]. `None`: this node lacks a part of it. The caller checks that the result is
-    /// the same command. Called on a blocking thread.
+    /// Restores a command, of at most `max` bytes, that another node has shortened by [`StateMachine::abridge`].
+    /// `None`: this node lacks a part of it. The caller verifies the result against a digest. Called on a blocking
+    /// thread.
     fn complete(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         let _ = (abridged, max);
         None
     }
 
-    /// Resolves when the state machine has room for more entries, which wait in the log meanwhile. It must
-    /// not need further entries for that.
+    /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. It must not depend on
+    /// further entries to get there.
     fn room(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -178,10 +179,10 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(snapshot)
     }
 
-    /// Fetches from node `from` the parts of the described state that this node lacks, and stores them
-    /// durably for [`StateMachine::install`]. It may also use them at once, as all of them are committed. It
-    /// may take long, and may be dropped and called again at any time, so it should not fetch a part twice.
-    /// Entries are still handed over meanwhile.
+    /// Fetches from node `from` the parts of the described state that this node lacks, and stores them durably for
+    /// [`StateMachine::install`]. It may also use them at once, as all of them are committed. It may take long, and may
+    /// be dropped and called again at any time, so it should not fetch a part twice. Entries are still applied
+    /// meanwhile.
     fn fetch(self: Arc<Self>, from: NodeId, snapshot: Bytes) -> BoxFuture<'static, std::io::Result<()>>;
 
     /// Replaces the state by the fetched one, durably; [`StateMachine::applied`] then returns `state`. A
@@ -192,18 +193,18 @@ pub trait StateMachine: Send + Sync + 'static {
         snapshot: Bytes,
     ) -> BoxFuture<'static, std::io::Result<()>>;
 
-    /// Forgets the fetched state: it has been installed, or won't be.
+    /// Discards the fetched state: it has been installed, or won't be.
     fn abandon(&self);
 }
 
 /// Serves requests that other nodes forward to this one.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Answers one request. `from` is the id in the sender's certificate; the sender holds the cluster key,
-    /// but need not be a member yet. The future is dropped after two minutes. If the caller gives up earlier,
-    /// it goes on, unless [`RequestHandler::ends_with_caller`] says otherwise.
+    /// Handles one request. `from` is the id in the sender's certificate; the sender holds the cluster key, but need
+    /// not be a member yet. The future is dropped after two minutes. If the caller gives up earlier, it keeps running,
+    /// unless [`RequestHandler::ends_with_caller`] says otherwise.
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Whether a request's future is dropped as soon as the caller gives up or is gone.
+    /// Whether to drop a request's future as soon as the caller gives up or disconnects.
     fn ends_with_caller(&self, request: &[u8]) -> bool {
         let _ = request;
         false

@@ -1,8 +1,8 @@
-//! Gives openraft its view of the caller's state machine.
+//! Adapts the caller's state machine to openraft.
 //!
-//! `apply` hands entries over in batches, and then answers the proposals in them. Some entries are known to
-//! be committed before openraft knows it, by a majority's answers (`majority.rs`) or from the leader's
-//! message (`net/server.rs`). They are handed over early, and `apply` skips them.
+//! `apply` passes entries on in batches, and then resolves their proposals. Some entries are known to be committed
+//! before openraft knows it, from a majority's responses (`majority.rs`) or from the leader's commit notice
+//! (`net/server.rs`). They are applied early, and `apply` skips them.
 //!
 //! # Snapshots
 //! A Raft snapshot copies no data. It names the entry up to which the state machine is durable, which permits
@@ -11,7 +11,7 @@
 //! ([`StateMachine::fetch`]), and installs it.
 //!
 //! # Invariants
-//! - Each entry is handed over once per process life, in log order.
+//! - Each entry is applied once per process, in log order.
 //! - A snapshot never claims more than the caller reported durable.
 
 use std::io;
@@ -29,11 +29,11 @@ use crate::read::Told;
 use crate::types::{C, Entry, HandedOver, LogId, Snapshot, SnapshotMeta, StoredMembership, log_id, position};
 use crate::{AppliedState, Committed, LogPosition, Payload, StateMachine, encode};
 
-/// Entries handed over at once, at most.
+/// The maximum number of entries in one batch.
 const BATCH_ENTRIES: usize = 256;
 
 struct Inner {
-    /// The last entry handed over.
+    /// The last entry passed to the state machine.
     applied: Option<LogPosition>,
     /// The membership at `applied`.
     membership: StoredMembership,
@@ -46,8 +46,8 @@ struct Inner {
 /// openraft with this state machine.
 pub(crate) type Core = openraft::Raft<C, Machine>;
 
-/// Reads the core's state, in a task of its own. The task waits for the answer even if the caller has given
-/// up, as openraft logs an error otherwise.
+/// Reads the core's state, in a separate task. The task waits for the result even if the caller has given up, as
+/// openraft logs an error otherwise.
 pub(crate) async fn look<V: Send + 'static>(
     core: &Core,
     at: impl FnOnce(&RaftState<C>) -> V + Send + 'static,
@@ -62,7 +62,7 @@ pub(crate) async fn look<V: Send + 'static>(
 pub(crate) struct Machine {
     target: Arc<dyn StateMachine>,
     inner: Arc<Mutex<Inner>>,
-    /// Held while entries are handed over.
+    /// Held while entries are applied.
     turn: Arc<Mutex<()>>,
     /// The last entry that openraft had applied.
     passed: Arc<watch::Sender<Option<LogPosition>>>,
@@ -98,7 +98,7 @@ impl Machine {
         self.turn.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// The last entry that was handed over, or installed with a snapshot.
+    /// The last entry that was applied, or installed with a snapshot.
     pub(crate) fn applied(&self) -> Option<LogPosition> {
         self.inner().applied
     }
@@ -117,7 +117,7 @@ impl Machine {
         Ok(Some(Snapshot { meta, snapshot }))
     }
 
-    /// The last entry that is committed for certain: the log says so, or it was applied before the node was started.
+    /// The highest index known to be committed, from the log or from what the state machine applied before the restart.
     async fn committed(&self, log: &LogStore) -> io::Result<Option<u64>> {
         let said = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
@@ -132,10 +132,10 @@ impl Machine {
         Ok(said)
     }
 
-    /// Hands over the committed entries that aren't applied yet, some megabytes at a time. openraft would
-    /// hand over 64 at once, whatever their size.
+    /// Applies the committed entries that aren't applied yet, a few megabytes at a time. openraft would apply 64 at
+    /// once, whatever their size.
     pub(crate) async fn replay(&mut self, log: &LogStore) -> io::Result<()> {
-        // The entries may make the state machine open files that remember later ones.
+        // Applying entries may make the state machine open files that record even later ones.
         while let Some(committed) = self.committed(log).await? {
             let before = self.applied();
             self.replay_up_to(log, committed).await?;
@@ -161,8 +161,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Hands over the next entries up to `upto`, which are committed and durable here, if all are in memory
-    /// and the state machine has room. Otherwise openraft hands them over later.
+    /// Applies the next entries up to `upto`, which are committed and durable here, if all are cached and the state
+    /// machine has capacity. Otherwise openraft applies them later.
     pub(crate) fn hand_over_early(&self, log: &LogStore, upto: LogPosition) {
         let _turn = self.turn();
         let next = match &*self.inner() {
@@ -207,7 +207,7 @@ impl Machine {
     }
 }
 
-/// An entry as the caller's state machine gets it.
+/// Converts an entry for the caller's state machine.
 pub(crate) fn handed_over(entry: Entry) -> Committed {
     let position = position(&entry.log_id);
     let payload = match entry.payload {

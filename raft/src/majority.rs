@@ -1,11 +1,11 @@
-//! Finds committed entries before openraft does: the leader counts the members that have an entry as it reads
-//! their answers, and hands the entry over once a majority has it. openraft reaches the same result some task
-//! switches later, and skips the entries.
+//! Detects commits before openraft does: the leader counts its members' responses as it reads them, and applies an
+//! entry once a majority has it. openraft reaches the same result a few task switches later, and the entries are
+//! skipped then.
 //!
-//! The count also finds the *spare* members: those whose answers come when a majority has the entry already. They get
-//! entries in batches (`net/appends.rs`). That decides when an entry is sent, never whether it is committed.
+//! The count also finds the *spare* members: those whose responses arrive after a majority already has the entry. They
+//! get entries in batches (`net/appends.rs`). That decides when an entry is sent, never whether it is committed.
 //!
-//! [`Count`] is the rule; [`Majority`] supplies its input.
+//! [`Count`] is the sans-io logic; [`Majority`] feeds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -19,18 +19,18 @@ use crate::net::link::Links;
 use crate::types::{LogId, position};
 use crate::{LogPosition, NodeId};
 
-/// Counts which members have the entries of a leader's term.
+/// Tracks which members have the entries of a leader's term.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Count {
     leader: NodeId,
     term: u64,
-    /// The voters: two groups while they change.
+    /// The voters: two groups in a joint configuration.
     groups: Vec<BTreeSet<NodeId>>,
-    /// The newest entry of its term that each member has.
+    /// For each member, the highest index of this term that it has acknowledged.
     has: BTreeMap<NodeId, u64>,
-    /// The last entry that this count has found to be committed.
+    /// The highest index that this tracker has found to be committed.
     committed: u64,
-    /// Members whose last answer wasn't needed. The others are always a majority.
+    /// Members whose last response wasn't needed. The others always form a majority.
     spare: BTreeSet<NodeId>,
 }
 
@@ -39,8 +39,8 @@ impl Count {
         Count { leader, term, groups, has: BTreeMap::new(), committed: 0, spare: BTreeSet::new() }
     }
 
-    /// Notes that a member has everything up to `at` on its disk, and the leader everything up to `durable`.
-    /// Returns true, once, if `at` is committed by that and durable here.
+    /// Records that `member` has synced everything up to `at`, and the leader everything up to `durable`. Returns true,
+    /// once, when that makes `at` committed and durable here.
     pub(crate) fn has(&mut self, member: NodeId, at: LogPosition, durable: u64) -> bool {
         // An entry of an earlier term isn't committed by a majority alone: another leader may still replace
         // it.
@@ -65,13 +65,13 @@ impl Count {
     }
 }
 
-/// Hands entries over as soon as an answer shows that they are committed.
+/// Applies entries as soon as a response shows that they are committed.
 pub(crate) struct Majority {
     log: LogStore,
     machine: Machine,
     links: Arc<Links>,
     core: OnceLock<Core>,
-    /// The count, and the index of the newest membership that it knows.
+    /// The tracker, and the index of the membership that it was built from.
     count: Mutex<Option<(Count, Option<u64>)>>,
 }
 
@@ -80,12 +80,12 @@ impl Majority {
         Majority { log, machine, links, core: OnceLock::new(), count: Mutex::default() }
     }
 
-    /// openraft has started.
+    /// Supplies the core once openraft has started.
     pub(crate) fn attach(&self, core: Core) {
         let _ = self.core.set(core);
     }
 
-    /// Takes a member's answer: it has everything up to `at` on its disk.
+    /// Records a member's response: it has synced everything up to `at`.
     pub(crate) fn answered(&self, member: NodeId, at: &LogId) {
         let at = position(at);
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,10 +99,11 @@ impl Majority {
         let Some((count, _)) = &mut *count else { return };
         let was_spare = count.spare.contains(&member);
         let is_committed = count.has(member, at, self.log.durable());
-        // A member with a waiting client gets each entry at once anyway, so that another one can be spare.
+        // A member in eager mode gets each entry at once anyway, so count it as needed and let another one be spare.
         count.spare.retain(|id| !self.links.haste.of(*id).is_on());
         if was_spare && !count.spare.contains(&member) {
-            // Another member may become spare now, and the next commit would wait for the batches of both.
+            // Flush this member's batch. Another member may become spare now, and the next commit would otherwise wait
+            // for both batches.
             self.links.haste.of(member).wake();
         }
         if is_committed {
@@ -119,21 +120,21 @@ impl Majority {
         matched.is_some_and(|matched| matched.index() >= index)
     }
 
-    /// A member has lost entries that it had acknowledged: its answers no longer count.
+    /// Records that a member has lost acknowledged entries, so that its earlier responses no longer count.
     pub(crate) fn rolled_back(&self, member: NodeId) {
         if let Some((count, _)) = &mut *self.count.lock().unwrap_or_else(PoisonError::into_inner) {
             count.has.remove(&member);
         }
     }
 
-    /// Whether the next entries may wait for a member: it is spare, and was `sent` the whole log.
+    /// Whether the next entries for a member may be delayed: it is spare, and `sent` is the end of the log.
     pub(crate) fn can_spare(&self, member: NodeId, sent: Option<&LogId>) -> bool {
         let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         count.as_ref().is_some_and(|(count, _)| count.spare.contains(&member))
             && sent.map(position) == self.log.last()
     }
 
-    /// `None` until openraft has reported this node's leadership.
+    /// Builds a tracker for the term of `at`. `None` until openraft has reported this node's leadership.
     fn begin(&self, at: &LogPosition) -> Option<Count> {
         let lead = Lead::of(self.core.get()?, &self.log)?;
         let leader = lead.vote.leader_id();

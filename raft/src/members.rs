@@ -1,4 +1,4 @@
-//! Hands the lead over, and answers who leads and who is a member. `raft.rs` changes the membership itself.
+//! Leadership transfer, and queries about the leader and the members. Membership changes are in `raft.rs`.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::raft::{PING, stopped, timed};
 use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
 
 impl Raft {
-    /// The voter that could best take the lead over: one that answers, with the longest log; on the leader.
+    /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
     pub fn successor(&self) -> Option<NodeId> {
         let now = self.status();
         let others = now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.answers(**id));
         others.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
     }
 
-    /// Whether a member has answered a heartbeat lately; on the leader.
+    /// Whether a member has recently responded to a heartbeat. Leader only.
     pub fn answers(&self, id: NodeId) -> bool {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
@@ -25,11 +25,11 @@ impl Raft {
         last.is_some_and(|at| at.elapsed() <= self.inner.timing.patience())
     }
 
-    /// Hands the lead to a voter, or to the one that can best take it; on the leader. Returns the asked
-    /// voter, once this node has seen another leader.
+    /// Transfers leadership to `to`, or to the best successor. Leader only. Returns the chosen voter once this node has
+    /// seen another leader.
     ///
-    /// A leader that has begun to hand over accepts no more proposals, and can't undo that. So it chooses a
-    /// voter that answers, and asks others if that one fails, until a new leader is elected.
+    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So it only chooses a
+    /// responsive voter, and tries others if that one fails, until a new leader is elected.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let now = self.status();
         if now.state != ServerState::Leader {
@@ -58,17 +58,16 @@ impl Raft {
         done.map(|()| to)
     }
 
-    /// Notes that a member has announced another address than the membership has. Connections try both
-    /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the
-    /// membership.
+    /// Records that a member has announced an address that differs from the membership's. Connections try both
+    /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the membership.
     pub fn peer_moved(&self, id: NodeId, raft_addr: &str) {
         if self.status().peers.contains_key(&id) {
             self.inner.links.moved(id, raft_addr);
         }
     }
 
-    /// Whether a node is a member, confirmed by a quorum; on the leader. During a change, members of the old
-    /// and the new configuration count, as the change may be undone.
+    /// Whether a node is a member, confirmed by a quorum. Leader only. During a change, members of the old and the new
+    /// configuration count, as the change may be undone.
     pub async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError> {
         self.wait_leading().await?;
         let found = look(&self.inner.core, move |state| {
@@ -98,7 +97,7 @@ impl Raft {
             || self.inner.log.position_at(at.index) == Some(at)
     }
 
-    /// Whether this node stands for election when it hears from no leader. True at start.
+    /// Sets whether this node campaigns when it has no leader. True at start.
     pub fn stand_for_election(&self, stand: bool) {
         self.inner.core.runtime_config().elect(stand);
         self.inner.elections.stand(stand);
@@ -110,7 +109,7 @@ impl Raft {
     }
 }
 
-/// Asks one voter after the other to take over, for as long as this node leads in that term.
+/// Retries a leadership transfer with the best successor, for as long as this node leads in `term`.
 async fn insist(raft: Raft, term: u64) {
     loop {
         tokio::time::sleep(raft.inner.timing.patience()).await;

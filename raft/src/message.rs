@@ -1,19 +1,19 @@
-//! A request of one node to another. The nodes' own code gives it its meaning.
+//! A request from one node to another. Its content is opaque to this crate.
 
 use bytes::Bytes;
 
-/// Such a request.
+/// A request's body, and the protocol version that it needs.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// Nodes have known it since this version of the protocol. One that speaks an older one doesn't get it:
+    /// The protocol version that introduced this request. Sending it to an older node fails with
     /// [`crate::RequestError::Older`].
     pub since: u8,
-    /// Its bytes, which may lie in several places.
+    /// The body, in chunks.
     pub body: Vec<Bytes>,
 }
 
 impl From<Vec<Bytes>> for Message {
-    /// One that all nodes know.
+    /// A request that every protocol version supports.
     fn from(body: Vec<Bytes>) -> Message {
         Message { since: 1, body }
     }

@@ -1,4 +1,4 @@
-//! Names nodes and entries, here and in the caller's own files.
+//! Identifiers of nodes and entries, which the caller also stores in its own files.
 
 use bytes::Bytes;
 
@@ -40,7 +40,7 @@ pub struct AppliedState {
     pub position: Option<LogPosition>,
     /// The last membership at or below `position`, as it came in [`crate::Payload::Membership`].
     pub membership: Option<Bytes>,
-    /// Whether `position` comes from an installed snapshot that the log may not know yet, as the node may
-    /// have ended in between.
+    /// Whether `position` comes from an installed snapshot that the log may not know yet, as the node may have crashed
+    /// in between.
     pub ahead: bool,
 }

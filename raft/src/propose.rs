@@ -1,5 +1,4 @@
-//! Takes proposals and bounds their bytes before they reach openraft. Reports a refusal only if it is
-//! certain.
+//! Accepts proposals and bounds their bytes before they reach openraft. Reports a refusal only if it is certain.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,16 +12,16 @@ use crate::log::LogStore;
 use crate::types::{C, Command, HandedOver, Proposer, position};
 use crate::{LogPosition, ProposeError, Raft, ServerState};
 
-/// Pause between attempts to propose while the leader has no lease.
+/// The interval between attempts to propose while the leader has no lease.
 const LEASE_POLL: Duration = Duration::from_millis(5);
 
 type WriteResult = Result<openraft::raft::ClientWriteResponse<C>, ClientWriteError<C>>;
 
 impl Raft {
-    /// Proposes a command. Resolves when it is committed and was handed to this node's state machine.
+    /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     ///
     /// Every error but [`ProposeError::Unknown`] means that it was not and will not be appended. Dropping the future
-    /// gives up the answer, not the proposal.
+    /// doesn't cancel the proposal.
     pub async fn propose(&self, command: Bytes) -> Result<LogPosition, ProposeError> {
         let inner = &self.inner;
         let (size, limit) = (command.len(), inner.config.limits.command_bytes);
@@ -69,7 +68,7 @@ impl Raft {
                     return Ok(position(&done.log_id));
                 }
                 Ok(Some(Err(ClientWriteError::ForwardToLeader(f)))) => {
-                    // A leader has no lease in its first moments, until a quorum has answered it once.
+                    // A new leader has no lease until a quorum has responded once.
                     let young =
                         f.reason == ForwardReason::LeaseExpired && start.elapsed() < inner.timing.election();
                     if !young || self.status().state != ServerState::Leader {
@@ -87,8 +86,8 @@ impl Raft {
 }
 
 impl Raft {
-    /// Whether this node leads, but hasn't heard from a quorum lately. openraft refuses proposals for the
-    /// same reason, but only after the time that suits the longest distance.
+    /// Whether this node leads, but hasn't heard from a quorum lately. openraft refuses proposals for the same reason,
+    /// but only after a timeout sized for the longest supported round trip.
     fn has_lost_quorum(&self) -> bool {
         let status = self.inner.status.borrow();
         let patience = self.inner.timing.patience();
@@ -98,7 +97,7 @@ impl Raft {
     }
 }
 
-/// The room that a proposal takes until it is resolved.
+/// A proposal's share of the in-flight byte limit, held until it is resolved.
 struct Room {
     total: Arc<AtomicU64>,
     bytes: u64,
@@ -120,14 +119,14 @@ impl Drop for Room {
 
 type Answer = openraft::type_config::alias::OneshotReceiverOf<C, WriteResult>;
 
-/// A proposal on its way. If the caller gives up, its room stays taken until the proposal is resolved.
+/// A proposal in flight. If the caller gives up, its reservation is kept until the proposal is resolved.
 struct Pending {
     answer: Option<Answer>,
     room: Option<Room>,
 }
 
 impl Pending {
-    /// The answer; `None` if the core dropped the proposal.
+    /// Waits for the result. Returns `None` if the core dropped the proposal.
     async fn answer(&mut self) -> Option<WriteResult> {
         let answer = match &mut self.answer {
             Some(rx) => rx.await.ok(),

@@ -36,17 +36,17 @@ use crate::{
     RaftConfig, RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
 };
 
-/// Limit for a change of membership, a transfer or a purge to take effect.
+/// How long a membership change, a leadership transfer or a purge may take.
 const ADMIN: Duration = Duration::from_secs(30);
-/// Limit for the core to answer a call.
+/// How long the core may take to respond to a call.
 pub(crate) const PING: Duration = Duration::from_secs(5);
-/// A learner this close to the leader's log counts as caught up.
+/// A learner within this many entries of the leader counts as caught up.
 const CAUGHT_UP: u64 = 128;
-/// Limit for writing out the log at shutdown.
+/// How long the core and the log may each take to stop at shutdown.
 const CLOSE: Duration = Duration::from_secs(10);
 /// Longest address of a member, in bytes.
 const MAX_ADDRESS: usize = 512;
-/// Most members of a cluster.
+/// The maximum number of members.
 const MAX_MEMBERS: usize = 256;
 
 pub(crate) type RaftResult<T> = Result<T, RaftError>;
@@ -66,7 +66,7 @@ pub(crate) struct Inner {
     pub(crate) links: Arc<Links>,
     pub(crate) elections: Arc<Elections>,
     pub(crate) timing: Arc<Timing>,
-    /// Members that the cluster was recovered without.
+    /// Members that a recovery has abandoned.
     pub(crate) given_up: BTreeSet<NodeId>,
     recovered_at: u64,
     admission: Arc<Admission>,
@@ -74,9 +74,9 @@ pub(crate) struct Inner {
     pub(crate) room: Arc<Semaphore>,
     pub(crate) inflight: Arc<AtomicU64>,
     pub(crate) status: watch::Receiver<RaftStatus>,
-    /// The voter that last confirmed this leader.
+    /// The voter that most recently confirmed this node's leadership.
     pub(crate) follower: AtomicU64,
-    /// Membership changes and purges go one at a time.
+    /// Serializes membership changes and purges.
     admin: tokio::sync::Mutex<()>,
 }
 
@@ -97,8 +97,8 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         max_payload_entries: 64,
         max_append_entries: Some(256),
         api_channel_size: Some(1024),
-        // The core sends a command for each commit, and blocks while this channel is full. The state machine
-        // may have no room for seconds, in which votes and heartbeats must go on.
+        // The core sends a command for each commit, and blocks while this channel is full. The state machine may be at
+        // capacity for seconds, during which votes and heartbeats must continue.
         state_machine_channel_size: Some(1 << 16),
         snapshot_policy: SnapshotPolicy::Never,
         // Purging is the caller's decision alone, see `Raft::purge`.
@@ -124,7 +124,7 @@ impl Raft {
         machine: Arc<dyn StateMachine>,
         handler: Arc<dyn RequestHandler>,
     ) -> BoxFuture<'static, Result<Raft, StartError>> {
-        // The box has this crate compile openraft and all tasks, once. An `async fn` leaves that to each caller.
+        // Boxing makes this crate compile openraft and all tasks once. With an `async fn`, each calling crate would.
         Box::pin(Self::open(config, machine, handler))
     }
 
@@ -288,7 +288,8 @@ impl Raft {
         self.inner.endpoint.local_addr()
     }
 
-    /// Uses another key of the same cluster, which the caller has stored. Closes the connections that it doesn't trust.
+    /// Switches to another key of the same cluster, which the caller has stored. Closes the connections that it doesn't
+    /// trust.
     pub fn set_key(&self, key: &ClusterKey) -> Result<(), StartError> {
         self.inner.endpoint.set_key(&self.inner.config, key)?;
         self.inner.links.end_untrusted();
@@ -306,15 +307,14 @@ impl Raft {
         self.inner.admission.is_admitted()
     }
 
-    /// Lets this node take part in Raft from now on, also after a restart. The caller must know that its id
-    /// was never used with another directory.
+    /// Durably admits this node to Raft. The caller must know that its id was never used with another directory.
     pub async fn admit(&self) -> Result<(), StartError> {
         let admission = self.inner.admission.clone();
         let stored = tokio::task::spawn_blocking(move || admission.admit()).await;
         Ok(stored.map_err(|e| StartError::Raft(e.to_string()))??)
     }
 
-    /// Forms a new cluster of the given voters (this node among them). Done once, on one of them; returns when the
+    /// Forms a new cluster of the given voters (this node among them). Call it once, on one of them; returns when the
     /// membership is in this node's log. The others learn of it from this one.
     pub async fn initialize(&self, members: BTreeMap<NodeId, Peer>) -> RaftResult<()> {
         members.values().try_for_each(check_peer)?;
@@ -329,7 +329,7 @@ impl Raft {
     }
 
     /// Forms a new cluster whose log continues after `position`, of term 0. The state machine gets `snapshot` by
-    /// [`StateMachine::install`], without a fetch. The other voters get it as members that lag do.
+    /// [`StateMachine::install`], without a fetch. The other voters get it like any lagging member.
     pub async fn initialize_at(
         &self,
         position: LogPosition,
@@ -345,21 +345,20 @@ impl Raft {
         let last_log_id = Some(log_id(position));
         let meta =
             SnapshotMeta { last_log_id, last_membership: StoredMembership::new(last_log_id, membership) };
-        // The core installs only a leader's snapshot, and this node must not lead without an election. The vote is
-        // stored first; in term 0, it leaves the node uninitialized after a crash.
+        // The core only installs a snapshot from a leader, and this node must not lead without an election, so use a
+        // dummy leader's vote. It is stored first, but with term 0 it leaves the node uninitialized after a crash.
         let vote = Vote::new_committed(0, NodeId::MAX);
         self.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
         timed(ADMIN, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
     }
 
-    /// The entry of the last recovery on this node's directory; 0: there was none.
+    /// The log index of this node's last recovery, or 0 if there was none.
     pub fn recovered_at(&self) -> u64 {
         self.inner.recovered_at
     }
 
-    /// Adds a member without a vote, or changes the addresses of one; on the leader. Then waits up to
-    /// `wait_caught_up` for it to have (almost) the whole log; [`RaftError::NotCaughtUp`] means that it was added,
-    /// but is still behind.
+    /// Adds a learner, or changes a member's addresses. Leader only. Then waits up to `wait_caught_up` for it to have
+    /// (almost) the whole log; [`RaftError::NotCaughtUp`] means that it was added, but is still behind.
     pub async fn add_learner(&self, id: NodeId, peer: Peer, wait_caught_up: Duration) -> RaftResult<()> {
         check_peer(&peer)?;
         {
@@ -384,7 +383,7 @@ impl Raft {
         self.wait_caught_up(id, wait_caught_up).await
     }
 
-    /// Gives a caught-up learner a vote; on the leader.
+    /// Promotes a caught-up learner to a voter. Leader only.
     pub async fn promote(&self, id: NodeId) -> RaftResult<()> {
         let _one = self.inner.admin.lock().await;
         self.wait_leading().await?;
@@ -399,7 +398,7 @@ impl Raft {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Takes a member's vote; it stays a member; on the leader.
+    /// Demotes a voter to a learner. Leader only.
     pub async fn demote(&self, id: NodeId) -> RaftResult<()> {
         let _one = self.inner.admin.lock().await;
         self.wait_leading().await?;
@@ -409,7 +408,7 @@ impl Raft {
         }
     }
 
-    /// Removes a member, voter or learner; on the leader. Its id must never be used again.
+    /// Removes a member, voter or learner. Leader only. Its id must never be used again.
     pub async fn remove(&self, id: NodeId) -> RaftResult<()> {
         let _one = self.inner.admin.lock().await;
         self.wait_leading().await?;
@@ -432,10 +431,10 @@ impl Raft {
             .cloned()
     }
 
-    /// Leaves a joint configuration whose change was interrupted; on the leader. Returns the voters, if there was one.
+    /// Leaves a joint configuration whose change was interrupted. Leader only. Returns the voters, if there was one.
     ///
-    /// The change is undone if it takes this leader's vote, and else finished. A node that loses its vote stays a
-    /// learner, as the log doesn't say whether it was to be removed.
+    /// The change is undone if it would remove this leader's vote, and completed otherwise. A node that loses its vote
+    /// stays a learner, as the log doesn't say whether it was to be removed.
     pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
         let _one = self.inner.admin.lock().await;
         self.wait_leading().await?;
@@ -450,7 +449,7 @@ impl Raft {
         Ok(Some(voters))
     }
 
-    /// Hands the lead to a voter; on the leader. Returns when this node has seen the new leader.
+    /// Transfers leadership to a voter. Leader only. Returns when this node has seen the new leader.
     pub async fn transfer_leader(&self, to: NodeId) -> RaftResult<()> {
         let _one = self.inner.admin.lock().await;
         let now = self.status();
@@ -482,14 +481,14 @@ impl Raft {
         status
     }
 
-    /// Why this node has stopped for good, if it has committed entries that its cluster lacks. The caller must then
+    /// Why this node has stopped permanently, if it has committed entries that its cluster lacks. The caller must then
     /// leave its files as they are.
     pub fn diverged(&self) -> Option<String> {
         self.inner.history.diverged()
     }
 
-    /// What this node lacks, while its log ends before an entry that it had acknowledged. It catches up by itself,
-    /// and is not ready until then.
+    /// Describes the missing entries, while this node's log ends before an entry that it had acknowledged. The node
+    /// catches up by itself, and is not ready until then.
     pub fn rolled_back(&self) -> Option<String> {
         let (lost, last) = (self.inner.history.lost()?.index, self.inner.log.last().map_or(0, |at| at.index));
         Some(format!(
@@ -508,28 +507,28 @@ impl Raft {
         self.inner.timing.round_trips()
     }
 
-    /// Whether one of these voters is far away: a round trip to it takes longer than a commit between near ones.
+    /// Whether the round trip to any voter selected by the filter is longer than a commit between near nodes.
     pub fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
         self.inner.timing.is_far(is_meant)
     }
 
-    /// A leader or member that has been silent this long counts as gone.
+    /// How long a leader or member may be silent before it is considered down.
     pub fn patience(&self) -> Duration {
         self.inner.timing.patience()
     }
 
-    /// The voter that is too far away for this node's settings, and the remedy.
+    /// A warning with the remedy, if a voter is too far away for this node's timeouts.
     pub fn too_far(&self) -> Option<String> {
         self.inner.timing.too_far()
     }
 
-    /// The leader, as far as this node can tell now, or how long it has had none. [`RaftStatus::leader`]
-    /// names a dead leader, too, until another one is elected.
+    /// Returns the live leader, or how long this node has been without one. In contrast, [`RaftStatus::leader`] keeps
+    /// naming a dead leader until another is elected.
     pub fn leader(&self) -> Result<NodeId, Duration> {
         self.inner.elections.leader()
     }
 
-    /// How long ago this node last heard of a leader, or voted. `None` if it never did, or the core doesn't answer.
+    /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't answer.
     pub async fn leader_contact(&self) -> Option<Duration> {
         let modified = look(&self.inner.core, |state| state.vote_last_modified());
         let modified = timed(PING, "leader contact", modified).await.ok()?.ok()??;
@@ -547,8 +546,8 @@ impl Raft {
         self.inner.log.room_for(self.inner.inflight.load(Ordering::Relaxed) + 1).err()
     }
 
-    /// Why the log can't get another segment, while that is so. Proposals that fit into the last one are
-    /// still taken.
+    /// Why the log can't allocate another segment, if it can't. Proposals that fit into the current one are still
+    /// accepted.
     pub fn log_stuck(&self) -> Option<String> {
         self.inner.log.room_for(u64::MAX).err()
     }
@@ -576,8 +575,8 @@ impl Raft {
         timed(ADMIN, "purge", trigger.purge_log(upto)).await?.map_err(stopped)
     }
 
-    /// Some entries of the log from `from` on, before `end`: a few megabytes, at least one. The caller knows them to be committed.
-    /// The first one has a higher index if `from` was purged.
+    /// Reads entries of `from..end`: up to a few megabytes, and at least one. The caller must know that they are
+    /// committed. If `from` was purged, the first entry has a higher index.
     pub async fn entries(&self, from: u64, end: u64) -> io::Result<Vec<Committed>> {
         let entries = self.inner.log.read_some(from, end).await?;
         Ok(entries.into_iter().map(machine::handed_over).collect())
@@ -593,7 +592,8 @@ impl Raft {
         self.inner.log.syncs()
     }
 
-    /// Identifies the batch that the log is writing now, unless the disk is full. If it stays, the disk is stalled.
+    /// Identifies the batch that the log is writing now, unless the disk is full. If the value doesn't change, the disk
+    /// is stalled.
     pub fn log_batch(&self) -> Option<u64> {
         self.inner.log.batch()
     }
@@ -608,15 +608,15 @@ impl Raft {
         self.inner.endpoint.sent().packets()
     }
 
-    /// Bytes of log on this node's disk: the records of all segments that are still held, that is from the one with
-    /// the first live entry (or the last purge mark, if that is older) to the end. Segment headers and unused ends
-    /// don't count, nor do entries that aren't durable yet. From memory.
+    /// Bytes of log on this node's disk: the records of all segments that are still held, that is from the one with the
+    /// first live entry (or the last purge mark, if that is older) to the end. Segment headers and unused ends don't
+    /// count, nor do entries that aren't durable yet. Does no I/O.
     pub fn log_bytes(&self) -> u64 {
         self.inner.log.log_bytes()
     }
 
-    /// Bytes of log on this node's disk from the entry after `index` to the end, exact to the record; in the measure
-    /// of [`Raft::log_bytes`]. All live entries if `index` is purged, 0 if nothing durable is after it. From memory.
+    /// Bytes of log on this node's disk from the entry after `index` to the end, exact to the record; in the measure of
+    /// [`Raft::log_bytes`]. All live entries if `index` is purged, 0 if nothing durable is after it. Does no I/O.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.inner.log.bytes_after(index)
     }
@@ -624,15 +624,14 @@ impl Raft {
     /// The index for [`Raft::purge`] that frees as much disk as possible, while `retain_bytes` bytes of
     /// records (as in [`Raft::bytes_after`]) stay after it and all entries above [`Raft::purgeable`] stay.
     ///
-    /// Disk is given back in whole segments. So this is the last entry before the first one of a segment, and any
-    /// higher index within the bounds would free nothing more. `None` when not even one segment would be freed. From memory;
-    /// there are no errors.
+    /// Space is freed in whole segments. So this is the last entry before the first one of a segment, and any higher
+    /// index within the bounds would free nothing more. `None` when not even one segment would be freed. Does no I/O.
     pub fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
         self.inner.log.purge_point(self.purgeable(durable), retain_bytes)
     }
 
-    /// The highest index up to `durable` that may be purged. The entries after a snapshot that a member is getting
-    /// stay, up to [`Limits::after_snapshot_bytes`](crate::Limits::after_snapshot_bytes).
+    /// The highest index up to `durable` that may be purged. The entries after a snapshot that a member is receiving
+    /// are kept, up to [`Limits::after_snapshot_bytes`](crate::Limits::after_snapshot_bytes).
     pub fn purgeable(&self, durable: u64) -> u64 {
         let Inner { log, links, config, .. } = &*self.inner;
         let is_kept = |index: &u64| {
@@ -675,8 +674,8 @@ impl Raft {
         Bulk::open(&self.inner.links.to(Some(to), &addr, Lane::Bulk)).await
     }
 
-    /// For a while, sends a member each entry and each commit at once instead of in batches, as a client there
-    /// waits for it. Has an effect on the leader only.
+    /// Briefly sends a member each entry and commit at once instead of in batches, because a client there is waiting.
+    /// Has an effect only on the leader.
     pub fn hurry(&self, member: NodeId) {
         self.inner.links.haste.hurry(member);
     }
@@ -699,7 +698,7 @@ impl Raft {
         }
     }
 
-    /// Whether the core answers. A core that hangs or has panicked doesn't, whatever its status says.
+    /// Checks that the core responds. A hung or panicked core doesn't, whatever its status says.
     pub async fn ping(&self) -> RaftResult<()> {
         timed(PING, "ping", look(&self.inner.core, |_| ())).await?.map_err(stopped)
     }
@@ -723,11 +722,10 @@ impl Raft {
         }
     }
 
-    /// Stops the node: the core, the endpoint, the log. A leader first hands over, so that the cluster hardly notices. The directory and the address are free when this
-    /// returns (the address: at the latest a moment later).
+    /// Stops the node: the core, the endpoint, the log. A leader first transfers leadership, so that the cluster hardly
+    /// notices. The directory and the address are free when this returns, though the address may take slightly longer.
     ///
-    /// On a full disk, the log waits for room, and the core waits for the log. So the log has to stop waiting
-    /// first.
+    /// On a full disk, the log waits for space, and the core waits for the log. So the log has to stop waiting first.
     pub async fn shutdown(&self) {
         let now = self.status();
         if now.state == ServerState::Leader
@@ -739,8 +737,8 @@ impl Raft {
             tracing::info!(to, ok = matches!(handed, Ok(Ok(()))), "leader hands over before it stops");
         }
         self.inner.log.wait_no_longer();
-        // This task goes on if the core is late: openraft panics in later calls if a caller has given up
-        // waiting for the core's end.
+        // The task keeps running after the timeout: openraft panics in later calls if a caller has given up waiting for
+        // the core's end.
         let core = self.inner.core.clone();
         let stopping = tokio::spawn(async move { core.shutdown().await });
         if tokio::time::timeout(CLOSE, stopping).await.is_err() {
@@ -758,7 +756,7 @@ impl Raft {
         self.change_and(change, false).await
     }
 
-    /// `retain` keeps a node that loses its vote as a member.
+    /// With `retain`, a voter that is removed stays as a learner.
     async fn change_and(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let changing = self.inner.core.change_membership(change, retain);
         self.changed(timed(ADMIN, "change of membership", changing).await?)
@@ -774,7 +772,7 @@ impl Raft {
             Err(openraft::errors::RaftError::APIError(e)) => Err(match e {
                 ClientWriteError::ForwardToLeader(f) => RaftError::NotLeader { leader: self.leader_of(f) },
                 ClientWriteError::LogEntryDiscarded(_) => RaftError::TimedOut(e.to_string()),
-                // The change before this one isn't committed yet, as there is no quorum.
+                // The previous change isn't committed yet, as there is no quorum.
                 ClientWriteError::ChangeMembershipError(e @ ChangeMembershipError::InProgress(_)) => {
                     RaftError::NoQuorum(e.to_string())
                 }
@@ -791,7 +789,7 @@ impl Raft {
             return Err(self.not_leader());
         }
         let limit = self.inner.timing.patience() * 2;
-        // The barrier returns the entry that has to be committed, and doesn't wait for it.
+        // The barrier returns the index that must be committed, without waiting for it.
         let at = self.read_barrier(limit).await?;
         let done = |s: &RaftStatus| s.committed_index >= Some(at) || s.state != ServerState::Leader;
         let now = self.wait_status(limit, "commit of the leader's first entry", done).await?;
@@ -818,8 +816,8 @@ impl Raft {
         Err(RaftError::NotCaughtUp { node: id, matched, last })
     }
 
-    /// Waits for a status for which `met` is true. The watch only says when to check again, as its value may
-    /// be older than what the caller has seen.
+    /// Waits for a status for which `met` is true. The watch only triggers the checks, as its value may be older than
+    /// what the caller has seen.
     async fn wait_status(
         &self,
         limit: Duration,

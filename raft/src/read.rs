@@ -1,16 +1,16 @@
 //! Confirms reads that must find everything that was committed: Raft's ReadIndex.
 //!
-//! The leader notes its commit index, and then asks every voter at once whether it still follows. If a majority says
-//! so, no other node can have led, and committed more, before the leader looked. That takes one round trip. openraft
-//! does the same with its heartbeats, but sends each only after the answer to the last: over a long distance a read
-//! would wait for both.
+//! The leader records its commit index, and then checks with all voters in parallel that they still follow it. If a
+//! majority does, no other leader can have committed anything before that point. This takes one round trip. openraft
+//! does the same with its heartbeats, but sends each only after the response to the previous one, so over a long
+//! distance a read would wait for both.
 //!
-//! Where the voters are near and one of them completes a majority, the leader asks the one that answered last, and the
-//! others only if that doesn't answer at once: there, the processor limits reads, not the distance.
+//! If the voters are near and one of them completes a majority, the leader contacts only the one that responded last,
+//! and the others only if that one is slow. In such a cluster, reads are limited by CPU, not by latency.
 //!
 //! Nothing here waits for openraft's core, neither on the leader nor on the voters:
 //!
-//! - *What is committed*: the leader records the commit index in [`Told`] before it sends it to a node or hands the
+//! - *What is committed*: the leader records the commit index in [`Told`] before it sends it to a node or passes the
 //!   entries to the state machine, so no client can have read a later entry.
 //! - *Whom a node follows* is in its log: a vote is written there before any other node learns of it.
 
@@ -31,15 +31,15 @@ use crate::timing::NEAR;
 use crate::types::LogId;
 use crate::{NodeId, Peer, Raft, RaftError};
 
-/// Pause between two questions to a voter that didn't answer.
+/// The delay before retrying a voter that didn't respond.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The last entry that this process has called committed, to other nodes or to the state machine.
+/// The highest index that this process has announced as committed, to other nodes or to the state machine.
 #[derive(Debug, Default)]
 pub(crate) struct Told(AtomicU64);
 
 impl Told {
-    /// Records it; to be called before anybody is told.
+    /// Advances the index. Must be called before the commit is announced.
     pub(crate) fn tell(&self, committed: Option<&LogId>) {
         self.0.fetch_max(committed.map_or(0, |id| id.index()), Ordering::SeqCst);
     }
@@ -66,16 +66,16 @@ impl Raft {
         }
     }
 
-    /// The last entry that another node, or an app here, can know to be committed. On a leader that has
-    /// committed an entry of its term, nobody can have read a later one.
+    /// The highest index that another node, or a local app, can know to be committed. On a leader that has committed an
+    /// entry of its term, no client can have read a later one.
     pub fn told(&self) -> u64 {
         self.inner.links.told.index()
     }
 
-    /// The leader's state, and the last entry that it has called committed, if that is from its own term;
-    /// before that, it may not know all committed entries. `None` if this node doesn't lead.
+    /// The leader's state, and the last entry that it has announced as committed, if that is from its own term; before
+    /// that, it may not know all committed entries. `None` if this node doesn't lead.
     fn lead(&self) -> Option<(Lead, Option<u64>)> {
-        // Read first, as entries that are committed from now on needn't be included.
+        // Read this first: entries that are committed later needn't be included.
         let told = self.told();
         let lead = Lead::of(&self.inner.core, &self.inner.log)?;
         let leader = lead.vote.leader_id();

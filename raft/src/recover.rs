@@ -1,4 +1,4 @@
-//! Recovers a cluster whose quorum is gone for good: an offline operation on one survivor's log.
+//! Recovers a cluster whose quorum is permanently lost: an offline operation on one survivor's log.
 //!
 //! It appends one entry: a membership with the survivor as the only voter, in a higher term than any that
 //! this node has seen. Nothing that is in the log is changed. At its next start the node elects itself, and
@@ -6,21 +6,21 @@
 //!
 //! The changes are made durable in this order, and a crash in between leaves the node as it was:
 //!
-//! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are given up, valid only if the log has the entry
+//! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are abandoned, valid only if the log has the entry
 //!    of step 3;
-//! 2. the vote, for this node in the new term: it has led that term, so no other node can;
+//! 2. the vote, for this node in the new term: it then counts as that term's leader, so no other node can lead it;
 //! 3. the entry.
 //!
 //! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the plan says so: its history
-//! becomes that of a cluster of its own. It forgets either state last; after a crash before that, recover it again.
+//! becomes that of a cluster of its own. Those markers are cleared last; after a crash before that, run the recovery
+//! again.
 //!
 //! # Members that come back
-//! A majority of the *old* members would elect a leader among themselves. That leader would still count this
-//! node as a member, and send it entries, under a higher term sooner or later; and a Raft node follows the
-//! leader of a higher term, whether it knows the sender or not. No choice of terms prevents that. Therefore a
-//! recovered node ignores all Raft messages from the ids that were given up (`net/server.rs`), for good, as
-//! no id is ever used again. The old members don't know nodes that join later. Other requests are answered,
-//! so that an old member learns that it was removed.
+//! A majority of the *old* members would elect a leader among themselves. That leader would still count this node as a
+//! member, and send it entries, under a higher term sooner or later; and a Raft node follows the leader of a higher
+//! term, whether it knows the sender or not. No choice of terms prevents that. Therefore a recovered node ignores all
+//! Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The old members
+//! don't know nodes that join later. Other requests are answered, so that an old member learns that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,7 +44,7 @@ const READ: usize = 4 << 20;
 /// A node can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// There is nothing to recover, or not on this node.
+    /// There is nothing to recover, or this node is not suitable.
     #[error("{0}")]
     Refused(String),
     /// The log or the applied position can't be used.
@@ -55,7 +55,7 @@ pub enum RecoverError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -77,24 +77,24 @@ pub struct RecoveryPlan {
     pub committed: Option<u64>,
     /// The term of the new membership.
     pub term: u64,
-    /// Voters before.
+    /// The voters before the recovery.
     pub voters: BTreeSet<NodeId>,
-    /// Members before, this node included.
+    /// The members before the recovery, including this node.
     pub members: BTreeMap<NodeId, Peer>,
-    /// Whether the node has diverged: the others have gone on without some of its committed entries.
+    /// Whether the node has diverged: the others have continued without some of its committed entries.
     pub has_diverged: bool,
     /// The last index that the node had acknowledged, if its log was rolled back and lacks that entry.
     pub lost: Option<u64>,
 }
 
 impl RecoveryPlan {
-    /// The members that are given up.
+    /// The members that the recovery abandons.
     pub fn given_up(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.members.iter().filter(|(id, _)| **id != self.node_id).map(|(id, peer)| (*id, peer))
     }
 }
 
-/// A recovery that can be made. The log is locked for as long as this lives.
+/// A planned recovery. The log stays locked while this value lives.
 pub struct Recovery {
     log: LogStore,
     dir: PathBuf,
@@ -108,8 +108,8 @@ impl std::fmt::Debug for Recovery {
 }
 
 impl Recovery {
-    /// Opens the log of a stopped node as a start does (a torn tail is cut), and looks at what could be recovered.
-    /// `dir` is the Raft directory, `applied` what is durable in the state machine.
+    /// Opens the log of a stopped node as at startup (which truncates a torn tail), and plans the recovery. `dir` is
+    /// the Raft directory, `applied` what is durable in the state machine.
     pub async fn open(
         dir: &Path,
         cluster_id: [u8; 16],
@@ -124,7 +124,7 @@ impl Recovery {
                 dir.display()
             )));
         }
-        // The size of the existing segments, so that spares fit.
+        // Use the size of the existing segments, so that the spares can be reused.
         let segments = inspect::segments(dir).map_err(io_at(dir.to_owned()))?;
         let segment_bytes = segments.iter().map(|s| s.bytes).min().unwrap_or(16 << 20);
         let options = LogOptions {
@@ -151,12 +151,12 @@ impl Recovery {
         &self.plan
     }
 
-    /// Ends without a change.
+    /// Closes the log without changing it.
     pub async fn cancel(self) {
         self.log.close(CLOSE).await;
     }
 
-    /// Makes the node the only voter of its cluster. Returns the position of the entry that says so.
+    /// Makes the node the only voter of its cluster. Returns the position of the new membership entry.
     pub async fn run(self) -> Result<LogPosition, RecoverError> {
         let log = self.log.clone();
         let done = self.write().await;
@@ -265,7 +265,7 @@ impl Line {
     }
 }
 
-/// Checks that what the state machine and the log say of the past fits together.
+/// Checks that the state machine's position is consistent with the log.
 pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
     let (purged, last) = (log.purged(), log.last());
     let say = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
@@ -297,8 +297,8 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
     Ok(())
 }
 
-/// The ids of members that were given up, and the entry of the last recovery or else 0, if the log confirms the
-/// recovery. The file of an unfinished one is removed.
+/// Returns the ids that completed recoveries have abandoned, and the log index of the last recovery (0 if none).
+/// Removes the record of an incomplete recovery.
 pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
     let mut lines = load(dir)?;
     let before = lines.len();

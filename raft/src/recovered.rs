@@ -1,6 +1,6 @@
-//! `DIR/recovered`: which members were given up when the cluster was recovered (`recover.rs`).
+//! `DIR/recovered`: which members were abandoned when the cluster was recovered (`recover.rs`).
 //!
-//! Text, replaced as a whole (`recovered.new` is written, synced and renamed):
+//! Text, replaced atomically (`recovered.new` is written, synced and renamed):
 //! ```text
 //! quire recovered, version 1
 //! entry TERM LEADER INDEX without ID ID ...      one line for each recovery
@@ -20,11 +20,11 @@ const VERSION: u32 = 1;
 pub(crate) struct Line {
     /// The entry that it appended. If the log lacks it, the recovery wasn't completed.
     pub(crate) at: LogPosition,
-    /// The members that were given up.
+    /// The members that it abandoned.
     pub(crate) without: BTreeSet<NodeId>,
 }
 
-/// The file's text.
+/// Encodes the file.
 pub(crate) fn encode(lines: &[Line]) -> String {
     let mut text = format!("{HEAD}{VERSION}\n");
     for Line { at, without } in lines {
@@ -36,7 +36,7 @@ pub(crate) fn encode(lines: &[Line]) -> String {
     text + &format!("crc32 {crc:08x}\n")
 }
 
-/// The file's content.
+/// Decodes the file.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     let text = std::str::from_utf8(bytes)
         .map_err(|error| Fault::damaged(error.valid_up_to() as u64, "this is no text"))?;
@@ -92,7 +92,7 @@ mod tests {
         }
     }
 
-    /// It was called damaged, with the advice to remove the member.
+    /// Regression: it was reported as corrupt, with the advice to remove the member.
     #[test]
     fn a_newer_version_names_itself_and_the_way_out() {
         let text = encode(&[]).replace("version 1", "version 2");

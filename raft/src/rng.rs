@@ -1,4 +1,4 @@
-//! Random numbers that a seed repeats (SplitMix64), for tests and simulations.
+//! A seeded random number generator (SplitMix64), for tests and simulations.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// A sequence of numbers.
+/// A reproducible random number generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The sequence of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Rng {
         Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5851_f42d_4c95_7f2d)
     }
 
-    /// Any number.
+    /// The next random number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -36,7 +36,7 @@ impl Rng {
         self.number() % n
     }
 
-    /// A place in something of this length, which is not 0.
+    /// A random index below `len`, which must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
@@ -46,22 +46,22 @@ impl Rng {
         choices[self.index(choices.len())]
     }
 
-    /// True so many times in a thousand.
+    /// True with a probability of `per_mille` in 1000.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// A time from `from` to `to` microseconds.
+    /// A random duration from `from` to `to` microseconds.
     pub fn micros(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_micros(from + self.below((to - from).max(1)))
     }
 
-    /// A time from `from` to `to` milliseconds.
+    /// A random duration from `from` to `to` milliseconds.
     pub fn millis(&mut self, from: u64, to: u64) -> Duration {
         self.micros(from * 1000, to * 1000)
     }
 
-    /// Puts things in another order.
+    /// Shuffles a slice.
     pub fn shuffle<T>(&mut self, all: &mut [T]) {
         for place in (1..all.len()).rev() {
             all.swap(place, self.index(place + 1));

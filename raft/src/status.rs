@@ -23,7 +23,7 @@ pub enum ServerState {
     Follower,
     /// A voter that stands for election.
     Candidate,
-    /// Leads. It may have lost its quorum meanwhile: see [`RaftStatus::quorum_acked`].
+    /// The leader. It may have lost its quorum meanwhile: see [`RaftStatus::quorum_acked`].
     Leader,
     /// Is stopping or has stopped.
     Shutdown,
@@ -51,13 +51,13 @@ pub struct RaftStatus {
     pub term: u64,
     /// Its role.
     pub state: ServerState,
-    /// The leader of this term, where known. It may be gone: see [`crate::Raft::leader`].
+    /// The leader of this term, if known. It may be down: see [`crate::Raft::leader`].
     pub leader: Option<NodeId>,
     /// Last index in the log (possibly not durable yet).
     pub last_log_index: Option<u64>,
     /// Last index that is known to be committed and in this node's log.
     pub committed_index: Option<u64>,
-    /// Last index handed to the state machine.
+    /// Last index passed to the state machine.
     pub applied_index: Option<u64>,
     /// Last index covered by the snapshot (the state machine's durable state as last reported).
     pub snapshot_index: Option<u64>,
@@ -69,11 +69,11 @@ pub struct RaftStatus {
     pub peers: BTreeMap<NodeId, Peer>,
     /// Leader only: highest index known to be durable on each other member (0 until known).
     pub replication: BTreeMap<NodeId, u64>,
-    /// Leader only: for each other member, when the last heartbeat that it answered was sent.
+    /// Leader only: for each other member, when the last heartbeat that it acknowledged was sent.
     pub heard: BTreeMap<NodeId, Instant>,
     /// Leader only: when a quorum last acknowledged it.
     pub quorum_acked: Option<Instant>,
-    /// A leader or member that has been silent this long counts as gone; longer where voters are far away.
+    /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
     pub patience: Duration,
     /// Whether the core runs, or why it stopped.
     pub running: Result<(), String>,
@@ -126,8 +126,8 @@ impl RaftStatus {
     }
 }
 
-/// Pause between two reports. The core's metrics change several times with each commit; waking all who watch each
-/// time cost more than the commit.
+/// The minimum interval between status updates. The core's metrics change several times per commit, and waking all
+/// watchers each time would cost more than the commit.
 const PACE: Duration = Duration::from_millis(10);
 
 /// Keeps `tx` up to date until the core ends, and logs changes of the leader and the membership.
@@ -153,7 +153,7 @@ pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sende
         }
         tokio::time::sleep(PACE).await;
     }
-    // The core has ended, though its last metrics may call it running.
+    // The core has stopped, though its last metrics may report it as running.
     tx.send_modify(|s| {
         s.state = ServerState::Shutdown;
         if s.running.is_ok() {

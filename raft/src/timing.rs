@@ -1,17 +1,17 @@
-//! Computes how long a node waits for the others, by how far away they are.
+//! Derives a node's timeouts from its round-trip times.
 //!
-//! openraft's own times are fixed when its core starts, and its heartbeat interval is also the deadline of
-//! each heartbeat's answer. So the core gets times that suit the longest distance ([`Timing::core`]). This
-//! crate sends the heartbeats and holds the elections (`election.rs`), by the shorter times below.
+//! openraft's own timeouts are fixed when its core starts, and its heartbeat interval is also the timeout of each
+//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core`]). This crate sends
+//! the heartbeats and runs the elections (`election.rs`), using the shorter values below.
 //!
 //! | time | value |
 //! |---|---|
-//! | heartbeat | as configured; over a long distance the next one follows the answer to the last |
+//! | heartbeat | as configured; over a long distance the next one follows the response to the previous one |
 //! | election timeout | as configured, or three round trips if that is longer |
-//! | patience | twice that: a leader, or a member, that was silent for so long counts as gone |
+//! | liveness timeout | twice that: a leader or member that is silent for this long is considered down |
 //!
-//! The round trip is the longest one to a voter, as QUIC measures it (`net/distance.rs`). Where the election timeout
-//! was given by hand ([`RaftConfig::adapts`]) it stays as it is.
+//! The round trip is the longest one to a voter, as QUIC measures it (`net/distance.rs`). An explicitly configured
+//! election timeout is not adjusted ([`RaftConfig::adapts`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,12 +21,12 @@ use crate::{NodeId, RaftConfig};
 
 /// The shortest election timeout, in round trips. A lost packet delays a heartbeat by about two and a half.
 const ROUND_TRIPS: u32 = 3;
-/// The longest round trip that a heartbeat's answer may take, if the heartbeat interval isn't longer.
+/// The longest supported round trip, unless the heartbeat interval is longer.
 const FARTHEST: Duration = Duration::from_millis(500);
-/// A round trip between near nodes takes less.
+/// Nodes with a shorter round trip count as near.
 pub(crate) const NEAR: Duration = Duration::from_millis(5);
 
-/// openraft's own times.
+/// The timeouts that openraft's core is configured with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CoreTimes {
     pub(crate) heartbeat: Duration,
@@ -34,7 +34,7 @@ pub(crate) struct CoreTimes {
     pub(crate) election_max: Duration,
 }
 
-/// The times of one node.
+/// The timeouts of one node.
 #[derive(Debug)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
@@ -65,7 +65,7 @@ impl Timing {
         self.measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the round trips to the connected voters; for the others, the last known ones stay.
+    /// Records the round trips to the connected voters. Disconnected voters keep their last value.
     pub(crate) fn measure(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
         let mut measured = self.measured();
         let before = std::mem::take(&mut measured.round_trips);
@@ -84,7 +84,7 @@ impl Timing {
         self.measured().round_trips.iter().any(|(id, round_trip)| is_meant(*id) && *round_trip >= NEAR)
     }
 
-    /// The longest of them.
+    /// The longest round trip to a voter.
     pub(crate) fn round_trip(&self) -> Duration {
         self.measured().longest
     }
@@ -94,7 +94,7 @@ impl Timing {
         if self.adapts { self.election.max(self.farthest_served() * ROUND_TRIPS) } else { self.election }
     }
 
-    /// A leader or member that has been silent this long counts as gone.
+    /// How long a leader or member may be silent before it is considered down.
     pub(crate) fn patience(&self) -> Duration {
         if self.adapts { self.patience.max(2 * self.election()) } else { self.patience }
     }
@@ -103,19 +103,19 @@ impl Timing {
         self.round_trip().min(self.reach())
     }
 
-    /// The longest round trip with which this node's Raft works.
+    /// The longest round trip that this node's settings support.
     fn reach(&self) -> Duration {
         FARTHEST.max(self.heartbeat)
     }
 
-    /// The times of openraft's core: those of the longest distance.
+    /// The timeouts for openraft's core, sized for the longest supported round trip.
     pub(crate) fn core(&self) -> CoreTimes {
         let heartbeat = 2 * self.reach();
         let election_min = self.election.max(self.reach() * ROUND_TRIPS);
         CoreTimes { heartbeat, election_min, election_max: self.patience.max(2 * election_min) }
     }
 
-    /// Which voter is too far away for this node's times, and what to do about it.
+    /// Which voter is too far away for this node's timeouts, and what to do about it.
     pub(crate) fn too_far(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;

@@ -17,7 +17,7 @@ pub(crate) struct Command {
     pub(crate) proposer: Option<Arc<Proposer>>,
 }
 
-/// Gets a proposal's position as soon as it was handed over.
+/// Receives a proposal's position as soon as the entry is applied.
 pub(crate) struct Proposer(Mutex<Option<oneshot::Sender<LogPosition>>>);
 
 impl Proposer {
@@ -51,7 +51,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// The answer to a proposal that was handed over. openraft gives its position separately.
+/// The response to an applied proposal. openraft supplies its position separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HandedOver;
 

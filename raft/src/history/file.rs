@@ -8,7 +8,7 @@
 //! crc32 XXXXXXXX                     of everything before this line, hexadecimal
 //! ```
 //!
-//! `DIR/diverged`: its existence counts. Its text is for the operator.
+//! `DIR/diverged`: only its existence matters. Its text is for the operator.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -21,7 +21,7 @@ const HISTORY: &str = "history";
 const DIVERGED: &str = "diverged";
 const HEAD: &str = "quire history, version ";
 const VERSION: u32 = 1;
-/// More than the longest history takes.
+/// An upper bound on the file's size.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// The content of `DIR/history`.

@@ -1,4 +1,4 @@
-//! The only way from the log store to the disk: two small traits.
+//! The log store's only interface to the disk: two small traits.
 //!
 //! Names are relative to the log's root directory. [`RealDisk`] is the file system; tests use a simulated disk that
 //! remembers what was synced and can lose the rest.
@@ -94,7 +94,7 @@ impl Disk for RealDisk {
             file.sync_all()
         };
         if let Err(e) = fill() {
-            // Gives back space on a full disk. If this fails too, the next start removes the file.
+            // Frees the space on a full disk. If this fails too, the next start removes the file.
             let _ = std::fs::remove_file(&path);
             return Err(e);
         }

@@ -13,12 +13,12 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `store.rs` | gives openraft its view of the log |
+//! | `store.rs` | implements openraft's log storage |
 //! | `state.rs` | holds the log's state in memory |
 //! | `retention.rs` | computes how much log there is, and what a purge would free |
 //! | `writer.rs` | the thread that writes |
 //! | `open.rs` | opens a log from the disk |
-//! | `disk.rs` | the only way to the disk |
+//! | `disk.rs` | the interface to the disk |
 
 pub(crate) mod disk;
 pub(crate) mod open;
@@ -51,8 +51,8 @@ use disk::Disk;
 use pool::Pool;
 use state::State;
 
-/// Bytes that proposals leave free in the last segment of a full disk, for other records: blanks,
-/// memberships, purge marks.
+/// On a full disk, proposals leave this fraction of the last segment free for other records: blanks, memberships, purge
+/// marks.
 const RESERVE_DIVISOR: u64 = 8;
 
 /// State that the store's handles and its threads share.
@@ -66,9 +66,9 @@ pub(crate) struct Shared {
     segment_bytes: u64,
     /// Bytes free in the active segment, as of the last batch.
     tail: AtomicU64,
-    /// Writes to the active segment, with their syncs.
+    /// The latency of each write to the active segment, including its sync.
     syncs: Latencies,
-    /// Rises when the writer begins a batch and when it ends it, so it is odd in between.
+    /// Incremented at the start and the end of each batch, so it is odd while one is being written.
     batches: AtomicU64,
     /// True once the writer thread has ended and released its files.
     closed: watch::Sender<bool>,
@@ -76,7 +76,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        // After a panic under this lock, readers can go on.
+        // Ignore poisoning, so that readers keep working after a panic.
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
@@ -97,7 +97,7 @@ impl Shared {
         failed.or_else(|| self.pool.failed())
     }
 
-    /// Whether `bytes` of proposals (those in flight included) fit a log that may be unable to grow.
+    /// Checks that `bytes` of proposals, including those in flight, fit even if the log can't grow.
     pub(crate) fn room_for(&self, bytes: u64) -> Result<(), String> {
         let Some(why) = self.pool.full() else { return Ok(()) };
         if self.pool.is_waiting() {

@@ -1,13 +1,14 @@
-//! Opens a log: reads everything, checks everything, cuts a torn tail, starts the threads.
+//! Opens a log: verifies all records, truncates a torn tail, and starts the threads.
 //!
-//! It reads every record of every segment and verifies the checksums: a log is opened rarely, and damage that is found
-//! late has spread. `segment.rs` decides what is refused and what is cut; [`Replay`] adds the records up.
+//! It reads every record of every segment and verifies the checksums: a log is opened rarely, and corruption that is
+//! found late has already spread. `segment.rs` tells corruption from a torn tail; [`Replay`] rebuilds the state from
+//! the records.
 //!
 //! # Invariant
-//! What an open log shows is durable, however the last process ended. It may have been killed between a write
-//! and its sync, or have been told that a sync failed. Then the bytes that are read now may only be in the
-//! page cache, and the kernel may never write them, as it considers them clean. So this module syncs names
-//! before it reads them, and repeats and syncs the last write to the log and to the vote file.
+//! Everything in an open log is durable, however the last process ended. It may have been killed between a write and
+//! its sync, or a sync may have failed. Then the bytes that are read now may only be in the page cache, and the kernel
+//! may never write them, as it considers them clean. So this module syncs names before it reads them, and repeats and
+//! syncs the last write to the log and to the vote file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -35,7 +36,7 @@ pub(crate) struct LogOptions {
     pub(crate) segment_bytes: u64,
     pub(crate) cache_bytes: usize,
     pub(crate) read_bytes: usize,
-    /// Whether appends wait for room on a full disk, until the log is closed. Otherwise they fail.
+    /// Whether appends on a full disk wait for space (until the log is closed) instead of failing.
     pub(crate) wait_for_room: bool,
 }
 
@@ -207,7 +208,7 @@ fn create_first(disk: &Arc<dyn Disk>, options: &LogOptions) -> Result<Replay, Lo
     Ok(replay)
 }
 
-/// The state that follows from all records of a log.
+/// The state that results from replaying all records.
 #[derive(Default)]
 struct Replay {
     segments: VecDeque<Arc<Segment>>,
@@ -218,16 +219,16 @@ struct Replay {
     purge_segment: u64,
     /// 1 + the highest committed index seen.
     committed: u64,
-    /// End of the records in the last segment.
+    /// The offset at which the records of the last segment end.
     end: u64,
     /// Where the last write began.
     last_write: u64,
-    /// The last record isn't a mark, and no other one proves that it was durable.
+    /// The last record isn't a mark, so nothing proves that it was durable.
     unmarked: bool,
 }
 
 impl Replay {
-    /// Adds one record; the error says how it contradicts those before.
+    /// Replays one record. Fails if it contradicts the earlier ones.
     fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), String> {
         self.committed = self.committed.max(h.committed);
         (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
@@ -302,7 +303,8 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
     for i in 0..files.len() {
         replay_segment(disk, &mut replay, &files[i], files.get(i + 1).map(|f| &f.2))?;
     }
-    // Segments leave in order, and only when nothing in them is live: what is left starts where the purge mark ends.
+    // Segments are retired in order, and only when nothing in them is live, so the log must start right after the purge
+    // mark.
     let oldest = files.first().map_or(1, |f| f.2.sequence);
     let first = replay.places.first().unwrap_or(replay.places.next());
     if first > replay.purged.map_or(0, |p| p.index + 1) {
@@ -336,13 +338,13 @@ fn replay_segment(
     }
     let mut bytes = vec![0; header.file_bytes as usize];
     file.read_at(&mut bytes, 0).map_err(io)?;
-    // Without a record in this segment the one before is sealed, and nothing can be torn.
+    // If this segment has no record, the previous one is sealed and nothing can be torn.
     (replay.last_write, replay.unmarked) = (DATA_START, false);
     let visit = |at: u64, h: &Header, _: &[u8]| replay.record(header.sequence, at, h);
     let end = segment::scan(&bytes, header.seed, successor.map(|s| s.prev_end), visit);
     let end = end.map_err(|f| fault(disk, name, f))?;
     if successor.is_none() {
-        // Everything before the last write was synced by then. The last write is repeated, see above.
+        // Everything before the last write was already synced. Repeat the last write; see the module's invariant.
         let from = replay.last_write.clamp(DATA_START, end.end) as usize;
         let mut to = end.end as usize;
         if end.torn {

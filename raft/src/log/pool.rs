@@ -1,24 +1,24 @@
 //! Prepares spare segments: the preparer thread zero-fills one ahead of need, and recycles purged ones.
 //!
 //! A spare is a file `NNNNNNNNNNNNNNNN.free` of segment size. Its content doesn't matter: records count only if they
-//! match the life seed in their segment's header, which is drawn anew at each use.
+//! match the seed in their segment's header, which is regenerated at each use.
 //!
 //! # Invariants
 //! - Segments are retired oldest first, one after the other, each name change durable before the next: after a crash
 //!   the remaining sequences are contiguous.
 //! - A file is reused only after its `.free` name is durable, and only if nobody reads it; otherwise it is removed, and
-//!   its readers read on.
+//!   its readers keep their open file.
 //! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
-//!   the log writer waits for a segment until there is room or the log is closed. For any other reason it fails when it
-//!   needs a segment while there is none and no purged one is on its way.
-//! - A purge wakes a waiting writer ([`Pool::nudge`]), as it may make room. If the writer needs a file larger
-//!   than a spare, spares are removed, and no new one is made.
+//!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
+//!   fails if it needs a segment and none is available or being recycled.
+//! - A purge wakes a waiting writer ([`Pool::nudge`]), as it may free space. If the writer needs a file larger than a
+//!   spare, spares are removed, and no new one is made.
 //!
 //! # Failures
-//! A spare that can't be made (its sync included) is thrown away, as nothing depends on it, and another one
-//! is tried after a pause. A segment that can't be renamed or removed stays first in the queue and is tried
-//! again: skipping it would leave a gap in the sequences. A failed sync of names is final, like any failed
-//! sync: it leaves unknown which names are on disk ([`Pool::failed`]).
+//! A spare that can't be made (its sync included) is discarded, as nothing depends on it, and another one is tried
+//! after a delay. A segment that can't be renamed or removed stays first in the queue and is tried again: skipping it
+//! would leave a gap in the sequences. A failed sync of names is fatal, like any failed sync: it leaves unknown which
+//! names are on disk ([`Pool::failed`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,7 @@ use super::state::Segment;
 
 /// Spares kept at most; further retired segments are removed.
 const KEEP: usize = 4;
-/// Pause between attempts to prepare a spare on a full disk, or to give up a segment.
+/// The interval between attempts to prepare a spare on a full disk, or to retire a segment.
 const RETRY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// How long the writer waits for a spare that is being prepared.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,17 +52,17 @@ struct State {
     /// The first retired segment could be neither renamed nor removed.
     stuck: bool,
     full: Option<(io::ErrorKind, String)>,
-    /// Why the writer waits for room, while it does.
+    /// Set while the writer waits for disk space, to the error that caused the wait.
     waiting: Option<String>,
-    /// It waits for a file that is larger than a spare.
+    /// The writer is waiting for a file larger than a spare.
     oversized: bool,
-    /// The writer should look for purges before it waits again.
+    /// The writer should check its queue for purges before it waits again.
     nudged: bool,
-    /// The log is being closed: nobody waits for room any more.
+    /// A full disk fails the writer instead of blocking it, as when the log is closing.
     impatient: bool,
-    /// Attempts to prepare a spare that failed, ever.
+    /// The total number of failed attempts to prepare a spare.
     failures: u64,
-    /// A sync of names failed; final.
+    /// A directory sync failed, which is fatal.
     failed: Option<String>,
     next_name: u64,
     closing: bool,
@@ -87,7 +87,7 @@ enum Next {
 
 /// Why a step of the preparer failed.
 enum Trouble {
-    /// No name was changed; it may be tried again.
+    /// No name was changed, so the step can be retried.
     Unchanged(io::Error),
     /// Names were changed, but not durably.
     Final(io::Error),
@@ -102,7 +102,7 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// A pool that starts with the given spare files (those of another size are removed). Where `wait_for_room` isn't
+    /// A pool that starts with the given spare files (those of another size are removed). Unless `wait_for_room` is
     /// set, a full disk fails the writer at once.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
@@ -135,28 +135,28 @@ impl Pool {
         s.waiting.clone().or(full)
     }
 
-    /// Whether the writer waits for room: nothing that is queued gets to the disk.
+    /// Whether the writer is waiting for disk space, so that nothing queued gets written.
     pub(crate) fn is_waiting(&self) -> bool {
         self.lock().waiting.is_some()
     }
 
-    /// From now on nobody waits for room.
+    /// Makes current and future waits for disk space fail.
     pub(crate) fn hurry(&self) {
         self.lock().impatient = true;
         self.wake.notify_all();
     }
 
-    /// Why the log can't go on, if names could not be made durable.
+    /// The fatal error, if a directory sync has failed.
     pub(crate) fn failed(&self) -> Option<String> {
         self.lock().failed.clone()
     }
 
-    /// Whether a spare is at hand. Stays true until the caller takes it, if only one takes spares.
+    /// Whether a spare is available. Only the writer takes spares, so for the writer this stays true until it does.
     pub(crate) fn ready(&self) -> bool {
         !self.lock().spares.is_empty()
     }
 
-    /// Whether the preparer has done all that it can do now.
+    /// Whether the preparer has nothing left to do for now.
     #[cfg(test)]
     pub(crate) fn quiet(&self) -> bool {
         let s = self.lock();
@@ -169,9 +169,9 @@ impl Pool {
         self.lock().ended
     }
 
-    /// Takes a spare of at least `bytes`. One that exceeds the usual size is made on the spot. Waits for the preparer
-    /// if need be, and for room on a full disk; fails at once when the preparer has failed for another reason. `None`:
-    /// there is no room yet, and something may have been asked to be purged; to be called again after that.
+    /// Takes a spare of at least `bytes`. An oversized one is created on demand. Waits for the preparer if necessary,
+    /// and for space on a full disk; fails at once if the preparer has failed for another reason. `None` means that the
+    /// disk is still full and a purge may be queued: the caller should process it and call again.
     pub(crate) fn take(&self, bytes: u64) -> io::Result<Option<Spare>> {
         let taken = if bytes > self.segment_bytes { self.make(bytes) } else { self.take_prepared() };
         if matches!(taken, Ok(None)) {
@@ -186,7 +186,7 @@ impl Pool {
         taken
     }
 
-    /// A purge is in the writer's queue.
+    /// Wakes a waiting writer, because a purge was queued.
     pub(crate) fn nudge(&self) {
         let mut s = self.lock();
         if s.waiting.is_some() {
@@ -195,7 +195,7 @@ impl Pool {
         }
     }
 
-    /// Notes that the writer waits for room; false if it may not wait.
+    /// Records that the writer is waiting for disk space. Returns false if it must fail instead.
     fn may_wait(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
         if kind != io::ErrorKind::StorageFull || s.impatient {
             return false;
@@ -203,7 +203,7 @@ impl Pool {
         if s.waiting.is_none() {
             tracing::error!("the disk is full ({why}): the log waits for room, and takes nothing until then");
             s.waiting = Some(why.to_owned());
-            // Purges that were queued before didn't nudge.
+            // Purges that were queued before the wait began sent no wakeup.
             s.nudged = true;
         }
         true
@@ -281,13 +281,13 @@ impl Pool {
         }
     }
 
-    /// Hands over a segment that holds nothing live any more. Must be called oldest first.
+    /// Queues a segment without live entries for recycling. Must be called oldest first.
     pub(crate) fn retire(&self, segment: Arc<Segment>) {
         self.lock().retired.push_back(segment);
         self.wake.notify_all();
     }
 
-    /// Ends the preparer thread.
+    /// Stops the preparer thread.
     pub(crate) fn close(&self) {
         self.lock().closing = true;
         self.wake.notify_all();
@@ -316,7 +316,7 @@ impl Pool {
         }
     }
 
-    /// Takes one step, if there is something to do.
+    /// Does one unit of the preparer's work, if there is any.
     fn turn<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
         if !s.stuck
             && let Some(mut segment) = s.retired.pop_front()
@@ -381,7 +381,7 @@ impl Pool {
         }
     }
 
-    /// Replaces the preparer thread: whoever takes a spare does its work.
+    /// Runs without a preparer thread: `take` does its work instead.
     #[cfg(feature = "simulation")]
     pub(crate) fn alone(&self) {
         self.lock().alone = true;
@@ -406,7 +406,7 @@ impl Pool {
         let name = format!("{number:016}.free");
         let file = self.disk.create(&tmp, self.segment_bytes).map_err(Trouble::Unchanged)?;
         if let Err(e) = self.disk.rename(&tmp, &name) {
-            // Each attempt makes a file of its own; if this fails too, the next start removes them.
+            // Each attempt creates a new file; if this fails too, the next start removes them.
             let _ = self.disk.remove(&tmp);
             return Err(Trouble::Unchanged(e));
         }

@@ -3,10 +3,10 @@
 //! # Layout (little-endian, records start at multiples of 8)
 //! | offset | size | field |
 //! |---|---|---|
-//! | 0 | 4 | marker: low half of the segment's life seed (never 0) |
-//! | 4 | 4 | crc32 of bytes 8..64, started from the life seed's high half |
+//! | 0 | 4 | marker: low half of the segment's seed (never 0) |
+//! | 4 | 4 | crc32 of bytes 8..64, started from the seed's high half |
 //! | 8 | 4 | payload length in bytes |
-//! | 12 | 4 | crc32 of the payload, started from the life seed's high half |
+//! | 12 | 4 | crc32 of the payload, started from the seed's high half |
 //! | 16 | 1 | kind, see [`Kind`] |
 //! | 17 | 7 | zero |
 //! | 24 | 8 | term |
@@ -17,11 +17,12 @@
 //! | 64 | … | payload, zero-padded to a multiple of 8 |
 //!
 //! # Invariants
-//! - Both checksums depend on the *life seed*, a random number in the segment's header that changes whenever a file
-//!   is recycled. So a record of a file's former life never reads as live, and no payload can pose as a record.
-//! - A log is append-only within a life. Truncation and purge are records too ([`Kind::Base`], [`Kind::Purge`]):
-//!   no durable byte is ever overwritten, so a crash at any point leaves a prefix of what was appended.
-//! - `synced` tells a torn tail from damage: see `segment.rs`.
+//! - Both checksums depend on the *seed*, a random number in the segment's header that changes whenever a file is
+//!   recycled. So a record from a file's earlier use is never read as live, and no payload can pose as a record.
+//! - A segment is append-only until it is recycled. Truncation and purge are records too ([`Kind::Base`],
+//!   [`Kind::Purge`]): no durable byte is ever overwritten, so a crash at any point leaves a prefix of what was
+//!   appended.
+//! - `synced` distinguishes a torn tail from corruption: see `segment.rs`.
 
 use crate::LogPosition;
 
@@ -67,7 +68,7 @@ impl Kind {
     }
 }
 
-/// The fields of a record's header that its user sets.
+/// The fields of a record header that the caller sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: Kind,
@@ -81,11 +82,11 @@ pub(crate) struct Header {
 /// Why these bytes are not a live record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bad {
-    /// No marker of this life: free space, or a torn header.
+    /// No marker for this seed: free space, or a torn header.
     NoRecord,
     /// A marker, but a wrong header checksum or impossible field.
     Header,
-    /// The header is right, but the payload isn't (or doesn't fit).
+    /// The header is valid, but the payload is corrupt or truncated.
     Payload,
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Bytes are counted along the *record stream*: the records of all segments, one after the other, without the headers
 //! of segments and the unused space at their ends. Each segment knows where in the stream it starts
-//! ([`start`](super::state::Segment::start)), so that every answer is exact to the record and costs at most two binary
+//! ([`start`](super::state::Segment::start)), so that every result is exact to the record and costs at most two binary
 //! searches in memory. Records that carry no entry (truncations, purge and other marks) and entries that were truncated
 //! count, as they take space; entries that aren't on disk yet don't.
 //!
-//! A purge gives disk back only in whole segments, and only from the front. So it frees space only if the
-//! first live entry is then in another segment. The best point is the last entry before a segment's first:
-//! the entries after it are in a segment that stays anyway, and a follower may still need them.
+//! A purge frees space only in whole segments, and only from the front. So it frees space only if the first live entry
+//! is then in another segment. The best point is the last entry before a segment's first: the entries after it are in a
+//! segment that stays anyway, and a follower may still need them.
 
 use super::record::ALIGN;
 use super::segment::DATA_START;
@@ -59,11 +59,11 @@ impl State {
     pub(crate) fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
         let (first, next) = self.on_disk()?;
         let limit = next.min(durable.saturating_add(1));
-        // One above the highest index that may go.
+        // One above the highest index that may be purged.
         let free = partition(first, limit, |index| self.bytes_after(index) >= retain_bytes);
         let held = self.segments.front()?.sequence as u32;
         let nth = |segment: u32| segment.wrapping_sub(held);
-        // The segment that the first live entry would then be in, and the first entry there.
+        // Find the segment that would hold the first live entry, and that segment's first entry.
         let stays = match self.places.get(free) {
             Some(place) => nth(place.segment),
             None => nth(self.segments.back()?.sequence as u32),

@@ -1,7 +1,7 @@
 //! One segment: its header, and the scan that decides what in it is live. Pure functions over bytes.
 //!
-//! A segment is a preallocated file `NNNNNNNNNNNNNNNN.seg` (its sequence in decimal). Records start at
-//! [`DATA_START`], one after the other; the rest of the file is zeros or leftovers of a former life.
+//! A segment is a preallocated file `NNNNNNNNNNNNNNNN.seg` (its sequence in decimal). Records start at [`DATA_START`],
+//! one after the other; the rest of the file is zeros or leftovers from an earlier use.
 //!
 //! # Header (first 128 bytes; the block up to 4096 is zero otherwise, so that no record shares a sector with it)
 //! | offset | size | field |
@@ -12,27 +12,27 @@
 //! | 16 | 16 | cluster id |
 //! | 32 | 8 | node id |
 //! | 40 | 8 | sequence, from 1 |
-//! | 48 | 8 | life seed: random, low half not 0 |
+//! | 48 | 8 | seed: random, low half not 0 |
 //! | 56 | 8 | index that the next appended entry has |
 //! | 64 | 8 | end of the previous segment's records, 0 for the first segment |
-//! | 72 | 8 | life seed of the previous segment, 0 for the first |
+//! | 72 | 8 | seed of the previous segment, 0 for the first |
 //! | 80 | 8 | file size |
 //! | 88 | 40 | zero |
 //!
 //! # Which bytes are live
-//! A segment is sealed by the header of its successor, which is written (and synced) only after every record of it
-//! was synced. So a sealed segment must read cleanly up to the recorded end; anything else is damage.
+//! A segment is sealed by the header of its successor, which is written (and synced) only after every record of it was
+//! synced. So a sealed segment must read cleanly up to the recorded end; anything else is corruption.
 //!
-//! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only
-//! then the next write; every record carries how far the segment was synced when it was written. So if any valid
-//! record of the same life lies beyond the bad one and says `synced > bad offset`, the bad record had been durable:
-//! damage, refused. Otherwise the bad record and all that follows belong to one unacknowledged write: a torn tail,
-//! cut and zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record is written, which
-//! protects the last records in the same way; only a flipped bit within the very last write before a crash can't be
-//! told from a torn write. A mark itself says nothing that would be missed.
+//! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only then
+//! the next write; every record carries how far the segment was synced when it was written. So if any valid record with
+//! the same seed lies beyond the bad one and says `synced > bad offset`, the bad record had been durable: that is
+//! corruption, and the log is refused. Otherwise the bad record and all that follows belong to one unacknowledged
+//! write: a torn tail, which is zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record
+//! is written, which protects the last records in the same way; only a flipped bit within the very last write before a
+//! crash is indistinguishable from a torn write. Losing a mark loses no data.
 //!
-//! No checksum covers bytes 128 to 4096, the padding of records, and the bytes after the last record; they
-//! have no effect. One fault stays unnoticed: that the *file* of the last segment is missing.
+//! No checksum covers bytes 128 to 4096, the padding of records, and the bytes after the last record; they have no
+//! effect. One fault goes undetected: the loss of the last segment's *file*.
 
 use std::path::PathBuf;
 
@@ -64,7 +64,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) file_bytes: u64,
 }
 
-/// What is wrong with a file, and where. `foreign` means it is sound but not ours.
+/// What is wrong with a file, and where. `foreign` means it is intact, but of another version, cluster or node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) offset: u64,
@@ -77,7 +77,7 @@ impl Fault {
         Fault { offset, reason: reason.into(), foreign: false }
     }
 
-    /// Another version of a file; its number stands at offset 8.
+    /// An unsupported file version. The version field is at offset 8.
     pub(crate) fn version(what: &str, found: u32, reads: u32) -> Self {
         let way_out = if found > reads {
             "a newer Quire wrote it; run that version or a later one"
@@ -94,7 +94,7 @@ impl Fault {
         Fault { offset, reason: reason.into(), foreign: true }
     }
 
-    /// The error of the file at this path.
+    /// Converts the fault into an error for the file at `path`.
     pub(crate) fn at(self, path: PathBuf) -> LogError {
         let Fault { offset, reason, foreign } = self;
         if foreign {
@@ -204,9 +204,8 @@ pub(crate) struct ScanEnd {
     pub(crate) torn: bool,
 }
 
-/// Walks the records of a segment, handing each to `visit` with its offset. `sealed_at` is the end recorded
-/// by the successor's header, `None` for the last segment. `visit` may refuse a record that is valid by
-/// itself.
+/// Walks the records of a segment, handing each to `visit` with its offset. `sealed_at` is the end recorded by the
+/// successor's header, `None` for the last segment. `visit` may refuse a record that passes its checksums.
 pub(crate) fn scan(
     bytes: &[u8],
     seed: u64,
@@ -238,7 +237,7 @@ pub(crate) fn scan(
     }
 }
 
-/// Decides whether the first bad record is damage, or a torn write that must be zeroed.
+/// Decides whether the first bad record is corruption, or a torn write that must be zeroed.
 fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
     let marker = (seed as u32).to_le_bytes();
     let mut torn = bad != Bad::NoRecord;
@@ -261,6 +260,6 @@ fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
         }
         at += ALIGN;
     }
-    // What is left of a torn write without any marker can never read as a record of this life.
+    // The remains of a torn write that contain no marker can never be read as a record with this seed.
     Ok(torn)
 }

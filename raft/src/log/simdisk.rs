@@ -6,10 +6,11 @@
 //! journal.
 //!
 //! Everything that changes the disk is a [`Change`]. A disk that records keeps all of them, so that a test can replay a
-//! run and look at the disk after each change ([`SimDisk::replay`]).
+//! run and inspect the disk after each change ([`SimDisk::replay`]).
 //!
-//! A failed sync is as on Linux: the pages that it was to write are no longer dirty, so that no later sync writes them,
-//! while reads still show them ([`SimDisk::fail`] with `lost`). The next crash reveals code that relied on such a read.
+//! A failed sync behaves as on Linux: the pages that it was to write are no longer dirty, so that no later sync writes
+//! them, while reads still show them ([`SimDisk::fail`] with `lost`). The next crash reveals code that relied on such a
+//! read.
 
 #![allow(clippy::unwrap_used, reason = "only tests, simulations and fuzz targets have it")]
 #![cfg_attr(not(test), allow(dead_code, reason = "not all of them use all of it"))]
@@ -28,14 +29,14 @@ pub(crate) const SECTOR: usize = 512;
 pub(crate) enum Change {
     /// A new, empty file.
     New(String),
-    /// It grows to so many zero bytes, durably.
+    /// The file grows durably to this many zero bytes.
     Fill(usize, usize),
     Write(usize, usize, Vec<u8>),
     Sync(usize),
     Rename(String, String),
     Remove(String),
     SyncNames,
-    /// A mark of the test's own.
+    /// A marker that the test inserts.
     Note(usize),
 }
 
@@ -58,7 +59,7 @@ struct Fault {
     left: u64,
     once: bool,
     kind: io::ErrorKind,
-    /// A sync that fails loses what it was to write.
+    /// A failed sync drops the data that it should have written.
     lost: bool,
 }
 
@@ -91,14 +92,14 @@ struct Content {
 struct Inner {
     content: Content,
     fault: Option<Fault>,
-    /// Where faults struck.
+    /// The sites at which faults were triggered.
     struck: Vec<Site>,
-    /// No new files.
+    /// Creating a file fails with `StorageFull`.
     full: bool,
     /// Bytes that all files may have together.
     capacity: Option<usize>,
     journal: Option<Vec<Change>>,
-    /// Operations that the log must never do.
+    /// Forbidden operations that the log has performed.
     violations: Vec<String>,
 }
 
@@ -236,7 +237,7 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(Inner { content, ..Inner::default() })))
     }
 
-    /// Lets operations of the given sites fail after `left` of them: one, or all from there on.
+    /// Makes operations at `sites` fail after `left` successes: once, or from then on.
     pub(crate) fn fail(&self, sites: &[Site], left: u64, once: bool, kind: io::ErrorKind, lost: bool) {
         self.lock().fault = Some(Fault { sites: sites.to_vec(), left, once, kind, lost });
     }
@@ -246,14 +247,14 @@ impl SimDisk {
         self.fail(&SYNCS, n, false, io::ErrorKind::Other, false);
     }
 
-    /// Ends the faults; returns where they struck.
+    /// Stops injecting faults, and returns the sites at which they were triggered.
     pub(crate) fn heal(&self) -> Vec<Site> {
         let mut s = self.lock();
         s.fault = None;
         std::mem::take(&mut s.struck)
     }
 
-    /// Whether a fault has struck.
+    /// The sites at which faults were triggered so far.
     pub(crate) fn struck(&self) -> Vec<Site> {
         self.lock().struck.clone()
     }
@@ -262,13 +263,13 @@ impl SimDisk {
         self.lock().full = full;
     }
 
-    /// From now on there is no more room than what files take at this moment.
+    /// Limits the capacity to the space in use now.
     pub(crate) fn fill_up(&self) {
         let mut s = self.lock();
         s.capacity = Some(s.used());
     }
 
-    /// There is room again.
+    /// Removes the capacity limit.
     pub(crate) fn empty(&self) {
         self.lock().capacity = None;
     }
@@ -287,15 +288,15 @@ impl SimDisk {
         self.lock().journal.take().unwrap_or_default()
     }
 
-    /// Makes recorded changes once more.
+    /// Applies recorded changes.
     #[cfg(feature = "simulation")]
     pub(crate) fn make(&self, changes: &[Change]) {
         let mut s = self.lock();
         changes.iter().for_each(|c| s.change(c.clone()));
     }
 
-    /// Goes through recorded changes again, from this disk's content; `see` gets the disk before the first change and
-    /// after each, with how many were made and the last note.
+    /// Replays recorded changes on a copy of this disk. Calls `see` before the first change and after each one, with
+    /// the number of changes applied, the last note and the disk.
     pub(crate) fn replay(&self, changes: &[Change], mut see: impl FnMut(usize, usize, &SimDisk)) {
         let disk = self.fork();
         let mut noted = 0;
@@ -310,7 +311,7 @@ impl SimDisk {
         }
     }
 
-    /// The same disk once more, with all that is unsynced: what a killed process leaves to the next one.
+    /// A copy of the disk, including unsynced data: what a killed process leaves behind.
     pub(crate) fn fork(&self) -> SimDisk {
         SimDisk::of(self.lock().content.clone())
     }
@@ -323,13 +324,13 @@ impl SimDisk {
         (writes.collect(), s.content.pending_names.len())
     }
 
-    /// The disk after a power cut: of the unsynced writes those sectors for which `keep(write, sector)`, of the name
-    /// changes the first `names`.
+    /// The disk after a power cut that keeps the unsynced sectors selected by `keep(write, sector)`, and the first
+    /// `names` name changes.
     pub(crate) fn image(&self, keep: impl FnMut(usize, usize) -> bool, names: usize) -> SimDisk {
         SimDisk::of(self.lock().content.image(keep, names))
     }
 
-    /// The disk after a power cut; `survives` is asked for each unsynced sector and name change.
+    /// The disk after a power cut; `survives` decides for each unsynced sector and name change.
     pub(crate) fn crash(&self, mut survives: impl FnMut() -> bool) -> SimDisk {
         let s = self.lock();
         let image = s.content.image(|_, _| survives(), 0);
@@ -344,17 +345,17 @@ impl SimDisk {
         s.content.names.iter().map(|(n, f)| (n.clone(), s.content.files[*f].current.clone())).collect()
     }
 
-    /// Files ever made.
+    /// The total number of files ever created.
     pub(crate) fn files_made(&self) -> usize {
         self.lock().content.files.len()
     }
 
-    /// What was done that must not be.
+    /// Forbidden operations that the log has performed.
     pub(crate) fn violations(&self) -> Vec<String> {
         self.lock().violations.clone()
     }
 
-    /// Changes a file behind everyone's back.
+    /// Modifies a file directly and durably, bypassing the log.
     pub(crate) fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut s = self.lock();
         let f = s.file(name).unwrap();
@@ -388,7 +389,7 @@ impl Disk for SimDisk {
         s.trip(Site::Create)?;
         let f = s.content.files.len();
         s.change(Change::New(name.to_string()));
-        // In two steps, as a crash can come in between.
+        // Fill in two steps, so that a crash can happen in between.
         s.change(Change::Fill(f, len as usize / 2));
         if let Err(e) = s.trip(Site::CreateSync) {
             s.change(Change::Remove(name.to_string()));

@@ -21,7 +21,7 @@ use super::{LogOptions, LogStore};
 use crate::types::{Entry, Membership, Vote, log_id, position};
 use crate::{Commands, Committed, LogPosition, NodeId, Payload, Peer, encode};
 
-/// Few entries fill a segment, so that many segments come and go.
+/// Small, so that segments are rolled and recycled often.
 const SEGMENT: u64 = 16 << 10;
 
 /// A node's log.
@@ -47,7 +47,7 @@ impl std::fmt::Debug for Disk {
     }
 }
 
-/// Draws a number below the given one, which is at least 1.
+/// Returns a random number below its argument, which is at least 1.
 pub type Draw<'a> = &'a mut dyn FnMut(u64) -> u64;
 
 /// The bytes of a membership of these voters, whose addresses are made up.
@@ -58,7 +58,7 @@ pub fn membership(at: LogPosition, voters: &[NodeId]) -> Bytes {
     encode::membership(Some(at), &membership.expect("a membership"))
 }
 
-/// The disk as it is when the process ends somewhere within what `work` does to it, or the machine loses power.
+/// The disk after `work` is interrupted at a random point, by a process crash or, if `power`, a power cut.
 fn interrupted(disk: &SimDisk, power: bool, draw: Draw<'_>, work: impl FnOnce(&SimDisk)) -> Disk {
     let busy = disk.fork();
     busy.record();
@@ -105,7 +105,7 @@ impl Log {
         opened.map(|()| left)
     }
 
-    /// Ends the process, possibly within a write, or cuts the machine's power.
+    /// Kills the process, possibly within a write, or cuts the machine's power.
     pub fn crash(mut self, power: bool, draw: Draw<'_>) -> Disk {
         if draw(2) == 0 {
             let left = self.disk.fork();
@@ -118,7 +118,7 @@ impl Log {
         interrupted(&before, power, draw, |busy| busy.make(&changes))
     }
 
-    /// Operations that the log must never do.
+    /// Forbidden operations that the log has performed.
     pub fn violations(&self) -> Vec<String> {
         self.disk.violations()
     }
@@ -129,7 +129,7 @@ impl Log {
         vote.map(|vote| (vote.leader_id().term, vote.leader_id().node_id))
     }
 
-    /// The range of entries in the log.
+    /// The indexes in the log, as `first..next`.
     pub fn range(&self) -> (u64, u64) {
         let state = self.store.shared().state();
         (state.first(), state.next())
@@ -161,13 +161,13 @@ impl Log {
         Commands(self.store.reader())
     }
 
-    /// Takes openraft's commit position, which is written with the next entry.
+    /// Records openraft's commit position, which is written with the next entry.
     pub fn commit(&mut self, at: Option<LogPosition>) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.save_committed(at.map(log_id)))
     }
 
-    /// Saves a vote, durably, and with it all that was appended before.
+    /// Durably saves a vote, and everything that was appended before it.
     pub fn save_vote(&mut self, term: u64, node: NodeId) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.save_vote(&Vote::new(term, node)))
@@ -190,14 +190,14 @@ impl Log {
         self.drive(store.append(entries, IOFlushed::noop()))
     }
 
-    /// Gives up entries from `next` on, durably.
+    /// Durably truncates the entries from `next` on.
     pub fn truncate(&mut self, next: u64) -> io::Result<()> {
         let last = next.checked_sub(1).and_then(|index| self.store.position_at(index));
         let mut store = self.store.clone();
         self.drive(store.truncate_after(last.map(log_id)))
     }
 
-    /// Gives up whole segments of entries up to `upto`.
+    /// Purges whole segments of entries up to `upto`.
     pub fn purge(&mut self, upto: u64) -> io::Result<()> {
         let point = self.store.purge_point(upto, 0).and_then(|index| self.store.position_at(index));
         let Some(point) = point else { return Ok(()) };
@@ -205,13 +205,13 @@ impl Log {
         self.drive(store.purge(log_id(point)))
     }
 
-    /// Continues after an entry that the state machine has installed, with all before it.
+    /// Continues the log after the last entry of an installed snapshot.
     pub fn skip(&mut self, to: LogPosition) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.purge(log_id(to)))
     }
 
-    /// Writes what was appended. Returns how many entries are on disk, counted from the beginning of all.
+    /// Writes what was appended. Returns the index after the last durable entry.
     pub fn write(&mut self) -> Result<u64, String> {
         self.store.shared().pool.catch_up();
         self.writer.catch_up();
@@ -227,7 +227,7 @@ impl Log {
         self.writer.idle();
     }
 
-    /// Runs one of the store's operations, for which the writer may have to write something.
+    /// Runs one of the store's operations to completion, driving the writer as needed.
     fn drive<T>(&mut self, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let mut operation = pin!(operation);
         let mut context = Context::from_waker(Waker::noop());

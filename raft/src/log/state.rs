@@ -3,7 +3,7 @@
 //! Two views meet here. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as openraft calls the
 //! store: an appended entry is readable at once. The log writer advances the *physical* one (`places`, `segments`)
 //! after its sync. Readers see only what is in the logical log. An entry that the cache has evicted was written before,
-//! so it has a place.
+//! so it has a location.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Segment {
         }
     }
 
-    /// The records up to this offset are durable.
+    /// Marks the records up to this offset as durable.
     pub(crate) fn set_end(&self, end: u64) {
         self.end.store(end, Ordering::Release);
     }
@@ -69,7 +69,7 @@ impl Segment {
     }
 }
 
-/// Where an entry is. Offsets are in units of 8 bytes, so that a place takes 12 bytes.
+/// An entry's location on disk. Offsets are in units of 8 bytes, so that this struct takes 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     /// Sequence of the segment (its low half; the log never holds 2^32 segments at once).
@@ -78,7 +78,7 @@ pub(crate) struct Place {
     pub(crate) len: u32,
 }
 
-/// The places of a contiguous run of entries.
+/// The locations of a contiguous run of entries.
 #[derive(Default, Debug)]
 pub(crate) struct Places {
     first: u64,
@@ -103,7 +103,7 @@ impl Places {
         self.list.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 
-    /// False if `index` doesn't follow.
+    /// Appends a location. Returns false if `index` is not the next index.
     #[must_use]
     pub(crate) fn push(&mut self, index: u64, place: Place) -> bool {
         if index != self.next() {
@@ -113,7 +113,7 @@ impl Places {
         true
     }
 
-    /// Voids entries at `next` and above; the next entry has that index.
+    /// Discards entries from `next` on, and makes `next` the next index.
     pub(crate) fn rebase(&mut self, next: u64) {
         if next >= self.first && next <= self.next() {
             self.list.truncate((next - self.first) as usize);
@@ -174,7 +174,7 @@ impl Terms {
     }
 }
 
-/// The last entries, bounded by bytes except for what isn't on disk yet.
+/// A cache of the newest entries. Its byte limit doesn't apply to entries that aren't on disk yet.
 #[derive(Default)]
 pub(crate) struct Cache {
     entries: VecDeque<Entry>,
@@ -242,7 +242,7 @@ pub(crate) struct State {
     pub(crate) cache: Cache,
     pub(crate) places: Places,
     pub(crate) segments: VecDeque<Arc<Segment>>,
-    /// Why the store failed; final.
+    /// The fatal error, if the store has failed.
     pub(crate) failed: Option<String>,
 }
 
@@ -297,7 +297,7 @@ impl State {
         self.cache.purge(upto.index);
     }
 
-    /// The writer has put entries below `next` on disk.
+    /// Shrinks the cache to its limit, now that entries below `next` are on disk.
     pub(crate) fn written(&mut self, next: u64, cache_limit: usize) {
         self.cache.shrink(cache_limit, next);
     }

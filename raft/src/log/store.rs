@@ -1,4 +1,4 @@
-//! Gives openraft its view of the log. Calls only touch memory and the writer's queue, except for reads of entries that
+//! Implements openraft's log storage. Calls only touch memory and the writer's queue, except for reads of entries that
 //! have left the cache, which go to a blocking thread.
 
 use std::fmt::Debug;
@@ -52,12 +52,12 @@ impl LogStore {
         &self.shared
     }
 
-    /// Highest durable index.
+    /// Watches the highest durable index.
     pub(crate) fn flushed(&self) -> watch::Receiver<u64> {
         self.shared.flushed.subscribe()
     }
 
-    /// The same as it is now.
+    /// The highest durable index.
     pub(crate) fn durable(&self) -> u64 {
         *self.shared.flushed.borrow()
     }
@@ -83,7 +83,7 @@ impl LogStore {
         self.shared.room_for(bytes)
     }
 
-    /// Whether the writer waits for room on a full disk.
+    /// Whether the writer waits for space on a full disk.
     #[cfg(test)]
     pub(crate) fn is_waiting(&self) -> bool {
         self.shared.pool.is_waiting()
@@ -104,13 +104,12 @@ impl LogStore {
         }
     }
 
-    /// Whether this node's vote is for that leader. The log has a new vote before any other node learns of
-    /// it.
+    /// Whether this node's vote is for that leader. A new vote is stored here before any other node learns of it.
     pub(crate) fn follows(&self, leader: &Vote) -> bool {
         self.shared.state().vote.is_some_and(|vote| vote.leader_id() == leader.leader_id())
     }
 
-    /// Notes that everything up to there is committed; it is written with the next record.
+    /// Advances the commit position, which is written with the next record.
     pub(crate) fn commits(&self, upto: LogPosition) {
         let committed = &mut self.shared.state().committed;
         if committed.is_none_or(|known| known.index < upto.index) {
@@ -118,7 +117,7 @@ impl LogStore {
         }
     }
 
-    /// The entries from `from` on up to `upto`, if all are in memory.
+    /// The entries from `from` through `upto`, if all are cached.
     pub(crate) fn at_hand(&self, from: u64, upto: LogPosition) -> Option<Vec<Entry>> {
         let s = self.shared.state();
         let entries: Vec<_> =
@@ -136,7 +135,7 @@ impl LogStore {
         self.shared.state().committed
     }
 
-    /// Some entries from `start` on, before `end`: as many as a reader takes at once.
+    /// Reads entries of `start..end`, up to the reader's byte limit.
     pub(crate) async fn read_some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.reader.read(start, end, self.reader.read_bytes).await
     }
@@ -191,7 +190,7 @@ impl LogStore {
         self.shared.state().last
     }
 
-    /// From now on a full disk fails the log instead of making it wait: the node is about to stop.
+    /// Makes a full disk fail the log instead of blocking it. Called when the node is about to stop.
     pub(crate) fn wait_no_longer(&self) {
         self.shared.pool.hurry();
     }
@@ -204,7 +203,7 @@ impl LogStore {
         tokio::time::timeout(deadline, closed.wait_for(|c| *c)).await.is_ok_and(|r| r.is_ok())
     }
 
-    /// Waits until all that was queued is done, and the preparer has nothing to do.
+    /// Waits until the writer's queue is drained and the preparer is idle.
     #[cfg(test)]
     pub(crate) async fn settled(&self) {
         let (tx, rx) = oneshot::channel();
@@ -218,7 +217,7 @@ impl LogStore {
         }
     }
 
-    /// Has the writer do what it does when idle.
+    /// Makes the writer do its idle work now.
     #[cfg(test)]
     pub(crate) async fn rest(&self) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
@@ -226,7 +225,7 @@ impl LogStore {
         Self::wait(rx).await
     }
 
-    /// Whether the preparer makes no more files by itself: it has ended, or has one ready.
+    /// Whether the preparer will create no more files: it has exited, or has a spare ready.
     #[cfg(test)]
     pub(crate) fn makes_no_more(&self) -> bool {
         self.shared.pool.ended() || self.shared.pool.ready()
@@ -271,7 +270,7 @@ impl LogReader {
         Ok(found)
     }
 
-    /// Entries from `start` on, before `end`, read on the caller's thread.
+    /// Reads the entries of `start..end` on the caller's thread.
     pub(crate) fn read_here(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
     }
@@ -294,7 +293,7 @@ impl Found {
         }
     }
 
-    /// Reads the entry and checks it once more: checksums, and that it is the one that was appended.
+    /// Reads the entry, and verifies its checksums and its position.
     fn load(self) -> io::Result<Entry> {
         let (at, segment, place) = match self {
             Found::Ready(e) => return Ok(e),
@@ -323,7 +322,7 @@ impl Found {
     }
 }
 
-/// Gives a command memory of its own. Its buffer may be many times as large, and would stay in the cache.
+/// Copies a command out of its receive buffer, which may be much larger and would otherwise stay in the cache.
 fn on_its_own(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(command) = &mut entry.payload {
         command.bytes = Bytes::copy_from_slice(&command.bytes);
@@ -470,7 +469,7 @@ impl RaftLogStorage<C> for LogStore {
             if next >= s.next() {
                 return Ok(());
             }
-            // `history.rs` keeps such requests from openraft.
+            // `history.rs` keeps such requests from reaching openraft.
             if let Some(committed) = s.committed.filter(|committed| committed.index >= next) {
                 let last = committed.index;
                 return Err(io::Error::other(format!(

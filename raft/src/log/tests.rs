@@ -1,5 +1,5 @@
-//! The log store as a whole: openraft's suite over the real disk; crashes, damage and full disks over the simulated
-//! one.
+//! Tests of the entire log store: openraft's suite over the real disk; crashes, corruption and full disks over the
+//! simulated one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +46,7 @@ fn open(disk: &SimDisk) -> Result<LogStore, LogError> {
     super::open::open_on(Arc::new(disk.clone()), options(), None)
 }
 
-/// Segments of 4 KiB of records: few bytes make many of them.
+/// Small segments with 4 KiB of records, so that little data fills many of them.
 const SMALL: u64 = 8 << 10;
 
 fn open_small(disk: &SimDisk) -> Result<LogStore, LogError> {
@@ -88,10 +88,10 @@ async fn all(log: &mut LogStore) -> Vec<Entry> {
     log.try_get_log_entries(0..u64::MAX).await.unwrap()
 }
 
-/// How long anything may take. Other programs may keep the machine busy.
+/// The timeout for every wait. It is generous, as the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Waits for what must come.
+/// Polls until `met` is true.
 async fn until(what: &str, met: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !met() {
@@ -281,7 +281,7 @@ fn truncation_and_purge_survive() {
             assert_eq!(state.last_log_id, Some(log_id(at(2, 79))));
             close(log).await;
         }
-        // Beyond the tail: everything goes, and the next entry follows the mark.
+        // Beyond the tail: everything is purged, and the next entry follows the mark.
         let mut log = open(&disk).unwrap();
         log.purge(log_id(at(3, 500))).await.unwrap();
         append(&mut log, vec![command(3, 501, 10)]).await.unwrap();
@@ -324,7 +324,7 @@ fn recycled_segments_show_nothing_of_their_former_life() {
     });
 }
 
-// ---- damage ----
+// ---- corruption ----
 
 fn damaged(r: Result<LogStore, LogError>) -> (String, u64) {
     match r.err() {
@@ -343,7 +343,7 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
         }
         close(log).await;
         let step = record::size(4000) as u64;
-        // In a sealed segment, in the last one, and the very last entry (the mark record tells that it was durable).
+        // In a sealed segment, in the last one, and the very last entry (the mark record proves that it was durable).
         for (sequence, nth) in [(1, 3), (3, 0), (3, 5), (3, 40 - 2 * 15 - 1)] {
             let name = segment::file_name(sequence);
             let offset = DATA_START + nth * step;
@@ -405,7 +405,7 @@ fn vote_slots() {
         for syncs in 0..2 {
             let disk = disk.crash(|| true);
             let mut log = open(&disk).unwrap();
-            // Of writes alone: a spare segment is being made at the same time.
+            // Fail only data syncs: a spare segment is being prepared at the same time.
             disk.fail(&[Site::Sync], syncs, false, io::ErrorKind::Other, false);
             assert!(log.save_vote(&Vote::new(9, 1)).await.is_err());
             close(log).await;
@@ -445,7 +445,7 @@ fn a_full_disk_refuses_and_recovers() {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
         append(&mut log, vec![command(1, 0, 1000)]).await.unwrap();
-        // Let the preparer have its spare, then no more files.
+        // Wait for the preparer's spare, then fill the disk.
         until("a spare", || disk.list_spares()).await;
         disk.set_full(true);
         let mut i = 1;
@@ -453,10 +453,10 @@ fn a_full_disk_refuses_and_recovers() {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;
             assert!(i < 100);
-            // Once the spare is in use, the preparer has to find out that there is no other.
+            // Once the spare is in use, wait for the preparer to discover that it can't create another.
             until("a spare, or none", || disk.list_spares() || log.room_for(u64::MAX).is_err()).await;
         }
-        // The reserve still takes what isn't a proposal.
+        // The reserve still accepts records other than proposals.
         append(&mut log, vec![command(1, i, 4000)]).await.unwrap();
         i += 1;
         assert!(log.failed().is_none());
@@ -468,7 +468,7 @@ fn a_full_disk_refuses_and_recovers() {
         }
         close(log).await;
 
-        // Who appends regardless is told so, and nothing was acknowledged or damaged.
+        // An append that ignores the refusal gets an error, and nothing is acknowledged or corrupted.
         let mut log = open(&disk).unwrap();
         disk.set_full(true);
         let error = loop {
@@ -531,7 +531,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     /// Whatever subset of unsynced sectors and names a power cut leaves, at whichever sync it strikes: the log opens,
-    /// has everything that was acknowledged, and beyond that only what was being appended. And it goes on.
+    /// has everything that was acknowledged, and beyond that only what was being appended. It also accepts further
+    /// appends.
     #[test]
     fn any_crash_image_opens(
         steps in proptest::collection::vec(step(), 1..25), syncs in 0u64..60, seed in any::<u64>(), keep in 0u8..=4,
@@ -619,7 +620,7 @@ proptest! {
         });
     }
 
-    /// A flipped bit anywhere in the log is refused or cut, and never read as something else.
+    /// A flipped bit anywhere in the log is refused or truncated, and never read as something else.
     #[test]
     fn a_flipped_bit_never_shows(position in any::<proptest::sample::Index>(), bit in 0u8..8, clean in any::<bool>()) {
         run(async {
@@ -676,7 +677,8 @@ fn every_prefix_of_an_unsynced_write_opens() {
     });
 }
 
-/// A leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may hold.
+/// Regression: a leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may
+/// hold.
 #[test]
 fn an_entry_keeps_nothing_of_the_buffer_that_it_came_in() {
     struct Received {

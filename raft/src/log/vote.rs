@@ -18,9 +18,9 @@
 //! Slot 0 is at offset 0, slot 1 at 4096; the file is 8192 bytes.
 //!
 //! # Invariant
-//! A vote is acknowledged only when *both* slots hold it, each written and synced after the other. So one bad
-//! slot never loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if
-//! either rots, the other has it. Both bad is a refusal. Opening the file writes both again, the unreliable
+//! A vote is acknowledged only when *both* slots hold it, each written and synced after the other. So one bad slot
+//! never loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either is
+//! corrupted, the other has it. If both are bad, the log is refused. Opening the file writes both again, the unreliable
 //! one first, so that a vote that was found is durable, too (see `open.rs`).
 
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl VoteFile {
             }
         }
         let Some(slot) = slots.iter().flatten().max_by_key(|s| s.sequence).copied() else {
-            // A newer version may have its checksum elsewhere, so the version counts if both slots have it.
+            // A newer version may have its checksum elsewhere, so report the version if both slots agree on it.
             if let [Some(a), Some(b)] = versions
                 && a == b
                 && a != VERSION

@@ -5,17 +5,18 @@
 //! queue: what was queued before a vote is durable before it.
 //!
 //! # Invariants
-//! - There is never more than one unsynced write. `segment.rs` relies on that to tell torn tails from damage.
+//! - There is never more than one unsynced write. `segment.rs` relies on that to distinguish torn tails from
+//!   corruption.
 //! - A segment is synced before its successor's header is written; that header is synced before the file gets its name,
 //!   and the name before any record is written to it.
 //! - The segment with the latest purge record is never retired.
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
-//! On a full disk the writer waits until there is room for a segment, and acknowledges nothing meanwhile, votes
-//! included. Only purges that give back a segment go on, as they may make room: each segment keeps some bytes for them
-//! ([`TAIL`]). A leader rarely gets there, as proposals are refused earlier ([`Shared::room_for`]). A follower can't
-//! refuse its leader: the others are a majority without it, and it catches up later. If the log is closed first, or may
-//! not wait, the append fails with [`std::io::ErrorKind::StorageFull`].
+//! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
+//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`TAIL`]). A leader
+//! rarely gets there, as proposals are refused earlier ([`Shared::room_for`]). A follower can't refuse its leader: the
+//! others form a majority without it, and it catches up later. If the log is closed first, or may not wait, the append
+//! fails with [`std::io::ErrorKind::StorageFull`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -37,12 +38,12 @@ use super::vote::VoteFile;
 use crate::types::{C, Entry, Vote, position};
 use crate::{LogPosition, encode};
 
-/// A batch stops growing here, so that no sync covers too much.
+/// The size at which a batch is written, so that no single sync takes too long.
 const BATCH_BYTES: usize = 8 << 20;
 /// Bytes of the buffer kept between batches.
 const KEEP_BUFFER: usize = 1 << 20;
-/// Writes end where a block of the file system ends, filled up with zeros. To change a part of a block that isn't in memory, the
-/// system would first read it from the disk, within the commit.
+/// Writes are padded with zeros to a file system block boundary. To modify part of an uncached block, the kernel would
+/// first read it from disk, delaying the commit.
 const BLOCK: u64 = 4096;
 /// Idle time after which a mark record protects the last entries.
 const IDLE: Duration = Duration::from_millis(500);
@@ -50,22 +51,22 @@ const IDLE: Duration = Duration::from_millis(500);
 /// Bytes at the end of each segment that are kept for two purge records.
 pub(super) const TAIL: u64 = 2 * record::size(0) as u64;
 
-/// Answers the caller.
+/// Reports an operation's result to the caller.
 pub(crate) type Ack = oneshot::Sender<io::Result<()>>;
 
 /// Work for the writer.
 pub(crate) enum Op {
-    /// Append entries, then tell openraft.
+    /// Append entries, then notify openraft.
     Append(Vec<Entry>, IOFlushed<C>),
     /// Save the vote.
     Vote(Vote, Ack),
-    /// Void entries at this index and above; it is the next one to be appended.
+    /// Truncate the entries from this index on; it becomes the next index.
     Base(u64, Option<Ack>),
-    /// Everything up to this position is gone.
+    /// Purge everything up to this position.
     Purge(LogPosition),
     /// Write out what is queued, then end.
     Close,
-    /// Does nothing. A test learns by it how far the writer is.
+    /// A no-op that lets a test wait for all earlier operations.
     #[cfg(test)]
     Probe(Ack),
     /// Does what the writer does after [`IDLE`], at once; for tests.
@@ -80,7 +81,7 @@ enum Done {
     Purged,
 }
 
-/// A change of the places, in order, to be made when the batch is durable.
+/// An update of the entry locations, applied in order once the batch is durable.
 enum Move {
     Push(u64, Place),
     Base(u64),
@@ -104,7 +105,7 @@ pub(crate) struct Tail {
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     queue: Receiver<Op>,
-    /// Operations that were taken from the queue while the writer waited for room.
+    /// Operations that were taken from the queue while the writer waited for disk space.
     backlog: VecDeque<Op>,
     owner: Owner,
     votes: VoteFile,
@@ -170,7 +171,7 @@ impl Writer {
             let result = self.mark();
             self.settle(result);
         }
-        // Callers that queued more get an answer, too.
+        // Fail the operations that are still queued, so that their callers don't hang.
         while let Some(op) = self.next_op() {
             let gone = Err(io::Error::other("the log is closed"));
             let result = self.handle(op, gone);
@@ -179,7 +180,7 @@ impl Writer {
         self.shared.pool.close();
     }
 
-    /// Does work that uses the disk, so that others can tell if it stalls.
+    /// Runs disk work with the batch counter raised, so that a stall can be detected.
     fn in_batch<T>(&mut self, work: impl FnOnce(&mut Writer) -> T) -> T {
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         let result = work(self);
@@ -192,12 +193,12 @@ impl Writer {
         self.backlog.pop_front().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Gives back segments that a crash or a failure has left.
+    /// Retires segments that a crash or a failure has left behind.
     pub(crate) fn begin(&mut self) {
         self.retire();
     }
 
-    /// Does one operation, and all that are queued behind it. True if the log was closed.
+    /// Processes one operation and those queued behind it as a batch. Returns true if the log was closed.
     fn turn(&mut self, first: Op) -> bool {
         let mut closing = false;
         let mut next = Some(first);
@@ -214,7 +215,7 @@ impl Writer {
         closing
     }
 
-    /// Does all that is in the queue, on the caller's thread: a simulation has no other.
+    /// Drains the queue on the caller's thread, for simulations.
     #[cfg(feature = "simulation")]
     pub(crate) fn catch_up(&mut self) {
         while let Some(op) = self.next_op() {
@@ -235,7 +236,7 @@ impl Writer {
         self.shared.check()
     }
 
-    /// Takes one operation into the batch. After an error, the operation isn't done, and gets the same error.
+    /// Adds an operation to the batch. After an earlier error, the operation is skipped and gets that error.
     fn handle(&mut self, op: Op, so_far: io::Result<()>) -> io::Result<()> {
         let ok = so_far.is_ok();
         match op {
@@ -307,7 +308,7 @@ impl Writer {
     fn mark(&mut self) -> io::Result<()> {
         let fits = self.synced + record::size(0) as u64 + TAIL <= self.active.bytes;
         if !fits && !self.shared.pool.ready() {
-            // The mark can wait; the log must not fail for it because the disk is full.
+            // The mark can wait: it must not make the log fail on a full disk.
             return Ok(());
         }
         self.put(Kind::Mark, LogPosition::default(), &[])?;
@@ -377,11 +378,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends the active segment and starts the next one, which must hold `size` more bytes. Entries from `keep_from` on
-    /// are not to be purged before.
+    /// Seals the active segment and starts the next one, which must hold `size` more bytes. While it waits for space,
+    /// entries from `keep_from` on must not be purged.
     fn roll(&mut self, size: u64, keep_from: u64) -> io::Result<()> {
         self.flush()?;
-        // A purge in this batch may make room.
+        // A purge in this batch may free a segment.
         self.retire();
         let spare = loop {
             match self.shared.pool.take(DATA_START + size + TAIL)? {
@@ -409,14 +410,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Called when there is no room for the next segment, and all earlier operations are durable. Brings a
-    /// queued purge forward if it gives back a segment.
+    /// Called when there is no space for the next segment, and all earlier operations are durable. Runs a queued purge
+    /// out of order if it frees a segment.
     fn purge_meanwhile(&mut self, keep_from: u64) -> io::Result<()> {
         self.backlog.extend(self.queue.try_iter());
         let upto = {
             let state = self.shared.state();
             let next = state.places.next().min(keep_from);
-            // A purge behind a truncation may be of entries that aren't written yet.
+            // A purge that is queued after a truncation may cover entries that aren't written yet.
             let before = self.backlog.iter().take_while(|op| !matches!(op, Op::Base(..)));
             let purges = before.filter_map(|op| match op {
                 Op::Purge(upto) => Some(*upto),
@@ -440,7 +441,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Completes everything of the batch, with its result.
+    /// Completes all operations of the batch with its result.
     fn settle(&mut self, result: io::Result<()>) {
         self.shared.set_tail(self.active.bytes.saturating_sub(self.synced));
         if let Err(e) = &result {
@@ -472,7 +473,7 @@ impl Writer {
         }
     }
 
-    /// Gives up segments that hold nothing live any more, oldest first.
+    /// Retires segments without live entries, oldest first.
     fn retire(&mut self) {
         let mut state = self.shared.state();
         let live = state.places.first_segment();
@@ -488,7 +489,7 @@ impl Writer {
     }
 }
 
-/// A new life seed; its low half, the record marker, is not 0.
+/// A new segment seed; its low half, the record marker, is not 0.
 pub(crate) fn new_seed() -> io::Result<u64> {
     let rng = ring::rand::SystemRandom::new();
     loop {

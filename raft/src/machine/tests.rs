@@ -1,4 +1,4 @@
-//! Entries that are handed over before openraft does so.
+//! Tests of entries that are applied before openraft applies them.
 
 use super::*;
 use crate::NodeId;
@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Notes what it gets.
+/// A state machine that records the indexes that it is given.
 #[derive(Default)]
 struct Target {
     got: Mutex<Vec<u64>>,
     is_full: AtomicBool,
     is_broken: AtomicBool,
-    /// Lets an installation end.
+    /// Lets an installation finish.
     installed: Notify,
 }
 
@@ -75,7 +75,7 @@ fn entry(index: u64) -> Entry {
     Entry { log_id: log_id(at(index)), payload }
 }
 
-/// What openraft does.
+/// Applies entries as openraft does.
 async fn apply(machine: &mut Machine, entries: std::ops::Range<u64>) -> io::Result<()> {
     machine.apply(stream::iter(entries.map(|index| Ok((entry(index), None))))).await
 }

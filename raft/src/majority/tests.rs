@@ -1,5 +1,5 @@
-//! A small Raft of five nodes that loses messages, disks' caches and leaders, and counts by [`Count`]. Whatever that calls
-//! committed has to be in the log of every later leader. Each rule is taken away in turn, which has to show.
+//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`Count`]. Every
+//! committed entry must be in the log of every later leader. Disabling any one rule must violate that.
 
 use super::*;
 use crate::rng::Rng;
@@ -9,13 +9,13 @@ enum Without {
     Nothing,
     /// Entries of earlier terms are counted.
     OwnTerm,
-    /// The leader hands over what isn't on its own disk.
+    /// The leader applies entries that it has not synced itself.
     OwnDisk,
-    /// Followers answer before they have synced.
+    /// Followers respond before they have synced.
     TheirDisks,
-    /// The new voters alone are asked while they change.
+    /// Only the new voters are counted in a joint configuration.
     BothGroups,
-    /// A leader goes on with the voters that it was elected by.
+    /// A leader keeps using the membership that elected it.
     NewestMembership,
 }
 
@@ -82,7 +82,8 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a node")
     }
 
-    /// Stands for election; voters may be out of reach. False: the new leader lacks what is committed.
+    /// Runs an election in which some voters may be unreachable. Returns false if the new leader lacks a committed
+    /// entry.
     fn elect(&mut self, id: NodeId) -> bool {
         let node = self.node(id);
         let (groups, last) = (node.groups(), node.last());
@@ -116,7 +117,7 @@ impl Cluster {
         node.log.push(Entry { at, groups });
     }
 
-    /// The next step to other voters, once the last one is committed.
+    /// Takes the next step of a membership change, once the previous one is committed.
     fn change_voters(&mut self, id: NodeId) {
         let committed = self.committed.len();
         // Any three, so that majorities of the old and the new voters can be disjoint.
@@ -138,7 +139,7 @@ impl Cluster {
         self.append(id, Some(groups));
     }
 
-    /// What openraft and the network do with an answer, and then [`Majority::answered`].
+    /// Models the handling of a response by openraft and the network, and then [`Majority::answered`].
     fn answered(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
         let without = self.without;
         let node = self.node(id);
@@ -188,7 +189,7 @@ impl Cluster {
         }
     }
 
-    /// False: something that was committed is lost.
+    /// Takes a random step. Returns false if a committed entry was lost.
     fn step(&mut self) -> bool {
         let id = self.rng.below(5) + 1;
         match self.rng.below(40) {
@@ -227,7 +228,7 @@ impl Cluster {
     }
 }
 
-/// The seed of the first run that loses something, of so many.
+/// Runs `seeds` simulations. Returns the first seed that loses an entry, and the number of entries committed before it.
 fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
     let mut committed = 0;
     for seed in 0..seeds {

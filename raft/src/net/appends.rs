@@ -1,18 +1,17 @@
 //! One stream of appends to a member.
 //!
-//! One task does all of its work: it writes requests as they come, bounded by bytes in flight, and reads the
-//! answers in order. An answer that doesn't come within the stall limit, with no byte accepted meanwhile,
-//! ends the stream.
+//! One task does all of its work: it writes requests as they come, bounded by bytes in flight, and reads the responses
+//! in order. The stream ends if neither a response arrives nor a byte is accepted within the stall timeout.
 //!
-//! While commits follow each other closely, a member does only what the next commit waits for, and the rest in batches:
+//! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
-//! - A *spare* member, without which the others are a majority ([`Majority`]), gets an append every [`BATCH`], and syncs
-//!   its log once for all entries in it. If another member falls silent, one commit waits for that batch.
+//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every [`BATCH`], and
+//!   syncs its log once for all entries in it. If another member falls silent, one commit waits for that batch.
 //! - Every member learns of commits every [`BATCH`], and applies them together. openraft sends a request without entries
 //!   for each commit; most of these are merged with the next append.
 //!
-//! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and is told by a request
-//! of this module's own as soon as the leader has counted a majority.
+//! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and this module sends
+//! it a *commit notice*, an append without entries, as soon as the leader has counted a majority.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -35,14 +34,14 @@ use crate::majority::Majority;
 use crate::read::Told;
 use crate::types::{C, LogId, Vote, log_id};
 
-/// The time between two appends to a spare member, and between two appends with news of commits.
+/// The interval between appends to a spare member, and between commit updates to any member.
 const BATCH: Duration = Duration::from_millis(10);
-/// How long news of a commit waits for the next append.
+/// How long a commit notice waits to be merged with the next append.
 const NEWS: Duration = Duration::from_millis(3);
-/// The same for news that the member already has.
+/// The same for a notice that tells the member nothing new.
 const OLD_NEWS: Duration = Duration::from_millis(20);
 
-/// The member, and this node's account of it.
+/// The member that a stream replicates to.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) id: NodeId,
@@ -51,17 +50,17 @@ pub(crate) struct Member {
     pub(crate) majority: Arc<Majority>,
 }
 
-/// Where requests go.
+/// The sending half of the stream.
 pub(crate) struct Outlet {
     pub(crate) send: quinn::SendStream,
-    /// For a peer that takes packed ones.
+    /// Set if the peer supports packed appends.
     pub(crate) packer: Option<Packer>,
     pub(crate) told: Arc<Told>,
-    /// Bytes in flight, at most.
+    /// The maximum number of bytes in flight.
     pub(crate) window: usize,
 }
 
-/// Sends `input`, and returns the answers. If none comes for as long as `stall` says, the stream ends with that error.
+/// Sends `input`, and returns the responses. After `stall` without progress, the stream ends with the error `stalled`.
 pub(crate) fn exchange<S>(
     member: Member,
     input: S,
@@ -81,7 +80,7 @@ where
     })
 }
 
-/// The requests that the follower hasn't answered yet.
+/// Flow control: the requests that await a response.
 struct Flight {
     window: Semaphore,
     max: usize,
@@ -91,26 +90,26 @@ struct Flight {
 struct InFlight {
     /// Unanswered requests, oldest first.
     requests: VecDeque<Unanswered>,
-    /// When something last moved.
+    /// When a byte was last written or a response read.
     progress: Instant,
 }
 
-/// A queued request.
+/// A request that awaits its response.
 struct Unanswered {
     /// Its part of the window, in bytes.
     size: u32,
-    /// Which answer it stands for.
+    /// Where the request came from.
     asked: Asked,
 }
 
-/// The request of openraft that an answer belongs to.
+/// Which of openraft's requests a response belongs to.
 enum Asked {
-    /// The answer to this request.
+    /// openraft sent this request.
     This,
-    /// This request also carries news of a commit that openraft had sent as a request of its own. The log id
-    /// is what the answer to that would have confirmed.
+    /// openraft sent this request, and before it a commit notice that was merged into it. The log id is what the
+    /// response to that notice would have confirmed.
     News(Option<LogId>),
-    /// openraft doesn't know this request: the crate itself sent news of a commit.
+    /// This module sent a commit notice, and openraft expects no response.
     Nothing,
 }
 
@@ -124,7 +123,7 @@ impl Flight {
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Takes the oldest request off; `None` if there is none.
+    /// Removes the oldest request, and frees its share of the window.
     fn answered(&self) -> Option<Unanswered> {
         let mut s = self.state();
         s.progress = Instant::now();
@@ -139,9 +138,9 @@ struct Sent {
     vote: Vote,
     /// The last entry.
     last: Option<LogId>,
-    /// What it knows to be committed.
+    /// The commit position that the member has been sent.
     committed: Option<LogId>,
-    /// When it was told that.
+    /// When that position was sent.
     told_at: Instant,
 }
 
@@ -154,15 +153,15 @@ impl Sent {
         Sent { vote: req.vote, last, committed, told_at }
     }
 
-    /// Takes the news of commits out of an append, if the member had news a moment ago. Returns the news.
+    /// Removes the new commit position from an append if the member was notified within the batch interval. Returns the
+    /// withheld position.
     fn withhold(&self, req: &mut AppendEntriesRequest<C>, now: Instant) -> Option<LogId> {
         let is_early =
             !req.entries.is_empty() && req.leader_commit > self.committed && now < self.told_at + BATCH;
         is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
-    /// A request that tells the member that entries up to `upto` are committed, if it has them and doesn't
-    /// know.
+    /// A commit notice for entries up to `upto`, if the member was sent them and has not been notified yet.
     fn news(&self, upto: LogId) -> Option<AppendEntriesRequest<C>> {
         let upto = Some(upto);
         (upto > self.committed && upto <= self.last).then(|| AppendEntriesRequest {
@@ -173,7 +172,7 @@ impl Sent {
         })
     }
 
-    /// Whether a request without entries says nothing new.
+    /// Whether a request without entries tells the member nothing new.
     fn knows(&self, req: &AppendEntriesRequest<C>) -> bool {
         self.committed.is_some() && req.leader_commit <= self.committed && req.prev_log_id == self.last
     }
@@ -195,7 +194,7 @@ where
     let mut sent = None::<Sent>;
     let mut withheld = None;
     loop {
-        // The next append takes withheld news along. This deadline is for when none comes.
+        // The next append carries a withheld commit position. This deadline applies if none follows.
         let overdue = async {
             let (sent, upto) = sent.as_ref().zip(withheld)?;
             tokio::time::sleep_until((sent.told_at + BATCH + NEWS).into()).await;
@@ -264,7 +263,7 @@ struct Pipe {
     /// `None` once all requests are written.
     requests: Option<BoxFuture<'static, Result<(), Error>>>,
     stall: Duration,
-    /// An answer that follows the one that was just given.
+    /// A second response to return, for a merged request.
     next: Option<StreamAppendResult<C>>,
     ended: bool,
 }
@@ -294,7 +293,7 @@ impl Pipe {
                     Some(s.progress + self.stall)
                 }
             };
-            // With nothing in flight, there is nothing to time.
+            // With nothing in flight, there is no timeout.
             let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall);
             tokio::select! {
                 biased;
@@ -319,7 +318,7 @@ impl Pipe {
         }
     }
 
-    /// The answer to what openraft has asked; `None` if that was nothing.
+    /// Converts a response for openraft. Returns `None` for the response to this module's own commit notice.
     fn answer(
         &mut self,
         answer: Result<Option<bytes::Bytes>, frame::FrameError>,
@@ -335,7 +334,7 @@ impl Pipe {
             self.member.majority.answered(self.member.id, at);
         }
         // openraft would send the log again at once. The member must first learn from a heartbeat what it has lost
-        // (`history.rs`), so only the answer to that resets its progress.
+        // (`history.rs`), so only the response to that resets its progress.
         if let Err(StreamAppendError::Conflict(at)) = &result
             && self.member.majority.is_matched(self.member.id, at.index())
         {
@@ -344,7 +343,7 @@ impl Pipe {
         let request = self.flight.answered().ok_or_else(|| network("an answer without a request"))?;
         match (request.asked, &result) {
             (Asked::Nothing, Ok(_)) => Ok(None),
-            // The answer to the later request confirms the earlier one, too.
+            // The response to the merged request confirms the commit notice too.
             (Asked::News(confirmed), Ok(_)) => {
                 self.next = Some(result);
                 Ok(Some(Ok(confirmed)))
@@ -404,7 +403,7 @@ mod tests {
         assert!(told.knows(&request(7, nothing.clone(), 6)) && told.knows(&request(7, nothing.clone(), 5)));
         assert!(!told.knows(&request(7, nothing.clone(), 7)), "another commit");
         assert!(!told.knows(&request(6, nothing, 6)), "another question");
-        // openraft is behind.
+        // openraft's commit position lags behind the notice.
         assert_eq!(Sent::after(Some(&told), &request(7, 8..9, 5)).committed, at(6));
     }
 }

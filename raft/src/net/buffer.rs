@@ -1,15 +1,15 @@
-//! Cuts the bytes of a stream into frames: a u32 length and that many bytes. Sans-io.
+//! Splits a byte stream into frames: a u32 length and that many bytes. Sans-io.
 //!
 //! It allocates memory for the bytes that have arrived and [`EAGER`] more, whatever length the peer claims.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes that are allocated ahead.
+/// The maximum number of bytes to allocate ahead of the data.
 pub(crate) const EAGER: usize = 1 << 20;
-/// Bytes of a frame's length.
+/// The size of a frame's length prefix.
 const LENGTH: usize = 4;
 
-/// Bytes that have come and were not taken yet.
+/// Bytes that were received and not yet consumed.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer(BytesMut);
 
@@ -18,26 +18,27 @@ impl Buffer {
         self.0.is_empty()
     }
 
-    /// How many bytes still have to come until there are `n`.
+    /// How many more bytes are needed to have `n`.
     pub(crate) fn missing(&self, n: usize) -> usize {
         n.saturating_sub(self.0.len())
     }
 
-    /// Adds bytes that have arrived. `missing` is how many are awaited, these included.
+    /// Adds bytes that have arrived. `missing` is how many are still expected, including these.
     pub(crate) fn push(&mut self, chunk: &[u8], missing: usize) {
-        // One copy, into the buffer that the frame is then cut from.
+        // One copy, into the buffer that the frame is later split from.
         self.0.reserve(missing.min(EAGER.max(self.0.len())).max(chunk.len()));
         self.0.extend_from_slice(chunk);
     }
 
-    /// The first `N` bytes, if they are there.
+    /// Consumes the first `N` bytes, if they have arrived.
     pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let head = self.0.first_chunk::<N>().copied()?;
         self.0.advance(N);
         Some(head)
     }
 
-    /// How many bytes must be there until [`Buffer::frame`] has something. The error is a length above `max`.
+    /// How many bytes must be buffered for [`Buffer::frame`] to return a frame. Fails if the frame is longer than
+    /// `max`.
     pub(crate) fn wanted(&self, max: usize) -> Result<usize, String> {
         let Some(length) = self.0.first_chunk::<LENGTH>() else { return Ok(LENGTH) };
         let length = u32::from_le_bytes(*length) as usize;
@@ -47,12 +48,12 @@ impl Buffer {
         Ok(LENGTH + length)
     }
 
-    /// Length of the frame that comes next, if that much of it is there.
+    /// The length of the next frame, if its prefix has arrived.
     pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, String> {
         Ok(self.wanted(max)?.checked_sub(LENGTH).filter(|_| self.0.len() >= LENGTH))
     }
 
-    /// The next frame, if all of it is there.
+    /// The next frame, if it is complete.
     pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, String> {
         let wanted = self.wanted(max)?;
         if self.0.len() < wanted || self.0.len() < LENGTH {

@@ -1,5 +1,5 @@
-//! Bulk streams: frames both ways, for what is too long for a request, on a connection of their own, so that
-//! neither heartbeats nor the log queue behind them. QUIC's flow control bounds what is under way.
+//! Bulk streams: bidirectional frames, for data too large for a request. They use a separate connection, so that
+//! neither heartbeats nor appends queue behind them. QUIC's flow control bounds the bytes in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::RequestError;
 
 /// Longest frame of a bulk stream, in bytes.
 pub const BULK_FRAME_BYTES: usize = 4 << 20;
-/// For the peer to send the next frame, or to take one.
+/// How long to wait for the peer to send or accept a frame.
 const STALL: Duration = Duration::from_secs(30);
 
-/// A stream of frames between two nodes. Every wait has a deadline: a peer that neither sends nor takes anything for
+/// A stream of frames between two nodes. Every wait has a deadline: a peer that neither sends nor accepts anything for
 /// 30 seconds counts as lost.
 pub struct Bulk {
     send: SendStream,
@@ -46,7 +46,7 @@ impl Bulk {
         Ok(Bulk { send, recv })
     }
 
-    /// Sends a frame of at most [`BULK_FRAME_BYTES`] bytes, in chunks; returns once the transport has taken it.
+    /// Sends a frame of at most [`BULK_FRAME_BYTES`] bytes, in chunks; returns once the transport has accepted it.
     pub async fn send(&mut self, frame: Vec<Bytes>) -> Result<(), RequestError> {
         let size = frame.iter().map(Bytes::len).sum();
         if size > BULK_FRAME_BYTES {
@@ -62,7 +62,7 @@ impl Bulk {
         next.map_err(|_| RequestError::TimedOut(STALL))?.map_err(lost)
     }
 
-    /// Says that no frame will follow.
+    /// Signals the end of the stream.
     pub fn finish(&mut self) {
         // Fails only if the stream is gone, which the peer finds out by itself.
         let _ = self.send.finish();

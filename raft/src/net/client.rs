@@ -27,10 +27,10 @@ use crate::{NodeId, Peer, RequestError, StateMachine};
 
 pub(super) type Error = RPCError<C>;
 
-/// Pause after a stream that could not be opened.
+/// The delay after a stream could not be opened.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Makes clients for openraft.
+/// Creates clients for openraft.
 pub(crate) struct Factory {
     pub(crate) links: Arc<Links>,
     pub(crate) window: usize,
@@ -188,12 +188,12 @@ impl RaftNetworkV2<C> for Client {
             let (send, answers, packer) = match opened {
                 Ok(stream) => stream,
                 Err(e) => {
-                    // The core tries again at once.
+                    // The core retries immediately, so delay the error.
                     tokio::time::sleep(RETRY_PAUSE).await;
                     return Err(unreachable(e));
                 }
             };
-            // Before forwarded requests that share the connection.
+            // Prioritize appends over forwarded requests on the same connection.
             let _ = send.set_priority(1);
             let outlet = Outlet { send, packer, told: self.told.clone(), window: self.window };
             let (hurry, majority) = (self.hurry.clone(), self.majority.clone());
@@ -233,16 +233,16 @@ impl RaftNetworkV2<C> for Client {
     }
 }
 
-/// Whom a voter follows.
+/// Which leader a voter follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Follows {
-    /// The leader that asks.
+    /// The requesting leader.
     This,
     /// A leader of a later term, or a candidate.
     Another,
 }
 
-/// Asks a voter whether it follows a leader, in one attempt: by a heartbeat that says nothing else.
+/// Checks once whether a voter follows the leader with this vote, using an empty heartbeat.
 pub(crate) async fn ask_follower(control: &Arc<Link>, vote: Vote, limit: Duration) -> Option<Follows> {
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };

@@ -4,13 +4,13 @@
 //! Every stream is bidirectional and starts with a hello: u8 stream kind, u64 node id of the opener (which must be
 //! the one in its certificate).
 //!
-//! | kind | connection | opener sends | answer |
+//! | kind | connection | opener sends | response |
 //! |---|---|---|---|
 //! | 1 call | control | one frame: u8 call, body; then ends | one frame; then ends |
 //! | 2 append | data | frames: append | one frame per append, in order: append result |
 //! | 3 request | data | one frame: opaque; then ends | one frame: opaque; then ends |
 //! | 4 bulk | bulk | frames: opaque | frames: opaque |
-//! | 5 snapshot | bulk | one frame: snapshot offer | frames: snapshot answer; then ends |
+//! | 5 snapshot | bulk | one frame: snapshot offer | frames: snapshot reply; then ends |
 //! | 6 packed append | data | frames: packed append | as 2 |
 //! | 7 snapshot with history | bulk | two frames: boundaries, snapshot offer | as 5 |
 //!
@@ -24,13 +24,13 @@
 //! | append | vote, optional previous position, optional commit position, u32 n, n × entry |
 //! | packed append | see `pack.rs` |
 //! | entry | position, u8 kind (1 blank, 2 command, 3 membership), u32 length, payload |
-//! | append result | u8: 0 and optional position (matching) · 1 and position (conflict) · 2 and vote (higher) · 3 (stopped); to a packed append also 4 (it lacks what was left out) |
-//! | vote answer | vote, u8 granted, optional last position |
-//! | transfer answer | u8: 0 · 1, vote expected, vote actual · 2, optional position expected, actual |
+//! | append result | u8: 0 and optional position (matching) · 1 and position (conflict) · 2 and vote (higher) · 3 (stopped); to a packed append also 4 (it can't restore an abridged command) |
+//! | vote response | vote, u8 granted, optional last position |
+//! | transfer response | u8: 0 · 1, vote expected, vote actual · 2, optional position expected, actual |
 //! | boundaries | u32 n, n × position |
-//! | snapshot offer | vote, optional last position, u32 length, membership, the rest: what the state machine says of it |
-//! | snapshot answer | u8: 0 (at work) · 1 and vote (installed) · 2 and UTF-8 text (why not) |
-//! | call answer | u8 0 and the answer's body, or u8 1 (stopped) |
+//! | snapshot offer | vote, optional last position, u32 length, membership, the rest: the state machine's description |
+//! | snapshot reply | u8: 0 (in progress) · 1 and vote (installed) · 2 and UTF-8 text (failed) |
+//! | call response | u8 0 and the response's body, or u8 1 (stopped) |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -45,11 +45,11 @@ use crate::{LogPosition, NodeId};
 
 /// Bytes of a hello.
 pub(crate) const HELLO_BYTES: usize = 9;
-/// Longest frame on a call stream, and longest answer to an append.
+/// Longest frame on a call stream, and longest response to an append.
 pub(crate) const CALL_BYTES: usize = 64 << 10;
-/// Entries in one append, at most.
+/// The maximum number of entries in one append.
 const MAX_ENTRIES: u32 = 4096;
-/// Bytes of an append or an entry beside payloads, with room to spare.
+/// An upper bound on the bytes of an append or an entry, excluding payloads.
 const APPEND_OVERHEAD: usize = 128;
 
 /// What a stream is for.
@@ -64,7 +64,7 @@ pub(crate) enum StreamKind {
     SnapshotWithHistory = 7,
 }
 
-/// Longest append frame. One entry above the usual frame limit goes alone.
+/// Longest append frame. One entry above the usual frame limit is sent alone.
 pub(crate) fn max_append_frame(command_bytes: usize, frame_bytes: usize) -> usize {
     command_bytes.max(frame_bytes) + frame_bytes + CALL_BYTES
 }
@@ -224,10 +224,10 @@ pub(crate) fn read_call(body: Bytes) -> Result<Call, Malformed> {
     Ok(call)
 }
 
-/// The answer to a packed append that can't be completed. It ends the stream.
+/// The response to a packed append whose abridged commands can't be restored. It ends the stream.
 pub(crate) const LACKING: &[u8] = &[4];
 
-/// The answer to an append; `None` if the core has stopped.
+/// Encodes the response to an append. `None` means that the core has stopped.
 pub(crate) fn append_result(result: Option<&StreamAppendResult<C>>) -> Bytes {
     let mut b = BytesMut::with_capacity(32);
     match result {
@@ -270,7 +270,7 @@ pub(crate) fn vote_answer(v: &VoteResponse<C>) -> Bytes {
     b.freeze()
 }
 
-/// The answer of a node whose core has stopped.
+/// The response of a node whose core has stopped.
 pub(crate) fn stopped_answer() -> Bytes {
     Bytes::from_static(&[1])
 }
@@ -358,13 +358,13 @@ pub(crate) fn read_offer(body: Bytes) -> Result<(Vote, Snapshot), Malformed> {
     Ok((vote, Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot: r.rest() }))
 }
 
-/// A member's answer to a snapshot offer.
+/// A member's reply to a snapshot offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotAnswer {
     /// The installation is under way.
     AtWork,
     Installed(Vote),
-    /// Why not.
+    /// The installation failed for this reason.
     Failed(String),
 }
 

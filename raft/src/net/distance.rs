@@ -1,7 +1,7 @@
-//! Keeps a connection to each voter, and measures how far away it is.
+//! Keeps a connection to each voter, and samples its round-trip time.
 //!
-//! QUIC measures the round trip of each connection by itself. That the connections are there before they are needed also
-//! saves an election their handshakes.
+//! QUIC measures the round trip of each connection itself. Keeping the connections open also saves the handshakes
+//! during an election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use super::link::{Lane, Links};
 use crate::RaftStatus;
 use crate::timing::Timing;
 
-/// Between two measurements.
+/// The interval between samples.
 const PAUSE: Duration = Duration::from_secs(2);
-/// For a voter that isn't connected.
+/// How long to wait for a connection to a voter.
 const CONNECT: Duration = Duration::from_secs(2);
-/// So many measurements in a row must agree before the log reports a change: a busy machine answers late now and then.
+/// This many consecutive samples must agree before a change is logged: a busy machine occasionally responds late.
 const AGREE: u32 = 3;
 
 /// Measures until the core stops.

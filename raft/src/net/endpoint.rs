@@ -5,11 +5,11 @@
 //! | windows | 2 × the append window per stream, 4 × per connection | the byte window in `client.rs` is the limit, not QUIC's |
 //! | initial congestion window | 256 KiB | packets are paced by window and round trip: with the default of 14 KB, a commit of a few pages takes two round trips over a long distance |
 //! | initial RTT | 20 ms | members of a cluster are near; the default of 333 ms slows loss recovery of the first packets |
-//! | idle timeout | see [`idle_timeout`] | a dead peer's connection must end, and with it what waits on it |
-//! | keep-alive | a third of that | an idle, healthy connection must not |
-//! | acknowledgements | after 64 packets or 5 ms | an append's answer carries them; alone they double the packets |
+//! | idle timeout | see [`idle_timeout`] | a dead peer's connection must close, so that pending requests fail |
+//! | keep-alive | a third of that | an idle, healthy connection must stay open |
+//! | acknowledgements | after 64 packets or 5 ms | an append's response carries them; separate ones would double the packets |
 //! | packet size | probed up to jumbo frames | a page then takes one packet instead of three |
-//! | streams | 256 bidirectional, 0 unidirectional | bounds what one peer can have under way |
+//! | streams | 256 bidirectional, 0 unidirectional | bounds what one peer can have in flight |
 //! | datagrams | off | not used |
 
 use std::net::{SocketAddr, UdpSocket};
@@ -34,16 +34,16 @@ pub(crate) fn idle_timeout(config: &RaftConfig) -> Duration {
     (config.election_max * 2).clamp(Duration::from_secs(4), Duration::from_secs(30))
 }
 
-/// Packets that a peer may leave unacknowledged, and for how long.
+/// The maximum number of packets that a peer leaves unacknowledged, and the maximum delay.
 const ACK_THRESHOLD: u32 = 64;
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// Bytes that may be under way before the path has shown what it carries.
+/// The initial congestion window, in bytes.
 const INITIAL_WINDOW: u64 = 256 << 10;
 
-/// Bytes of socket buffer asked for, each way.
+/// The socket buffer size to request, in each direction.
 const SOCKET_BUFFER: libc::c_int = 4 << 20;
-/// How long to wait for an address that a predecessor is just giving up.
+/// How long to retry binding an address that a previous process still holds.
 const BIND_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The endpoint, until it is closed. All handles to the socket are behind this, so that closing frees the address.
@@ -58,7 +58,7 @@ pub(crate) struct Endpoint {
 type Verifier = Arc<dyn ClientCertVerifier>;
 
 impl Endpoint {
-    /// Uses another key for new connections.
+    /// Switches to another key for new connections.
     pub(crate) fn set_key(&self, config: &RaftConfig, key: &ClusterKey) -> Result<(), StartError> {
         let (server, client, verifier) = configure(config, key)?;
         if let Some(endpoint) = &mut *self.current.lock().unwrap_or_else(|e| e.into_inner()) {
@@ -69,14 +69,14 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Whether the present key still trusts a connection's peer.
+    /// Whether the current key still trusts a connection's peer.
     pub(crate) fn trusts(&self, connection: &quinn::Connection) -> bool {
         let verifier = self.verifier.borrow().clone();
         tls::certificate(connection)
             .is_some_and(|leaf| verifier.verify_client_cert(&leaf, &[], UnixTime::now()).is_ok())
     }
 
-    /// Returns once it doesn't.
+    /// Resolves once the current key no longer trusts the peer.
     pub(crate) async fn distrusts(&self, connection: &quinn::Connection) {
         let mut changes = self.verifier.subscribe();
         // The sender lives as long as `self`.
@@ -93,12 +93,12 @@ impl Endpoint {
         self.addr
     }
 
-    /// What it has sent.
+    /// Counters of the traffic sent.
     pub(crate) fn sent(&self) -> &Sent {
         &self.sent
     }
 
-    /// Closes all connections, and waits a little for the peers to learn of it.
+    /// Closes all connections, and waits briefly for the peers to be notified.
     pub(crate) async fn close(&self) {
         let current = self.current.lock().unwrap_or_else(|e| e.into_inner()).take();
         if let Some(endpoint) = current {
@@ -108,8 +108,8 @@ impl Endpoint {
     }
 }
 
-/// Asks for socket buffers that hold a burst of appends: what overflows them is lost, and loss costs milliseconds.
-/// The system's limits (`net.core.rmem_max`, `wmem_max`) apply, unless the process may exceed them.
+/// Requests socket buffers that hold a burst of appends: packets that overflow them are dropped, and loss costs
+/// milliseconds. The system's limits (`net.core.rmem_max`, `wmem_max`) apply, unless the process may exceed them.
 fn enlarge_buffers(socket: &UdpSocket) {
     let size: libc::c_int = SOCKET_BUFFER;
     let set = |option: libc::c_int| {
@@ -126,7 +126,7 @@ fn enlarge_buffers(socket: &UdpSocket) {
         }
     };
     for (force, plain) in [(libc::SO_RCVBUFFORCE, libc::SO_RCVBUF), (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF)] {
-        // The first needs a privilege. Smaller buffers only cost speed.
+        // The first needs `CAP_NET_ADMIN`. Smaller buffers only cost speed.
         let _ = set(force) || set(plain);
     }
 }
@@ -176,7 +176,7 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
         quinn::default_runtime().ok_or_else(|| network("runtime", &"not inside a tokio runtime"))?;
     enlarge_buffers(&socket);
     let addr = socket.local_addr().map_err(|e| network("address", &e))?;
-    // A node that was restarted can then tell its peers that it doesn't know their old connections.
+    // With a stable reset key, a restarted node can reset its peers' old connections.
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &config.key.reset_key(config.node_id));
     let mut endpoint_config = quinn::EndpointConfig::new(Arc::new(reset_key));
     endpoint_config.max_udp_payload_size(MAX_PACKET).map_err(|e| network("packet size", &e))?;

@@ -6,7 +6,7 @@ use quinn::{RecvStream, SendStream};
 
 use super::buffer::{Buffer, EAGER};
 
-/// A frame or stream broke the rules, or the stream ended.
+/// A protocol violation, or the end of the stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     /// The peer doesn't speak the protocol.
@@ -15,7 +15,7 @@ pub(crate) enum FrameError {
     /// The stream or its connection is gone.
     #[error("{0}")]
     Gone(String),
-    /// This node lacks what was left out of an append.
+    /// This node lacks the content to restore an abridged append.
     #[error("this node lacks what was left out of an append")]
     Lacking,
 }
@@ -77,15 +77,15 @@ impl FrameReader {
         self.buffer.frame(max).map_err(FrameError::Malformed)
     }
 
-    /// The next frame, which must be there.
+    /// The next frame. The end of the stream is an error.
     pub(crate) async fn one(&mut self, max: usize) -> Result<Bytes, FrameError> {
         self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without an answer".into()))
     }
 }
 
 impl Drop for FrameReader {
-    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC asks the peer to stop sending, by a
-    /// packet of its own for each request.
+    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC sends STOP_SENDING, an extra packet
+    /// for each request.
     fn drop(&mut self) {
         let _ = self.stream.read_chunk(1, true).now_or_never();
     }
@@ -111,7 +111,7 @@ mod tests {
     use crate::net::tls::node_name;
     use crate::{ClusterKey, Peer, RaftConfig};
 
-    /// Both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
+    /// Regression: both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
     #[tokio::test]
     async fn a_request_and_its_answer_need_no_further_packet() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Remembers the members on which a client waits for a commit: the leader tells them at once.
+//! Eager commit notification. While a client on a member waits for a commit, the leader sends that member entries and
+//! commits at once, instead of in batches.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,19 +10,19 @@ use tokio::sync::{Notify, watch};
 
 use crate::{LogPosition, NodeId};
 
-/// How long one call lasts.
+/// How long eager mode lasts after it is enabled.
 const WHILE: Duration = Duration::from_millis(200);
-/// Members that are kept account of; beyond that, those that nobody sends to are forgotten.
+/// The number of tracked members at which those without a replication stream are evicted.
 const MAX_MEMBERS: usize = 1024;
 
-/// All members of whom somebody asked it.
+/// The eager mode of each member.
 #[derive(Default)]
 pub(crate) struct Haste {
     members: Mutex<HashMap<NodeId, Arc<Hurry>>>,
 }
 
 impl Haste {
-    /// The account of one member.
+    /// The state of one member, created on first use.
     pub(crate) fn of(&self, member: NodeId) -> Arc<Hurry> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         if members.len() >= MAX_MEMBERS {
@@ -30,7 +31,7 @@ impl Haste {
         members.entry(member).or_default().clone()
     }
 
-    /// Somebody on a member waits for a commit.
+    /// Enables or extends eager mode for a member on which a client waits for a commit.
     pub(crate) fn hurry(&self, member: NodeId) {
         let hurry = self.of(member);
         let until = hurry.start.elapsed() + WHILE;
@@ -38,7 +39,7 @@ impl Haste {
         hurry.wake();
     }
 
-    /// Everything up to there is committed.
+    /// Notifies the members in eager mode that everything up to `upto` is committed.
     pub(crate) fn committed(&self, upto: LogPosition) {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members.values().filter(|hurry| hurry.is_on()).for_each(|hurry| {
@@ -47,13 +48,13 @@ impl Haste {
     }
 }
 
-/// Whether one member is to be told at once.
+/// Whether one member is notified at once.
 pub(crate) struct Hurry {
     start: Instant,
-    /// In milliseconds after `start`.
+    /// When eager mode ends, in milliseconds after `start`.
     until: AtomicU64,
     begun: Notify,
-    /// Up to where entries are committed, as of when there last was a hurry.
+    /// The last commit position that was published while eager mode was on.
     committed: watch::Sender<Option<LogPosition>>,
 }
 
@@ -73,17 +74,17 @@ impl Hurry {
         (self.start.elapsed().as_millis() as u64) < self.until.load(Ordering::Relaxed)
     }
 
-    /// Ends the present wait in [`Hurry::unless`].
+    /// Interrupts a current wait in [`Hurry::unless`].
     pub(crate) fn wake(&self) {
         self.begun.notify_waiters();
     }
 
-    /// What is committed, whenever that is to be told at once.
+    /// Watches the commit position, which is updated only in eager mode.
     pub(crate) fn news(&self) -> watch::Receiver<Option<LogPosition>> {
         self.committed.subscribe()
     }
 
-    /// Waits for `wait`, unless or until there is a hurry; `None` also if `wait` itself has failed.
+    /// Awaits `wait`. Returns `None` if it fails, or if eager mode is or becomes enabled.
     pub(crate) async fn unless<T, E>(&self, wait: impl Future<Output = Result<T, E>>) -> Option<T> {
         let begun = self.begun.notified();
         if self.is_on() {

@@ -1,7 +1,7 @@
-//! Keeps connections to peers: makes them on demand, gives up silent ones, and makes them anew with back-off.
+//! Manages connections to peers: connects on demand, closes unresponsive connections, and reconnects with backoff.
 //!
-//! Several tasks share one link. One of them at a time connects, in a task of its own, so that a caller that gives up
-//! doesn't undo the attempt.
+//! Several tasks share one link. One connection attempt runs at a time, in a separate task, so that a caller's timeout
+//! doesn't cancel it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,17 +22,17 @@ use super::tls;
 use crate::read::Told;
 use crate::{Message, NodeId, RequestError, StateMachine};
 
-/// Calls in a row without an answer after which a connection is given up.
+/// Consecutive timed-out calls after which a connection is closed.
 const SUSPECT_AFTER: u32 = 3;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How long a member may be away before the log says so.
+/// How long a member may be unreachable before a warning is logged.
 const RESTART: Duration = Duration::from_secs(10);
-/// How long a peer gets whole commands, once it has lacked something.
+/// How long a peer gets unabridged commands after it failed to restore one.
 const WHOLE: Duration = Duration::from_secs(10);
-/// Delay before the next address of a name is tried beside the previous one (RFC 8305).
+/// Delay before the next address of a name is tried in parallel with the previous one (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
-/// Links kept; the ones beyond it (addresses that members had long ago) are forgotten.
+/// The number of links at which unused ones, to members' former addresses, are evicted.
 const MAX_LINKS: usize = 1024;
 
 /// What a connection carries.
@@ -46,7 +46,7 @@ pub(crate) enum Lane {
 /// The peer (if known), its address, the lane.
 type LinkKey = (Option<NodeId>, String, Lane);
 
-/// Where members say that they are, ahead of the membership.
+/// Addresses that members have announced, which may be newer than the membership's.
 type Moved = Mutex<HashMap<NodeId, String>>;
 
 /// All links of a node.
@@ -55,7 +55,7 @@ pub(crate) struct Links {
     pub(crate) node: NodeId,
     connect_timeout: Duration,
     links: Mutex<HashMap<LinkKey, Arc<Link>>>,
-    /// Where members are of whom this node knows by a snapshot only, which it has yet to install.
+    /// Addresses of members that this node knows only from a snapshot that it has not installed yet.
     offered: Mutex<HashMap<NodeId, String>>,
     moved: Arc<Moved>,
     pub(crate) haste: Haste,
@@ -68,7 +68,7 @@ pub(crate) struct Link {
     endpoint: Arc<Endpoint>,
     node: NodeId,
     peer: Option<NodeId>,
-    /// Where the membership has it.
+    /// The peer's address in the membership.
     addr: String,
     moved: Arc<Moved>,
     server_name: String,
@@ -77,14 +77,14 @@ pub(crate) struct Link {
     current: Mutex<Option<Connection>>,
     connecting: tokio::sync::Mutex<Backoff>,
     unanswered: AtomicU32,
-    /// When the peer last lacked bytes that a command had left out.
+    /// When the peer last failed to restore an abridged command.
     lacked: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Backoff {
     failures: u32,
-    /// Since when there is no connection, until the log says so.
+    /// When the outage began. Cleared once it has been logged.
     since: Option<Instant>,
     until: Option<Instant>,
     error: String,
@@ -129,7 +129,7 @@ impl Links {
 }
 
 impl Links {
-    /// A snapshot says where a member is.
+    /// Records a member's address from a snapshot offer.
     pub(crate) fn offered(&self, peer: NodeId, addr: &str) {
         let mut offered = self.offered.lock().unwrap_or_else(|e| e.into_inner());
         if offered.len() < MAX_LINKS {
@@ -137,13 +137,13 @@ impl Links {
         }
     }
 
-    /// Where a member is, as a snapshot says.
+    /// A member's address, as recorded from a snapshot offer.
     pub(crate) fn offered_address(&self, peer: NodeId) -> Option<String> {
         self.offered.lock().unwrap_or_else(|e| e.into_inner()).get(&peer).cloned()
     }
 
-    /// A member says that it is reached at `addr`. Links to it, those in use too, try that in turn with the address
-    /// that they were made for: either may be the newer one, and who answers must be that member.
+    /// Records that a member has announced the address `addr`. All links to it then alternate between that and their
+    /// original address: either may be the newer one, and TLS verifies the member's identity.
     pub(crate) fn moved(&self, peer: NodeId, addr: &str) {
         let before = self.moved.lock().unwrap_or_else(|e| e.into_inner()).insert(peer, addr.to_string());
         if before.as_deref() == Some(addr) {
@@ -158,13 +158,12 @@ impl Links {
         }
     }
 
-    /// The process of a peer has ended: what is connected to it is closed, and what waits for answers gets an error.
+    /// Closes the connections to a peer whose process has exited, so that pending requests fail.
     pub(crate) fn lost(&self, peer: NodeId) {
         self.end(Some(peer), |_| true);
     }
 
-    /// A peer has connected to this node. Closes connections to an earlier process of the peer, which would
-    /// get no answer.
+    /// Called when a peer connects. Closes the connections to its previous process, which would never respond.
     pub(crate) fn met(&self, peer: NodeId, connection: &Connection) {
         let process = tls::certificate(connection);
         self.end(Some(peer), |other| tls::certificate(other) != process);
@@ -175,7 +174,7 @@ impl Links {
         self.end(None, |connection| !self.endpoint.trusts(connection));
     }
 
-    /// Closes some connections to a peer, or to any.
+    /// Closes the connections to `peer` (`None`: any peer) that match the predicate.
     fn end(&self, peer: Option<NodeId>, is_over: impl Fn(&Connection) -> bool) {
         let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
         for link in links.values().filter(|link| peer.is_none() || link.peer == peer) {
@@ -186,7 +185,7 @@ impl Links {
         }
     }
 
-    /// Lets go of all connections (each holds on to the socket).
+    /// Drops all connections, each of which keeps the socket open.
     pub(crate) fn clear(&self) {
         let links = std::mem::take(&mut *self.links.lock().unwrap_or_else(|e| e.into_inner()));
         for link in links.into_values() {
@@ -204,7 +203,7 @@ impl Link {
         current.clone()
     }
 
-    /// The live connection, or a new one; the error says why there is none.
+    /// Returns the live connection, or connects.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, String> {
         if let Some(c) = self.live() {
             return Ok(c);
@@ -239,7 +238,7 @@ impl Link {
                 if backoff.failures == 0 {
                     backoff.since = Some(Instant::now());
                 }
-                // A member that is only being restarted is no fault.
+                // Don't warn about a member that is only restarting.
                 if backoff.since.take_if(|since| since.elapsed() > RESTART).is_some() {
                     tracing::warn!(peer = self.server_name, addr = self.addr, error = %e, "can't connect");
                 }
@@ -276,7 +275,7 @@ impl Link {
             .unwrap_or_else(|| Err("the name has no address of the family that this node listens on".into()))
     }
 
-    /// Opens a stream of a kind.
+    /// Opens a stream of the given kind.
     pub(crate) async fn open(
         self: &Arc<Self>,
         kind: StreamKind,
@@ -285,7 +284,7 @@ impl Link {
         self.open_on(&connection, kind).await
     }
 
-    /// Opens a stream of a kind on a connection of this link.
+    /// Opens a stream of the given kind on one of this link's connections.
     pub(crate) async fn open_on(
         &self,
         connection: &Connection,
@@ -296,8 +295,8 @@ impl Link {
         Ok((send, FrameReader::new(recv)))
     }
 
-    /// Opens a stream for appends, with what packs them if the peer takes that. What may be left out of a command, the
-    /// state machine says, unless the peer has lately lacked something of that.
+    /// Opens an append stream, with a packer if the peer supports one. The state machine abridges commands, unless the
+    /// peer has recently failed to restore one.
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
@@ -317,12 +316,12 @@ impl Link {
         Ok((send, answers, packer))
     }
 
-    /// The peer lacks what was left out of a command: for a while it gets everything.
+    /// Records that the peer could not restore an abridged command, which suspends abridging.
     pub(crate) fn lacks(&self) {
         *self.lacked.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
     }
 
-    /// One frame there, one back. The caller limits the time, and reports through [`Link::unanswered`].
+    /// Sends one frame and receives one. The caller applies the timeout, and reports it through [`Link::unanswered`].
     pub(crate) async fn exchange(
         self: &Arc<Self>,
         kind: StreamKind,
@@ -345,8 +344,8 @@ impl Link {
         Ok(answer)
     }
 
-    /// A call ran into its deadline. After a few in a row the connection is given up, rather than at its idle
-    /// time-out: the peer may have restarted.
+    /// Records a timed-out call. After a few in a row, closes the connection without waiting for its idle timeout: the
+    /// peer may have restarted.
     pub(crate) fn unanswered(&self) {
         if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= SUSPECT_AFTER {
             let mut current = self.current.lock().unwrap_or_else(|e| e.into_inner());
@@ -359,7 +358,8 @@ impl Link {
     }
 }
 
-/// Starts attempts at intervals, as a dead address gives no error. Returns the first success, or else the last error.
+/// Runs the attempts with staggered starts, as a dead address hangs instead of failing. Returns the first success, or
+/// else the last error.
 async fn first_success<T>(
     attempts: impl Iterator<Item = impl Future<Output = Result<T, String>>>,
     stagger: Duration,

@@ -2,15 +2,15 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `tls.rs` | makes the certificates |
+//! | `tls.rs` | issues the certificates |
 //! | `endpoint.rs` | the QUIC endpoint and its tuning |
-//! | `codec.rs`, `buffer.rs`, `pack.rs` | the frames; cuts them from streams; makes them shorter |
+//! | `codec.rs`, `buffer.rs`, `pack.rs` | encodes frames; splits streams into them; compresses them |
 //! | `link.rs` | keeps the connections to peers |
-//! | `client.rs`, `appends.rs` | openraft's network over them; one stream of appends |
+//! | `client.rs`, `appends.rs`, `eager.rs` | openraft's network; one stream of appends; eager commit notification |
 //! | `server.rs` | the receiving side |
 //! | `snapshot.rs`, `bulk.rs` | both sides of a snapshot's transfer; its streams |
-//! | `distance.rs` | measures how far away the voters are |
-//! | `probe.rs` | asks whether a process still has its port |
+//! | `distance.rs` | measures round-trip times to the voters |
+//! | `probe.rs` | probes whether a peer's port is closed |
 //!
 //! Up to three connections go from each node to each peer it talks to: *control* (votes, heartbeats, leader transfer),
 //! *data* (appends, forwarded requests), and *bulk* (snapshots and what they need). Neither flow control nor congestion

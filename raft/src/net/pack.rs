@@ -1,13 +1,12 @@
-//! Makes appends shorter. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
+//! Shrinks appends. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
 //!
-//! - **Compressed**, to a member that is far away. A page hardly changes between two commits, so most of the next
-//!   append was sent before: all of a stream's appends share one zstd stream. Over a short distance that takes longer
-//!   than it saves.
+//! - **Compressed**, to a distant member. A page hardly changes between two commits, so most of the next append was
+//!   sent before: all of a stream's appends share one zstd stream. Over a short distance that takes longer than it
+//!   saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on
-//!   the leader, and completes it on the member ([`crate::StateMachine::abridge`]). A digest proves that it is the same
-//!   append.
+//!   the leader, and restores it on the member ([`crate::StateMachine::abridge`]). A digest verifies the result.
 //!
-//! | part | there if |
+//! | part | present if |
 //! |---|---|
 //! | u8 form: 1 compressed, 2 abridged, 3 both, 0 neither | |
 //! | u32 length of the append | form isn't 0 |
@@ -24,31 +23,31 @@ use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Oper
 
 use crate::encode::Malformed;
 
-/// From this round trip on compression pays.
+/// Compression pays off at this round-trip time and above.
 const FAR: Duration = Duration::from_millis(2);
-/// How often the distance is looked at.
+/// How often the round-trip time is sampled.
 const LOOK: Duration = Duration::from_secs(1);
-/// So many looks in a row must show a distance: on machines that are busy, near ones seem far at times.
+/// Consecutive slow samples that enable compression: on busy machines, near peers sometimes seem distant.
 const LOOKS: u32 = 5;
 /// Longer messages aren't compressed, as that would delay the heartbeats on the same thread.
 const LONGEST: usize = 512 << 10;
 const LEVEL: i32 = 1;
 /// Size of the compression window, as a power of two: 2 MiB.
 const WINDOW: u32 = 21;
-/// A command that is shorter isn't abridged.
+/// Shorter commands aren't abridged.
 const LONG: usize = 64 << 10;
 
 const COMPRESSED: u8 = 1;
 const ABRIDGED: u8 = 2;
 
-/// Says a command in fewer bytes, if the peer has most of it.
+/// Shortens a command, if the peer already has most of its content.
 pub(crate) type Abridge = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send>;
 
 /// Packs the appends of a stream.
 pub(crate) struct Packer {
     round_trip: Box<dyn Fn() -> Duration + Send>,
     abridge: Abridge,
-    /// Looks in a row that have shown a distance.
+    /// Consecutive samples with a long round trip.
     far: u32,
     looked: Option<Instant>,
     encoder: Option<Encoder<'static>>,
@@ -67,12 +66,12 @@ fn digest(chunks: &[Bytes]) -> [u8; SHA256_OUTPUT_LEN] {
 }
 
 impl Packer {
-    /// For a peer that is so far away.
+    /// Creates a packer. `round_trip` returns the current round-trip time to the peer.
     pub(crate) fn new(round_trip: impl Fn() -> Duration + Send + 'static, abridge: Abridge) -> Self {
         Packer { round_trip: Box::new(round_trip), abridge, far: 0, looked: None, encoder: None }
     }
 
-    /// Packs one append, in the order in which they are sent.
+    /// Packs one append. Appends must be packed in the order in which they are sent.
     pub(crate) fn pack(&mut self, append: Vec<Bytes>) -> io::Result<Vec<Bytes>> {
         if self.looked.is_none_or(|at| at.elapsed() > LOOK) {
             self.far = if (self.round_trip)() >= FAR { self.far + 1 } else { 0 };
@@ -126,7 +125,7 @@ impl Packer {
                 none.insert(encoder)
             }
         };
-        // Room for what can't be compressed, so that one pass does.
+        // Size the buffer for incompressible input, so that one pass suffices.
         let mut out = vec![0; zstd::zstd_safe::compress_bound(len) + 64];
         let mut output = OutBuffer::around(&mut out[..]);
         for chunk in content {
@@ -147,24 +146,25 @@ impl Packer {
 /// The other side of a [`Packer`].
 pub(crate) struct Unpacker(Decoder<'static>);
 
-/// An append that came packed.
+/// An unpacked append.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unpacked {
     Whole(Bytes),
     Abridged(Abridged),
 }
 
-/// An append of which the state machine has to complete commands.
+/// An append with commands that the state machine must restore.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Abridged {
     len: usize,
     digest: [u8; SHA256_OUTPUT_LEN],
-    /// Whether each is an abridged command.
+    /// The pieces, each with a flag that is true for an abridged command.
     pieces: Vec<(bool, Bytes)>,
 }
 
 impl Abridged {
-    /// The append, if `complete` has all that is needed; it is told how long a command may be.
+    /// Restores the append. `complete` gets each abridged command and its maximum length. Returns `None` if that fails
+    /// or the digest doesn't match.
     pub(crate) fn complete(self, complete: impl Fn(&Bytes, usize) -> Option<Bytes>) -> Option<Bytes> {
         let mut all = BytesMut::with_capacity(self.len);
         for (is_abridged, piece) in &self.pieces {
@@ -198,7 +198,7 @@ impl Unpacker {
         Ok(Unpacker(decoder))
     }
 
-    /// How many bytes a packed append has when it is unpacked: `max` at most.
+    /// The unpacked size of a packed append. Fails if it exceeds `max`.
     pub(crate) fn size(packed: &Bytes, max: usize) -> Result<usize, Malformed> {
         let mut packed = packed.clone();
         match take(&mut packed)? {
@@ -208,7 +208,7 @@ impl Unpacker {
         }
     }
 
-    /// Unpacks one, in the order in which they came.
+    /// Unpacks one append. Appends must be unpacked in the order in which they arrived.
     pub(crate) fn unpack(&mut self, mut packed: Bytes, max: usize) -> Result<Unpacked, Malformed> {
         let [form] = take(&mut packed)?;
         if form == 0 {
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A packer whose peer has all bytes of value 7: a command that begins with them says how many there are.
+    /// A packer that abridges a leading run of 7s to its length.
     fn packer(is_far: bool) -> Packer {
         let abridge = |command: &Bytes| {
             let known = command.iter().take_while(|byte| **byte == 7).count();
@@ -298,7 +298,7 @@ mod tests {
         }
     }
 
-    /// Pages that hardly change take few bytes, and what is too long, or near, goes as it is.
+    /// Slightly changed pages compress well. Long appends, and appends to near peers, are sent unchanged.
     #[test]
     fn appends_come_out_as_they_went_in() {
         let (mut far, mut near, mut unpacker) = (packer(true), packer(false), Unpacker::new().unwrap());
@@ -361,7 +361,7 @@ mod tests {
         }
     }
 
-    /// Two appends as the first version of this packed them.
+    /// Two appends as the first release of this format packed them.
     #[test]
     fn golden_packed_appends() {
         const PACKED: [&[u8]; 2] = [

@@ -1,8 +1,8 @@
-//! Asks a machine's kernel whether any process has a UDP port.
+//! Probes whether a remote UDP port is closed.
 //!
 //! A kernel answers a packet to an unused port with an ICMP message, and the sender's kernel reports that on the socket
-//! that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the report. An
-//! answer is a hint, no proof: a firewall may refuse as well. No answer means nothing at all.
+//! that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the report. A
+//! refusal is only a hint, as a firewall may send one too. Silence means nothing.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-/// A packet that every QUIC endpoint ignores: the bit is missing that all packets have set.
+/// A packet that every QUIC endpoint ignores, because its fixed bit is not set.
 const NOTHING: [u8; 1] = [0];
 
-/// Whether packets to an address are refused, within a time.
+/// Whether a packet to `to` is refused within the timeout.
 pub(crate) async fn refuses(to: SocketAddr, within: Duration) -> bool {
     let any = match to {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),

@@ -3,14 +3,14 @@
 //! - A connection exists only after mutual TLS; the peer's id is in its certificate.
 //! - Each stream names its opener again, and each vote, heartbeat and append the node that it speaks for: all must be
 //!   the certificate's.
-//! - From a member that the cluster was recovered without only requests are taken, nothing of Raft.
-//! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it votes alone. Then
-//!   only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id lost
-//!   its disk.
+//! - A member that a recovery has abandoned may send requests, but no Raft messages.
+//! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it is the only voter.
+//!   Then only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id
+//!   lost its disk.
 //! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves nothing.
-//! - A malformed frame closes its connection, with one log line; other connections don't notice.
+//! - A malformed frame closes its connection, with one log line; other connections are unaffected.
 //! - Memory is bounded: connections, streams per connection (`endpoint.rs`), bytes of appends being handled per stream,
-//!   bytes of request bodies altogether.
+//!   bytes of request bodies in total.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -38,22 +38,23 @@ use crate::machine::{Core, Machine, look};
 use crate::types::{C, LogId, Vote, log_id, position};
 use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 
-/// Connections of peers; more are refused.
+/// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
-/// Bulk streams served at a time; more wait for their turn.
+/// The maximum number of bulk streams served at once; more are queued.
 pub(crate) const MAX_BULK: usize = 8;
-/// For a handshake to end: until then, a stranger holds one of the connections.
+/// Bounds a handshake, during which an unauthenticated peer occupies a connection slot.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// For a peer to send the rest of what it began, and to take an answer.
+/// How long a peer may take to finish sending a frame, or to accept a response.
 const TRANSFER: Duration = Duration::from_secs(30);
-/// For a request to be handled.
+/// How long the handler may take for a request.
 const HANDLE: Duration = Duration::from_secs(120);
-/// Delay of a conflict that an older leader would answer with the same append at once, for ever.
+/// Delays a conflict response during a rollback. An older leader would otherwise resend the same append in a tight
+/// loop.
 const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
 const PROTOCOL: u32 = 1;
 
-/// Why a stream gets no answer.
+/// The reason for closing streams after a divergence.
 const DIVERGED: &str = "this node has diverged from the cluster";
 
 /// The server of one node.
@@ -66,14 +67,14 @@ pub(crate) struct Server {
     pub(crate) links: Arc<Links>,
     pub(crate) elections: Arc<Elections>,
     pub(crate) history: Arc<History>,
-    /// One snapshot at a time is received.
+    /// Held while a snapshot is received, so that only one is at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Bulk streams served at a time.
+    /// Limits the number of concurrent bulk streams.
     pub(crate) bulk: Semaphore,
     pub(crate) append_frame: usize,
     pub(crate) append_window: usize,
     pub(crate) request_bytes: usize,
-    /// Members that the cluster was recovered without (`recover.rs`).
+    /// Members that a recovery has abandoned (`recover.rs`).
     pub(crate) given_up: BTreeSet<NodeId>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
@@ -115,7 +116,7 @@ impl Server {
             Ok(Err(e)) if tls::is_refusal(&e) => {
                 return tracing::warn!(%addr, error = tls::why(&e), "connection refused");
             }
-            // The peer has ended meanwhile, or this node is about to.
+            // The peer has exited meanwhile, or this node is shutting down.
             Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "connection given up"),
             Err(_) => return tracing::warn!(%addr, "connection refused: no handshake in time"),
         };
@@ -180,7 +181,7 @@ impl Server {
         if self.given_up.contains(&peer) && !matches!(kind, StreamKind::Request) {
             return Err(gone("the cluster was recovered without this peer"));
         }
-        // No answer at all, as if this node were down: nothing that counts as a vote or as having an entry.
+        // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.
         if !self.admission.is_admitted() && !matches!(kind, StreamKind::Request) {
             return Err(gone("this node is not admitted yet"));
         }
@@ -203,7 +204,7 @@ impl Server {
         }
     }
 
-    /// Checks that the sender of a message of Raft's speaks for itself, and that it may have something to say here.
+    /// Checks that a Raft message names its authenticated sender, and that this node accepts Raft messages.
     pub(crate) fn hears(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
         let claimed = vote.leader_id().node_id;
         if claimed != peer {
@@ -227,7 +228,7 @@ impl Server {
         self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
     }
 
-    /// Stops this node if entries that a leader calls committed contradict its history. If that leader is deposed
+    /// Stops this node if entries that a leader reports as committed contradict its history. If that leader is deposed
     /// and this node has another one, it is the sender that has to stop, when it hears from that one.
     pub(crate) async fn check_committed(
         &self,
@@ -243,7 +244,7 @@ impl Server {
 
     async fn diverge(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
         let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
-        // On a task of its own, which doesn't end with the stream.
+        // In a separate task, so that it outlives the stream.
         let stopping = tokio::spawn(async move {
             history.diverge(leader, contradiction).await;
             let _ = core.shutdown().await;
@@ -252,8 +253,8 @@ impl Server {
         gone(DIVERGED)
     }
 
-    /// Hands over what a leader says is committed, if that is all it says: somebody here may wait for it. What this node
-    /// has in common with the leader's log ends with the entry that the leader names as the last.
+    /// Applies the entries of a commit notice (an append without entries) early, as a local client may be waiting. This
+    /// node's log must match the leader's up to the notice's previous entry.
     fn learn(&self, news: &AppendEntriesRequest<C>) {
         let (Some(last), Some(committed)) = (&news.prev_log_id, &news.leader_commit) else { return };
         let has = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
@@ -262,14 +263,14 @@ impl Server {
             && self.log.follows(&news.vote)
             && has(last)
             && committed.index() <= self.log.durable()
-            // openraft doesn't know of entries that were handed over early, and would install an older snapshot.
+            // openraft doesn't know of entries that were applied early, and would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
             self.applier.hand_over_early(&self.log, position(committed));
         }
     }
 
-    /// The answer to a candidate while this node has a leader.
+    /// Builds the refusal of a vote request.
     async fn refusal(&self) -> Result<VoteResponse<C>, RaftError<C>> {
         let refusal = look(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
         refusal.await.map_err(RaftError::Fatal)
@@ -304,7 +305,7 @@ impl Server {
             }
             Call::Vote(req) => {
                 self.hears(&req.vote, peer)?;
-                // The leader itself has asked for one that hands over.
+                // A leadership transfer was requested by the leader itself, so it is allowed while the leader is alive.
                 let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
                     && (req.leadership_transfer || self.elections.lets_stand(peer).await)
                 {
@@ -343,11 +344,13 @@ impl Server {
         unpacker: Option<Unpacker>,
     ) -> Result<(), FrameError> {
         let max = self.append_frame;
-        // Appends handed to the core and not answered yet, in bytes: a peer that ignores its own window waits.
+        // Limits the bytes of appends that the core has not answered yet, so that a peer that ignores its window
+        // blocks.
         let window = Arc::new(Semaphore::new(self.append_window * 2));
         let limit = self.append_window as u32;
         let held: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>> = Arc::default();
-        // What ended the stream, and its other half: without that the peer stops reading answers.
+        // The error that ended the stream, and the receiving half. If that half were dropped, the peer would stop
+        // reading responses.
         let broken: Arc<Mutex<Option<(FrameError, FrameReader)>>> = Arc::default();
         let input = {
             let (server, held, broken) = (self.clone(), held.clone(), broken.clone());
@@ -389,7 +392,7 @@ impl Server {
             })
         };
         let mut answers = std::pin::pin!(self.core.stream_append(input));
-        // Whatever ends this stream ends the reader too, be it waiting for the window.
+        // When this stream ends, also stop the reader, which may be waiting for the window.
         let _close = CloseOnDrop(window);
         while let Some(result) = answers.next().await {
             held.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
@@ -419,7 +422,7 @@ impl Server {
         }
     }
 
-    /// The append, whole.
+    /// Restores the abridged commands of an append, if it has any.
     async fn complete(&self, unpacked: Unpacked) -> Result<Bytes, FrameError> {
         let abridged = match unpacked {
             Unpacked::Whole(append) => return Ok(append),

@@ -1,6 +1,6 @@
-//! Transfers snapshots between members. The leader says which state it has. The member that lacks purged entries gets
-//! what it needs of that state itself ([`crate::StateMachine::fetch`]), and then installs it. Meanwhile it tells the
-//! leader once a second that it is still at work.
+//! Transfers snapshots between members. The leader offers a description of its state. The member that lacks purged
+//! entries fetches the parts that it needs ([`crate::StateMachine::fetch`]), and installs them. Meanwhile it reports
+//! progress to the leader once a second.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -22,28 +22,28 @@ use crate::history::History;
 use crate::types::{C, Snapshot, Vote, position};
 use crate::{NodeId, StateMachine};
 
-/// Longest offer: what describes a state, in bytes.
+/// The maximum size of an offer, which describes a state.
 const OFFER_BYTES: usize = 64 << 20;
 /// Longest frame of boundaries.
 const BOUNDARIES_BYTES: usize = 1 << 20;
-/// Longest answer.
+/// The maximum size of a reply.
 const ANSWER_BYTES: usize = 64 << 10;
-/// Longest reason in one.
+/// The maximum length of a failure's reason in a reply.
 const WHY_CHARS: usize = 8 << 10;
-/// The receiver says so often that it is at it.
+/// How often the receiver reports progress.
 const PROGRESS: Duration = Duration::from_secs(1);
-/// A receiver that says nothing for so long is lost.
+/// How long the leader waits for the next reply.
 const STALL: Duration = Duration::from_secs(30);
-/// For the offer to be received.
+/// How long the offer may take to transfer.
 const TRANSFER: Duration = Duration::from_secs(60);
 
-/// The last indexes of the snapshots that members are getting from this node. They need the entries after these next,
+/// The last indexes of the snapshots that members are receiving from this node. They need the entries after these next,
 /// which openraft doesn't keep for them.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<Vec<Weak<u64>>>);
 
 impl Offers {
-    /// Adds an offer, which lasts until the result is dropped.
+    /// Registers an offer until the result is dropped.
     fn begin(&self, index: u64) -> Arc<u64> {
         let offer = Arc::new(index);
         let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,7 +100,7 @@ pub(crate) async fn send(
             tracing::warn!(peer = target, protocol, %error, "snapshot can't be converted for the member");
             StreamingError::from(Unreachable::from_string(error))
         })?;
-        // Only now, as a member that is down needs nothing yet.
+        // Register the offer only once connected: a member that is down must not hold back purges.
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
@@ -130,7 +130,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Takes a snapshot that the leader offers: gets what it describes, and installs it. One at a time.
+/// Handles a snapshot offer: fetches the state that it describes, and installs it. Only one runs at a time.
 pub(crate) async fn receive(
     server: &Arc<Server>,
     (peer, addr): (NodeId, SocketAddr),
@@ -146,7 +146,7 @@ pub(crate) async fn receive(
     };
     let (vote, snapshot) = read_offer(within(TRANSFER, recv.one(OFFER_BYTES)).await?)?;
     server.hears(&vote, peer)?;
-    // Before anything is fetched, as the state machine may use that at once.
+    // Check before fetching, as the state machine may use fetched data at once.
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
     server.check_committed(&vote, committed).await?;
     if server.history.is_deposed(&vote)
@@ -155,11 +155,12 @@ pub(crate) async fn receive(
         // The higher vote tells the sender that it no longer leads.
         return finish(send, &SnapshotAnswer::Installed(ours)).await;
     }
-    // A new member knows nobody yet, and the snapshot may be older than the leader's membership.
+    // Record the leader's address: a new member knows no peers yet, and the snapshot's membership may be too old to
+    // list the leader.
     let known = snapshot.meta.last_membership.membership().get_node(&peer);
     server.links.offered(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
     let ours = server.clone();
-    // On a task of its own: what is fetched and under installation is not given up with the stream.
+    // In a separate task, so that a broken stream doesn't cancel the fetch or the installation.
     let mut work = tokio::spawn(async move {
         let server = ours;
         let _one = server.receiving.lock().await;

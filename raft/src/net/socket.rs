@@ -1,7 +1,7 @@
-//! The UDP socket, with fewer system calls than quinn's own, and counts of what it sends.
+//! The UDP socket, with fewer system calls than quinn's own, and counters of the traffic sent.
 //!
-//! It is registered with epoll for reading only, as the kernel reports room to write after each packet that has left.
-//! A sender that finds it full has a second registration until there is room.
+//! It is registered with epoll for reading only, as the kernel would report it writable after every sent packet. A
+//! sender that finds it full registers a duplicate for writing, until it is writable again.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -17,10 +17,10 @@ use tokio::io::unix::AsyncFd;
 
 /// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
 pub(super) const MAX_PACKET: u16 = 8952;
-/// Payload that the kernel takes in one call, also if it is to split that into packets.
+/// The maximum payload of one `sendmsg`, even if the kernel splits it into packets.
 const MAX_CALL: usize = 65_507;
 
-/// What was sent, to all peers.
+/// Traffic sent to all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
     bytes: AtomicU64,
@@ -43,13 +43,13 @@ impl Sent {
 pub(crate) struct Socket {
     fd: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// Whether the last packet found no room.
+    /// Whether the last send found the socket buffer full.
     is_full: AtomicBool,
     pub(crate) sent: Arc<Sent>,
 }
 
 fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
-    // SAFETY: a `UdpSocket` has one open descriptor for as long as it lives, and the result has it to itself.
+    // SAFETY: a `UdpSocket` has one open descriptor for as long as it lives, and the result owns it.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
@@ -62,7 +62,7 @@ impl Socket {
     }
 }
 
-/// Lets one connection wait for room in the socket.
+/// Lets one connection wait until the socket is writable.
 #[derive(Debug)]
 struct Sender {
     socket: Arc<Socket>,
@@ -74,7 +74,7 @@ impl UdpPoller for Sender {
         let Sender { socket, waiting } = &mut *self;
         if socket.is_full.load(Ordering::Relaxed) {
             if waiting.is_none() {
-                // Without a free descriptor, quinn tries again at once. An error would end the connection.
+                // If no descriptor is free, let quinn retry at once. An error would close the connection.
                 let second = socket.fd.get_ref().try_clone();
                 *waiting = second.and_then(|second| register(second, Interest::WRITABLE)).ok();
             }
@@ -94,7 +94,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // It fails only for want of room, and treats other errors as lost packets.
+        // This fails only if the buffer is full; it treats other errors as lost packets.
         let sent = self.state.send(self.fd.get_ref().into(), transmit);
         sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))?;
         let bytes = transmit.contents.len();
@@ -121,7 +121,7 @@ impl AsyncUdpSocket for Socket {
                     return Poll::Ready(Ok(count));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
-                // An error of an earlier packet is reported once, and would end the endpoint.
+                // An error from an earlier packet is reported once. Returning it would close the endpoint.
                 Err(error) => tracing::debug!(%error, "receiving a packet"),
             }
         }
@@ -152,7 +152,7 @@ mod tests {
     use std::future::poll_fn;
     use std::time::Duration;
 
-    /// Eight or more jumbo packets in one call were lost.
+    /// Regression: eight or more jumbo packets in one call were lost.
     #[tokio::test]
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());

@@ -1,10 +1,10 @@
 //! Certificates and TLS configuration.
 //!
 //! From the cluster key every node derives the same Ed25519 CA key, so every node can issue its own leaf and trusts
-//! exactly the leaves that a holder of the key issued. A leaf is made afresh (fresh key) at each start and never
-//! leaves memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows whom it calls verifies the
-//! first name, one that joins by address only the second. A server demands a certificate and takes the caller's id
-//! from its `node-<id>.quire` name.
+//! exactly the leaves that a holder of the key issued. A leaf is issued with a new key at each start and never leaves
+//! memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows whom it calls verifies the first name,
+//! one that joins by address only the second. A server demands a certificate and takes the caller's id from its
+//! `node-<id>.quire` name.
 //!
 //! Validity runs from 1975 to 4096: trust rests on the key alone, and a node with a wrong clock (a board without a
 //! battery starts in 1980) must still find its cluster. Revocation is a rotation of the cluster key.
@@ -25,19 +25,19 @@ use quinn::crypto::rustls::HandshakeData;
 
 use crate::{ClusterKey, NodeId};
 
-/// Names protocol and version, the newest first; peers that don't share one don't get past the handshake.
+/// The ALPN names of the protocol versions, newest first. Peers without a common one fail the handshake.
 ///
 /// | version | what is new |
 /// |---|---|
-/// | 2 | packed appends (`pack.rs`), and the requests of nodes that came with them |
-/// | 3 | requests only |
+/// | 2 | packed appends (`pack.rs`), and new node requests |
+/// | 3 | new node requests only |
 /// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
 ///
-/// Each request of the node's says since which version it is known ([`crate::Message`]).
+/// Each request declares the version that introduced it ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
-/// Since when appends are packed.
+/// The protocol version that introduced packed appends.
 const PACKED: u8 = 2;
-/// Since when the offer of a snapshot has the boundaries of its history (`history.rs`).
+/// The protocol version that added history boundaries (`history.rs`) to snapshot offers.
 pub(crate) const BOUNDARIES: u8 = 4;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
@@ -62,7 +62,7 @@ fn text(e: impl std::fmt::Display) -> String {
 }
 
 impl Tls {
-    /// Those of a node that speaks no version after `newest`.
+    /// Builds the configurations for a node that speaks protocol versions up to `newest`.
     pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, String> {
         let spoken = ALPN.iter().filter(|name| number_of(name) <= newest).map(|name| name.to_vec());
         let spoken: Vec<Vec<u8>> = spoken.collect();
@@ -125,10 +125,10 @@ impl Tls {
     }
 }
 
-/// TLS: the peers have no protocol in common.
+/// The TLS alert for peers that have no protocol in common.
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
-/// Why there is no connection.
+/// Describes a connection error, with the remedy for a version mismatch.
 pub(crate) fn why(error: &quinn::ConnectionError) -> String {
     let versions = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     let code = match error {
@@ -145,7 +145,7 @@ pub(crate) fn why(error: &quinn::ConnectionError) -> String {
     error.to_string()
 }
 
-/// Whether a handshake has failed because one of the two doesn't accept the other: its key, its cluster or its version.
+/// Whether a handshake failed because one side rejected the other's key, cluster or version.
 pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::VersionMismatch => return true,
@@ -158,7 +158,7 @@ pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
     (first..=first + 0xff).contains(&u64::from(code))
 }
 
-/// The version that a name stands for.
+/// The protocol version of an ALPN name.
 fn number_of(name: &[u8]) -> u8 {
     name.last().map_or(0, |digit| digit.wrapping_sub(b'0'))
 }
@@ -169,7 +169,7 @@ pub(crate) fn version(connection: &quinn::Connection) -> u8 {
     data.and_then(|data| data.protocol).map_or(0, |name| number_of(&name))
 }
 
-/// Whether a connection's peer takes packed appends.
+/// Whether a connection's peer supports packed appends.
 pub(crate) fn takes_packed(connection: &quinn::Connection) -> bool {
     version(connection) >= PACKED
 }
@@ -186,7 +186,7 @@ pub(crate) fn node_id_of(cert: &CertificateDer<'_>) -> Option<NodeId> {
     let mut ids =
         cert.valid_dns_names().filter_map(|n| n.strip_prefix("node-")?.strip_suffix(".quire")?.parse().ok());
     let id = ids.next()?;
-    // One certificate is one node.
+    // A certificate must name exactly one node.
     if ids.next().is_some() || id == 0 { None } else { Some(id) }
 }
 
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 
-    /// Each restart of a node filled the logs of the others with refusals.
+    /// Regression: each restart of a node filled the logs of the others with refusals.
     #[test]
     fn a_peer_that_ends_is_not_one_that_is_refused() {
         use quinn::{ConnectionError, TransportErrorCode};

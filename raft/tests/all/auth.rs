@@ -1,4 +1,5 @@
-//! Who doesn't hold the cluster key gets nothing; who holds it speaks for itself only; garbage harms its sender only.
+//! Authentication: a peer without the cluster key gets no response, a peer with it can't impersonate another, and
+//! malformed data closes only its sender's connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::common::*;
 
-/// Accepts any server: the attacker doesn't care whom he talks to.
+/// Accepts any server certificate.
 #[derive(Debug)]
 struct Anyone;
 
@@ -52,23 +53,23 @@ impl ServerCertVerifier for Anyone {
     }
 }
 
-/// What a client shows.
+/// The certificate that a client presents.
 enum Shows {
     Nothing,
-    /// A certificate that it signed itself.
+    /// A self-signed certificate.
     Own(&'static str),
-    /// One for these names, of a CA, valid from and to (years).
+    /// A certificate from this CA, for these names, valid between these years.
     Issued(Ca, Vec<&'static str>, (i32, i32)),
-    /// As above, but followed by a leaf of the cluster's that it holds no key of.
+    /// A node's real certificate, without its private key.
     Borrowed(Vec<u8>),
 }
 
 enum Ca {
     /// As `raft/src/key.rs` derives it from this key.
     Cluster([u8; 32]),
-    /// Of the cluster's name, with a key of its own.
+    /// A CA with the cluster's name and a different key.
     Namesake,
-    /// A leaf of the cluster's that signs further ones.
+    /// A cluster leaf certificate that is used as a CA.
     Leaf,
 }
 
@@ -206,7 +207,7 @@ async fn only_holders_of_the_key_get_an_answer() {
         let answer = send(endpoint, node.addr, &good).await.unwrap();
         assert_eq!(&answer[12..], b"gnip", "the test speaks the protocol");
     }
-    // Its certificate goes over the wire in the clear to whoever it calls; without the key it is worth nothing.
+    // Any peer can obtain a node's certificate, but it is useless without the private key.
     let connection = nine.connect(node.addr, "cluster.quire").unwrap().await.unwrap();
     let theirs = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
     drop(connection);
@@ -243,7 +244,7 @@ async fn only_holders_of_the_key_get_an_answer() {
         "only those two requests came through to a handler"
     );
 
-    // A node with another key is no peer either way.
+    // A node with another key is refused too.
     let mut other = config(2, &tmp.path().join("other"), free());
     other.key = ClusterKey::from_bytes([1; 32]);
     let other = start_with(other, Arc::default()).await.unwrap();

@@ -38,7 +38,7 @@ async fn propose_fail_over_and_catch_up() {
     assert_eq!(nodes[0].machine.commands().len(), 320);
 
     let l = leader(&nodes).await;
-    // A follower says where to go, and hasn't appended anything.
+    // A follower names the leader, and appends nothing.
     let f = (l + 1) % 3;
     match nodes[f].raft.propose(Bytes::from_static(b"x")).await {
         Err(ProposeError::NotLeader { leader: Some((id, peer)) }) => {
@@ -52,7 +52,7 @@ async fn propose_fail_over_and_catch_up() {
     assert!(matches!(nodes[f].raft.read_barrier(LONG).await, Err(RaftError::NotLeader { leader: Some(_) })));
     nodes[l].raft.ping().await.unwrap();
 
-    // The leader goes; the others go on.
+    // Stop the leader; the others continue.
     let gone = nodes.remove(l);
     let t = Instant::now();
     gone.raft.shutdown().await;
@@ -95,7 +95,7 @@ async fn grow_transfer_shrink() {
     let mut nodes = vec![one];
     for id in 2..=3 {
         let n = Node::start_steady(id, tmp.path()).await;
-        // As a joining node does: it knows an address only.
+        // Use only the address, as a joining node does.
         let answer =
             n.raft.request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), LONG).await.unwrap();
         assert_eq!(&answer[8..], b"nioj");
@@ -142,7 +142,7 @@ async fn purge_survives_restart() {
         n.raft.purge(last - 5).await.unwrap();
         until("purged", || n.raft.status().purged_index == Some(last - 5)).await;
         let log = n.dir.join("log");
-        // A file may go while they are looked at.
+        // A file may be deleted during the listing.
         let segments = || quire_raft::inspect::segments(log.parent().unwrap());
         until("segments freed", || segments().is_ok_and(|found| found.len() <= 2)).await;
     }
@@ -223,8 +223,8 @@ async fn jumbo_commands() {
     }
 }
 
-/// What a member lacks was purged: it gets a snapshot, at the second attempt, and goes on from there. So does a new
-/// member, and both come back after a restart.
+/// A member that needs purged entries gets a snapshot, at the second attempt, and continues from there. So does a new
+/// member, and both survive a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_need_purged_entries_get_a_snapshot() {
     let tmp = tempfile::tempdir().unwrap();
@@ -315,8 +315,8 @@ async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
     snapshots
 }
 
-/// The leader purged the entries after a snapshot while a member was getting it. So the member needed another one, and
-/// beside a busy writer it might never have caught up.
+/// The leader purged the entries after a snapshot while a member was receiving it. So the member needed another one,
+/// and under heavy writes it might never have caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_after_a_snapshot_is_kept_for_its_receiver() {
     assert_eq!(snapshots_beside_purges(16 << 20).await, 1);
@@ -346,7 +346,7 @@ async fn bulk_streams_go_both_ways() {
     }
 }
 
-/// One of the two is spare, and the other one has completed each majority so far.
+/// One follower is spare, and the other has completed every majority so far.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_of_commits_goes_on_without_either_follower() {
     for away in [1, 2] {

@@ -1,4 +1,4 @@
-//! What the tests share: nodes, their state machine, and what to wait for.
+//! What the tests share: nodes, their state machine, and wait helpers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,18 +12,18 @@ use futures_util::future::BoxFuture;
 use quire_raft::*;
 
 pub(crate) const KEY: [u8; 32] = [42; 32];
-/// How long anything may take. Other programs may keep the machine busy.
+/// The timeout for every wait. It is generous, as the machine may be busy.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// A leader that was silent for so long counts as gone: it may happen on a busy machine that one takes over.
+/// The default leader timeout. On a busy machine, it can cause a spurious election.
 const HASTY: Duration = Duration::from_secs(1);
-/// The same where a test needs its leader to stay. Who has ended is found out earlier, by its port.
+/// The leader timeout for tests that need a stable leader. A stopped leader is still detected early, by its closed
+/// port.
 const STEADY: Duration = Duration::from_secs(10);
 
 type Log = Vec<(LogPosition, Option<Bytes>)>;
 
-/// Remembers what it was handed; optionally claims a part of it durable. A snapshot of it carries all that it
-/// remembers up to there.
+/// Records the applied entries, and can report a prefix of them as durable. A snapshot carries that prefix.
 #[derive(Default)]
 pub(crate) struct Machine {
     pub(crate) log: Mutex<Log>,
@@ -32,7 +32,7 @@ pub(crate) struct Machine {
     pub(crate) fail_fetches: Mutex<usize>,
     /// Fetches that have begun.
     pub(crate) fetches: AtomicU64,
-    /// A fetch doesn't end while a test holds this.
+    /// A fetch doesn't finish while a test holds this.
     pub(crate) fetching: tokio::sync::Mutex<()>,
     last_membership: Mutex<Option<Bytes>>,
 }
@@ -115,7 +115,7 @@ impl Machine {
         self.log.lock().unwrap().iter().filter_map(|(_, c)| c.clone()).collect()
     }
 
-    /// Everything handed over so far counts as durable.
+    /// Marks everything applied so far as durable.
     pub(crate) fn checkpoint(&self) -> LogPosition {
         let position = self.log.lock().unwrap().last().unwrap().0;
         let membership = self.last_membership.lock().unwrap().clone();
@@ -127,7 +127,7 @@ impl Machine {
 /// Answers with the sender's id and the reversed body.
 #[derive(Default)]
 pub(crate) struct Echo {
-    /// Requests that came as far as here.
+    /// The number of requests handled.
     pub(crate) handled: AtomicU64,
 }
 
@@ -191,7 +191,7 @@ impl Node {
         Node::begin(id, root, HASTY).await
     }
 
-    /// One that isn't the first to take its leader for gone.
+    /// Starts a node with the long leader timeout.
     pub(crate) async fn start_steady(id: NodeId, root: &Path) -> Node {
         Node::begin(id, root, STEADY).await
     }
@@ -202,7 +202,7 @@ impl Node {
         start_with(config, Arc::default()).await.unwrap()
     }
 
-    /// For its next start, at this address.
+    /// The configuration for this node's next start, at `addr`.
     pub(crate) fn config(&self, addr: SocketAddr) -> RaftConfig {
         let mut config = config(self.id, &self.dir, addr);
         config.election_max = self.patience;
@@ -230,7 +230,7 @@ pub(crate) async fn cluster(root: &Path) -> Vec<Node> {
     elected(root, HASTY).await
 }
 
-/// The same, of which the leader stays while it runs, however busy the machine is.
+/// Like [`cluster`], but the leader stays in place however busy the machine is.
 pub(crate) async fn steady_cluster(root: &Path) -> Vec<Node> {
     elected(root, STEADY).await
 }
@@ -278,7 +278,7 @@ pub(crate) async fn until(what: &str, mut met: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until all nodes were handed everything up to `index`, and checks that they saw the same.
+/// Waits until all nodes have applied everything up to `index`, and checks that they saw the same.
 pub(crate) async fn converge(nodes: &[Node], index: u64) {
     for n in nodes {
         let mut watch = n.raft.watch();

@@ -1,8 +1,8 @@
 //! Nodes without databases, in one process: over real QUIC and a real disk.
 //!
-//! One program has all of these tests, so that they are linked once and run side by side. Nothing that a test looks at
-//! may therefore be shared by all nodes of the process. What has to happen is waited for, by [`common::until`] and its
-//! like; how long it takes is nowhere asserted.
+//! One program has all of these tests, so that they are linked once and run side by side. So a test must not depend on
+//! process-wide state. Tests wait for conditions with [`common::until`] and similar helpers, and never assert
+//! durations.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

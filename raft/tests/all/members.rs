@@ -1,4 +1,4 @@
-//! Members that move, a lead that is handed over, and the recovery of a cluster without a quorum.
+//! Address changes, leadership transfer, and the recovery of a cluster without a quorum.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -53,15 +53,15 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
     let l = leader(&nodes).await;
     let f = 1 - l;
-    // So that it can't be elected itself, which would do as well.
+    // Keep the moved node from being elected, which would also restore the quorum.
     nodes[f].raft.shutdown().await;
     let moved = start_with(config(nodes[f].id, &nodes[f].dir, free()), Arc::default()).await.unwrap();
     moved.raft.stand_for_election(false);
     nodes[f] = moved;
     let (id, peer) = (nodes[f].id, nodes[f].peer());
     nodes[l].raft.peer_moved(id, &peer.raft_addr);
-    // As the member does that moved: again, for as long as there is no quorum. (That the membership can't be changed
-    // in a leader's first moments is no refusal either.)
+    // Retry while there is no quorum, as a moved member does. A new leader that can't change the membership yet must
+    // not report a refusal either.
     let deadline = std::time::Instant::now() + LONG;
     while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), LONG).await {
         assert!(matches!(e, RaftError::NoQuorum(_) | RaftError::TimedOut(_)), "{e}");
@@ -76,8 +76,8 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     }
 }
 
-/// A leader that has begun to hand over accepts no proposals, ever: it must not begin with a voter that is gone,
-/// and must not be stuck when one goes in that moment.
+/// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and must
+/// not get stuck if the voter dies during the transfer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handing_over_to_nobody() {
     let tmp = tempfile::tempdir().unwrap();
@@ -88,7 +88,8 @@ async fn handing_over_to_nobody() {
     assert!(matches!(nodes[gone].raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
     until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.answers(nodes[n].id))).await;
 
-    // It answered a moment ago, so this begins, and fails. (Rarely it is seen in time, or takes over first.)
+    // The voter has just responded, so the transfer begins and then fails. (Rarely, its death is detected first, or it
+    // takes over in time.)
     let (_, handed) =
         tokio::join!(nodes[gone].raft.shutdown(), nodes[l].raft.hand_over(Some(nodes[gone].id)));
     println!("{handed:?}");
@@ -105,7 +106,7 @@ async fn handing_over_to_nobody() {
     let two = [nodes[l].raft.clone(), nodes[other].raft.clone()];
     propose(&two, Bytes::from_static(b"goes on")).await;
 
-    // Once it is known not to answer, nothing begins.
+    // Once the voter is known to be unresponsive, the transfer is refused.
     until("it is missed", || !nodes[other].raft.answers(nodes[gone].id)).await;
     let refused = || async { nodes[other].raft.hand_over(Some(nodes[gone].id)).await };
     let term = nodes[other].raft.status().term;
@@ -190,8 +191,8 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     assert_eq!(one.machine.commands().len(), 21);
     assert!(one.raft.is_given_up(2) && one.raft.is_given_up(3) && !one.raft.is_given_up(1));
 
-    // The others were not gone. They have a majority of the old cluster, to which this node belongs; their leader
-    // reaches it, in ever higher terms.
+    // The other nodes come back. They have a majority of the old cluster, which includes this node, so their leader
+    // contacts it with ever higher terms.
     let term = one.raft.status().term;
     let l = loop {
         nodes[1] = nodes[1].restart().await;
@@ -205,7 +206,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
             n.raft.shutdown().await;
         }
     };
-    // A whole exchange with it has been tried when the old leader has an answer to a request that it sent after.
+    // Once a later request has its response, the old leader has also tried to replicate to this node.
     for _ in 0..20 {
         propose(&rafts(&nodes[1..]), Bytes::from_static(b"elsewhere")).await;
         nodes[l].raft.request(1, Bytes::from_static(b"x"), LONG).await.unwrap();
@@ -243,7 +244,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     as_before.raft.shutdown().await;
 }
 
-/// The joint configuration stayed for good, so that three voters couldn't lose one.
+/// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_removal_is_ended() {
     let tmp = tempfile::tempdir().unwrap();

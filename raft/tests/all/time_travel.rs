@@ -34,7 +34,7 @@ fn back_up(node: &Node) {
     copy(&node.dir, &node.dir.with_extension("backup"));
 }
 
-/// Stops a node, and puts its copy in place.
+/// Stops a node, and replaces its directory with the backup.
 async fn restore(node: &Node) {
     node.raft.shutdown().await;
     std::fs::remove_dir_all(&node.dir).unwrap();
@@ -66,7 +66,7 @@ async fn three(root: &Path) -> Vec<Node> {
     nodes
 }
 
-/// Passes the lead between the first two nodes, more often than a restart needs elections.
+/// Transfers leadership between the first two nodes, to raise the term beyond what a restart's elections reach.
 async fn raise_term(nodes: &[Node]) {
     for to in [1, 0, 1, 0, 1, 0] {
         let from = leader(nodes).await;
@@ -89,7 +89,7 @@ async fn restore_all_but_the_last(nodes: &mut Vec<Node>) -> Node {
     newest
 }
 
-/// Starts a node that has committed "lost" up to `last`. It must stop with all of that, and for good.
+/// Starts a node that has committed "lost" up to `last`. It must stop permanently, and keep those entries.
 async fn assert_diverges(node: &Node, last: u64) -> Node {
     let node = node.restart().await;
     let why = tokio::time::timeout(LONG, node.raft.stopped()).await.unwrap();
@@ -164,7 +164,7 @@ async fn a_rolled_back_follower_elects_nobody_who_lacks_what_it_lost() {
         until("a leader", || others.iter().any(|node| node.raft.status().state == ServerState::Leader));
     assert!(tokio::time::timeout(ELECTIONS, elected).await.is_err());
 
-    // It does vote for a node that has them: nobody else is left to.
+    // It does vote for a node that has them, as no other voter is left.
     others.pop().unwrap().raft.shutdown().await;
     others.push(start_with(nodes[0].config(nodes[0].addr), nodes[0].machine.clone()).await.unwrap());
     write(&others, "later", 1).await;

@@ -1,4 +1,4 @@
-//! Every point at which the power can fail, or the process end, in a run in which everything happens.
+//! Crashes and power cuts at every point of a workload that covers all operations.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -44,7 +44,7 @@ fn images(disk: &SimDisk, rng: &mut Rng) -> Vec<SimDisk> {
     images
 }
 
-/// A run, what it did to the disk, and what was known when.
+/// Runs the workload, and returns its disk changes and its model.
 async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
     let disk = SimDisk::default();
     disk.record();
@@ -58,7 +58,7 @@ async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
     (disk.recorded(), run.book)
 }
 
-/// The log opens and goes on, and what is then acknowledged is there after another power cut.
+/// Checks that the log accepts more writes, and that they survive another power cut.
 async fn goes_on(image: &SimDisk, mut log: LogStore, found: &LogImage) {
     let next = found.next();
     append(&mut log, vec![command(99, next, 700), command(99, next + 1, 5)]).await.unwrap();
@@ -80,7 +80,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
     run(async {
         let mut rng = Rng::new(seed());
         let (changes, book) = recorded(&mut rng).await;
-        // Many points leave the same image; it must do for all of them.
+        // Many points leave the same image, which must satisfy all of them.
         let mut cuts: HashMap<u64, (SimDisk, Vec<usize>)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             for image in images(disk, &mut rng) {
@@ -118,8 +118,8 @@ fn every_power_cut_leaves_what_was_acknowledged() {
     });
 }
 
-/// What a log shows when it has been opened may be told to others, so it must be durable, even where the process
-/// before was killed between a write and its sync. Wherever the power fails then, in what is done next, it is there.
+/// An opened log's content may be reported to peers, so it must be durable, even if the previous process was killed
+/// between a write and its sync. It must survive a power cut at any later point.
 #[test]
 fn what_a_killed_process_left_is_durable_once_it_was_read() {
     run(async {
@@ -128,7 +128,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
         let mut kills: HashMap<(u64, u64), (SimDisk, usize)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             let names = disk.contents();
-            // Without the two the log makes them, and needs room for it.
+            // Without a vote file and a segment, opening creates them, which needs space.
             let made = names.contains_key("vote") && names.keys().any(|n| n.ends_with(".seg"));
             let (writes, names) = disk.unsynced();
             if made && writes.len() + names > 0 {
@@ -139,7 +139,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
         println!("{} kills", kills.len());
         assert!(kills.len() > 50);
         for (disk, noted) in kills.into_values() {
-            // The preparer must not sync names in passing.
+            // Keep the preparer from syncing the directory as a side effect.
             disk.set_full(true);
             let killed = disk.fork();
             disk.record();
@@ -154,7 +154,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             let next = found.next();
             let mut longer = found.clone();
             longer.entries.insert(next, (at(99, next), 5));
-            // There may be no room for it.
+            // The disk may be too full for it.
             if append(&mut log, vec![command(99, next, 5)]).await.is_ok() {
                 disk.note(3);
             }
@@ -162,7 +162,8 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             close(log).await;
             let mut cuts = Vec::new();
             killed.replay(&changes, |_, at, disk| {
-                // Until it is open nothing but what the process before promised holds; that is tried elsewhere, too.
+                // Until the log is open, only the previous process's guarantees hold. Other tests cover that, so only
+                // sample it.
                 if at > 0 || rng.below(8) == 0 {
                     cuts.extend(images(disk, &mut rng).into_iter().map(|image| (at, image)));
                 }

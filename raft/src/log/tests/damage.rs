@@ -1,12 +1,12 @@
-//! A bit that flips in a file: refused by name and offset, or without consequence.
+//! A flipped bit in a file is either reported with file and offset, or harmless.
 //!
-//! Every byte of every header, and samples of the rest. What a flip can not be told from is a torn write, and that
-//! only where nothing was written since: the last write before a crash, as long as no mark record follows it.
+//! Flips every byte of every header, and samples of the rest. A flip is indistinguishable from a torn write only in the
+//! last write before a crash, as long as no mark record follows it.
 
 use super::workload::{Book, LogImage, Rng, Run, Step, seed, workload};
 use super::*;
 
-/// Where to flip a bit, and where damage must then be reported: the offset of the record or header.
+/// The offsets at which to flip a bit, each with the offset of the record or header that must be reported.
 fn places(content: &[u8], rng: &mut Rng) -> (Vec<(usize, u64)>, u64) {
     let mut places: Vec<(usize, u64)> = (0..128).map(|at| (at, 0)).collect();
     places.extend((0..4).map(|_| (128 + rng.index(DATA_START as usize - 128), 0)));
@@ -28,8 +28,8 @@ fn places(content: &[u8], rng: &mut Rng) -> (Vec<(usize, u64)>, u64) {
     (places, last_write)
 }
 
-/// Flips bits everywhere. `known` is what the undamaged log must hold; `unmarked` that its last write is followed by
-/// nothing, and that it held the records after the first so many.
+/// Flips bits throughout the log, and checks the result against the model. `unmarked` is set if no mark follows the
+/// last write, to the number of records before that write.
 async fn flip_everywhere(disk: &SimDisk, book: &Book, unmarked: Option<usize>, rng: &mut Rng) {
     let known = book.now();
     assert_eq!(known.acked, known.begun);

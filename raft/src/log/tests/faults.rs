@@ -1,4 +1,4 @@
-//! A disk that fails, at every operation at which it can.
+//! Injects a disk failure at every possible operation.
 
 use super::workload::{LogImage, Rng, Run, durable_votes, seed, workload};
 use super::*;
@@ -9,16 +9,16 @@ struct Fault {
     /// One operation fails, or all from there on.
     once: bool,
     kind: io::ErrorKind,
-    /// What a failed sync was to write never gets to the disk, though reads show it.
+    /// A failed sync drops its data, though reads still show it.
     lost: bool,
 }
 
-/// After what fails the store must have failed. A new spare is thrown away instead, and so may the rest wait.
+/// Whether a failure at this site must fail the store. Other failures discard a new spare or are retried.
 fn is_final(site: &Site) -> bool {
     matches!(site, Site::Sync | Site::SyncNames | Site::Write)
 }
 
-/// Nothing is acknowledged any more.
+/// Asserts that the store has failed, and acknowledges nothing.
 async fn is_dead(run: &mut Run) {
     let Some(mut log) = run.log.clone() else { return };
     let flushed = *log.flushed().borrow();
@@ -65,7 +65,7 @@ async fn every_operation(fault: Fault) {
             run.book.check(&mut log, &known).await;
             close(log).await;
         }
-        // The process starts again while the machine runs on: what it then shows must survive.
+        // Restart the process without a power cut: whatever the log then shows must be durable.
         let mut log = open_small(&disk).unwrap_or_else(|e| panic!("{n}: {e}"));
         let found = run.book.check(&mut log, &known).await;
         let vote = log.read_vote().await.unwrap();
@@ -110,10 +110,10 @@ fn every_rename_and_every_removal_fails() {
     });
 }
 
-/// A follower can't refuse what its leader sends: what doesn't fit waits, and isn't lost when the disk has room again.
+/// A follower can't refuse its leader's entries, so appends wait on a full disk and complete once there is space.
 #[test]
 fn appends_wait_for_room_on_a_full_disk() {
-    // Into segments of the usual size, and into one that is made for one entry.
+    // Once with normal segments, and once with an oversized one.
     for size in [900, 2 * SMALL as usize] {
         run(async {
             let disk = SimDisk::default();

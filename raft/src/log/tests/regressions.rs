@@ -1,4 +1,4 @@
-//! One test for each bug that was found or must not be made, named after it.
+//! Regression tests. Each comment describes the bug that the test prevents.
 
 use super::*;
 use crate::log::disk::Disk;
@@ -24,8 +24,8 @@ fn segments(disk: &SimDisk) -> Vec<u64> {
     disk.list().unwrap().iter().filter_map(|n| segment::parse_file_name(n)).collect()
 }
 
-/// A purged segment whose file could be neither renamed nor removed was passed over: the next ones went, and the gap
-/// was taken for damage at the next start.
+/// A purged segment whose file could be neither renamed nor removed was skipped: later ones were retired, and the gap
+/// was reported as corruption at the next start.
 #[test]
 fn a_segment_that_can_not_be_given_up_leaves_no_gap() {
     run(async {
@@ -57,7 +57,7 @@ fn spares_do_not_pile_up_when_names_can_not_be_synced() {
         for i in 3..5 {
             match append(&mut log, vec![command(1, i, 900)]).await {
                 Ok(()) => acked = i + 1,
-                // The spare was tried, and the log has failed, before this one came.
+                // The spare's sync failed the log before this append.
                 Err(_) => break,
             }
         }
@@ -76,7 +76,7 @@ fn spares_do_not_pile_up_when_names_can_not_be_synced() {
     });
 }
 
-/// A mark record for which the segment had no room made an idle log on a full disk fail.
+/// A mark record that didn't fit into the segment made an idle log fail on a full disk.
 #[test]
 fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
     run(async {
@@ -85,7 +85,7 @@ fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
         disk.set_full(true);
         let used = record::size(900);
         let rest = (SMALL - DATA_START - TAIL) as usize - used - record::HEADER_BYTES;
-        // Into the first segment, which is then full; and likewise the spare.
+        // Fill the first segment, and then the spare.
         append(&mut log, vec![command(1, 1, rest)]).await.unwrap();
         append(&mut log, vec![command(1, 2, rest + used)]).await.unwrap();
         log.rest().await.unwrap();
@@ -98,8 +98,8 @@ fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
     });
 }
 
-/// On a full disk a purge and an append after it failed the log, if the append needed a segment that the purge had
-/// not given back yet.
+/// On a full disk a purge and an append after it failed the log, if the append needed a segment that the purge had not
+/// freed yet.
 #[test]
 fn a_full_disk_waits_for_what_a_purge_gives_back() {
     run(async {
@@ -108,7 +108,7 @@ fn a_full_disk_waits_for_what_a_purge_gives_back() {
         disk.set_full(true);
         let mut next = 12;
         loop {
-            // Who prepares the next segment has to find out first.
+            // Let the preparer discover that the disk is full.
             log.settled().await;
             if log.room_for(LogStore::record_bytes(900)).is_err() {
                 break;
@@ -127,7 +127,7 @@ fn a_full_disk_waits_for_what_a_purge_gives_back() {
     });
 }
 
-/// A log on a full disk that waits for room, and the append that waits there.
+/// Returns a log on a full disk, and an append that is waiting for space.
 async fn waiting(
     disk: &SimDisk,
     n: u64,
@@ -144,16 +144,16 @@ async fn waiting(
     (log, append)
 }
 
-/// A purge that would have made room stood in the queue behind the append that waited for it, for ever.
+/// A purge that would have freed space was queued forever behind the append that waited for that space.
 #[test]
 fn a_purge_makes_room_for_the_append_that_waits() {
-    // In segments of the usual size, and in one that is made for one entry: for that, files have to go.
+    // Once with normal segments, and once with an oversized one, for which files must be deleted.
     for sizes in [vec![900; 12], vec![3 * SMALL as usize]] {
         run(async {
             let disk = SimDisk::default();
             close(filled(&disk, 30).await).await;
             let (mut log, append) = waiting(&disk, 30, &sizes).await;
-            // Nothing goes for one that gives back no segment.
+            // The first purge frees no segment, and must not run early.
             log.purge(log_id(at(1, 1))).await.unwrap();
             log.purge(log_id(at(1, 25))).await.unwrap();
             let done = tokio::time::timeout(PATIENCE, append);
@@ -173,7 +173,7 @@ fn a_purge_makes_room_for_the_append_that_waits() {
     }
 }
 
-/// A purge is brought forward past an append that waits, but not past a truncation: it may be of what comes after.
+/// A purge may overtake a waiting append, but not a truncation: it may cover entries that are appended after that.
 #[test]
 fn a_purge_does_not_overtake_a_truncation() {
     run(async {
@@ -248,7 +248,7 @@ fn what_was_found_after_a_crash_is_soon_marked() {
     });
 }
 
-/// What was purged before a crash, but not given up yet, stayed until the next purge.
+/// Segments that were purged but not yet retired before a crash stayed until the next purge.
 #[test]
 fn what_a_crash_kept_from_being_given_up_goes_at_the_next_start() {
     run(async {
@@ -292,15 +292,15 @@ fn a_bad_vote_slot_is_restored_before_the_good_one_is_written() {
     });
 }
 
-/// What lies beyond a torn record is zeroed: a new record of the same size must not make the rest of the torn write
-/// read as the log again.
+/// The bytes after a torn record are zeroed. Otherwise a new record of the same size would make the rest of the torn
+/// write valid again.
 #[test]
 fn nothing_of_a_torn_write_comes_back() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open_small(&disk).unwrap();
         disk.fail(&[Site::Sync], 0, false, io::ErrorKind::Other, false);
-        // Each of them is a sector.
+        // Each record fills one sector.
         let size = 512 - record::HEADER_BYTES;
         assert!(append(&mut log, (0..3).map(|i| command(1, i, size)).collect()).await.is_err());
         close(log).await;
@@ -316,7 +316,7 @@ fn nothing_of_a_torn_write_comes_back() {
     });
 }
 
-/// What follows the last index is computed in many places.
+/// Many places compute the last index plus one, which must not overflow.
 #[test]
 fn an_index_that_no_entry_can_follow_is_damage() {
     use super::super::record::{Header, Kind, put};
@@ -346,7 +346,7 @@ fn an_index_that_no_entry_can_follow_is_damage() {
     }
 }
 
-/// Segments are counted from 1, but a file may have any number in its name: for the one before it 1 was taken from 0.
+/// Segments are numbered from 1, but a file's name may say 0. Computing its predecessor underflowed.
 #[test]
 fn a_segment_of_number_0_is_refused() {
     use super::super::segment::{SegmentHeader, file_name};
@@ -368,8 +368,8 @@ fn a_segment_of_number_0_is_refused() {
     assert!(matches!(refused, LogError::Damaged { offset: 0, .. }), "{refused}");
 }
 
-/// A log that was not purged, and begins far from 0: a read from the start looked at each index before its first entry. At
-/// the next start it is refused, as there is a hole; that was done only once its first segment had left.
+/// In an unpurged log that begins far above 0, a read from the start scanned every index before the first entry. Such a
+/// log has a hole and must be refused when reopened; that happened only after its first segment was retired.
 #[test]
 fn a_log_that_begins_late_is_read_at_once_and_never_opened() {
     const FIRST: u64 = 1 << 50;
@@ -390,7 +390,7 @@ fn a_log_that_begins_late_is_read_at_once_and_never_opened() {
     }
 }
 
-/// Whoever removes the first segment of a log that was not purged has made a hole that must not be passed over.
+/// Deleting the first segment of an unpurged log leaves a hole, which must be detected.
 #[test]
 fn a_first_segment_that_is_gone_is_missed() {
     let disk = SimDisk::default();
@@ -402,7 +402,7 @@ fn a_first_segment_that_is_gone_is_missed() {
     assert!(matches!(refused, LogError::Damaged { .. }), "{refused}");
 }
 
-/// The last block of each write was changed in part. Where it wasn't in memory, every commit waited until the system had read it.
+/// Each write modified only part of its last block. If that block wasn't cached, every commit waited for it to be read.
 #[test]
 fn an_append_changes_blocks_in_whole() {
     run(async {

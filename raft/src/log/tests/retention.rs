@@ -1,9 +1,10 @@
-//! Bytes of log, where to purge, and that purging keeps the disk's use bounded.
+//! Tests of the log's size accounting, of purge points, and that purging bounds disk usage.
 
 use super::*;
 use crate::log::disk::Disk;
 
-/// What `purge_point` must be, by trying every index: segment sequence of each entry, bytes from each entry on.
+/// Computes `purge_point` by trying every index. `entries` maps an index to its segment and to the bytes from it to the
+/// end.
 fn by_trial(entries: &BTreeMap<u64, (u64, u64)>, active: u64, durable: u64, retain: u64) -> Option<u64> {
     let (first, oldest) = entries.iter().next().map(|(i, e)| (*i, e.0))?;
     let segment_after = |i: u64| entries.get(&(i + 1)).map_or(active, |e| e.0);
@@ -11,7 +12,7 @@ fn by_trial(entries: &BTreeMap<u64, (u64, u64)>, active: u64, durable: u64, reta
     let allowed = |i: &u64| *i <= durable && bytes_after(*i) >= retain;
     let highest = entries.keys().copied().filter(allowed).max()?;
     let freed = segment_after(highest);
-    // As good as the highest, but keeping what isn't freed anyway.
+    // The lowest index that frees as much as the highest one.
     (first..=highest).find(|i| segment_after(*i) == freed).filter(|_| freed > oldest)
 }
 
@@ -41,7 +42,7 @@ fn entries_on(disk: &SimDisk, first: u64) -> (BTreeMap<u64, (u64, u64)>, u64, u6
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Against the files and against trying every index; before and after a restart.
+    /// Compares with the files and with brute force, before and after a restart.
     #[test]
     fn purge_point_and_bytes_are_what_the_files_say(
         steps in proptest::collection::vec((0usize..3000, 0u8..12), 1..60),
@@ -96,8 +97,8 @@ proptest! {
     }
 }
 
-/// Appends and purges for long, with readers in between and restarts: neither files nor spares pile up, and what was
-/// purged is used again.
+/// Appends and purges for a long time, with reads and restarts in between. Files don't accumulate, and purged segments
+/// are recycled.
 #[test]
 fn purging_keeps_the_disk_bounded() {
     run(async {
@@ -128,7 +129,7 @@ fn purging_keeps_the_disk_bounded() {
             }
         }
         close(log).await;
-        // Eight or nine segments of 4 KiB of records, at most four spares and one in the making, the vote.
+        // Eight or nine segments of 4 KiB of records, at most four spares and one being prepared, and the vote file.
         assert!(most <= 17, "{most} files");
         let segments =
             segment::parse_file_name(disk.list().unwrap().iter().rfind(|n| n.ends_with(".seg")).unwrap());

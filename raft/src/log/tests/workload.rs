@@ -1,7 +1,7 @@
-//! A run of the log in which everything happens that can, and a book of what must be found afterwards.
+//! A workload that covers every operation of the log, and a model of what must be found afterwards.
 //!
 //! The log is a sequence of records, and a crash leaves a prefix of it. So after a crash the log must be *exactly* as
-//! after some number of records: no fewer than were acknowledged, no more than were asked for.
+//! after some number of records: no fewer than were acknowledged, no more than were submitted.
 
 use super::{
     BTreeMap, LogPosition, LogStore, RaftLogReader, RaftLogStorage, SimDisk, Vote, all, append, at, close,
@@ -14,9 +14,9 @@ pub(super) use crate::rng::{Rng, seed};
 pub(super) enum Step {
     /// Append entries of these sizes.
     Append(Vec<usize>),
-    /// Drop so many entries at the end, as far as they are not committed.
+    /// Truncate up to this many uncommitted entries.
     Truncate(u64),
-    /// Purge all but the last so many entries.
+    /// Purge all but this many entries.
     Purge(u64),
     Vote,
     /// Everything so far is committed.
@@ -77,7 +77,7 @@ impl LogImage {
     }
 }
 
-/// What was acknowledged and what was asked for at some moment: numbers of records and of votes.
+/// The numbers of records and votes that were acknowledged, and submitted, at one point of the run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Known {
     pub(super) acked: usize,
@@ -89,7 +89,7 @@ pub(super) struct Known {
 
 /// The history of a run.
 pub(super) struct Book {
-    /// The log after so many records.
+    /// The expected log after each number of records.
     pub(super) images: Vec<LogImage>,
     votes: Vec<Option<Vote>>,
     pub(super) known: Vec<Known>,
@@ -100,7 +100,7 @@ impl Book {
         *self.known.last().unwrap()
     }
 
-    /// Checks an open log against what was known at some moment; returns what it holds.
+    /// Checks an open log against the progress at one point of the run, and returns its content.
     pub(super) async fn check(&self, log: &mut LogStore, known: &Known) -> LogImage {
         let found = LogImage::of(log).await;
         let allowed = &self.images[known.acked..=known.begun];
@@ -155,7 +155,7 @@ impl Run {
         self.know(|k| k.begun = begun);
     }
 
-    /// All that was asked for is durable.
+    /// Records that everything submitted so far is durable.
     fn acked(&mut self) {
         self.know(|k| (k.acked, k.votes_acked) = (k.begun, k.votes_begun));
     }
@@ -195,7 +195,7 @@ impl Run {
                 // Only what is committed is purged.
                 self.know(|k| k.committed = k.committed.max(Some(upto.index)));
                 log.purge(log_id(upto)).await?;
-                // Nobody waits for it; what comes after it will tell.
+                // A purge isn't awaited; the next acknowledged operation covers it.
                 return Ok(());
             }
             Step::Vote => {
@@ -226,7 +226,7 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until the disk is at rest, so that a run is much the same each time.
+    /// Waits until the log is idle, so that runs are mostly reproducible.
     pub(super) async fn settled(&self) {
         if let Some(log) = &self.log {
             log.settled().await;
@@ -240,7 +240,7 @@ impl Run {
     }
 }
 
-/// All that must be in, in an order that makes it meet, and then `more` steps at random.
+/// A fixed sequence that covers every operation and their interactions, followed by `more` random steps.
 pub(super) fn workload(rng: &mut Rng, more: usize) -> Vec<Step> {
     let mut steps = vec![
         Step::Append(vec![10]),
