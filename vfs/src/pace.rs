@@ -6,11 +6,11 @@
 use std::time::{Duration, Instant};
 
 /// Bytes written between two syncs, once pacing has begun.
-const GATHERED: usize = 1 << 20;
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 /// Bytes written before pacing begins, so that small transactions aren't slowed down.
-const SMALL: usize = 16 << 20;
+const UNPACED_BYTES: usize = 16 << 20;
 /// The longest sleep after a sync, however slow the disk is.
-const REST: Duration = Duration::from_millis(100);
+const MAX_SYNC_DELAY: Duration = Duration::from_millis(100);
 
 /// The number of bytes that may still be written to a file before the next sync.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub struct Pace(usize);
 
 impl Default for Pace {
     fn default() -> Pace {
-        Pace(SMALL)
+        Pace(UNPACED_BYTES)
     }
 }
 
@@ -34,10 +34,10 @@ impl Pace {
         if self.0 > 0 {
             return Ok(());
         }
-        self.0 = GATHERED;
+        self.0 = SYNC_INTERVAL_BYTES;
         let began = Instant::now();
         sync()?;
-        std::thread::sleep(began.elapsed().min(REST));
+        std::thread::sleep(began.elapsed().min(MAX_SYNC_DELAY));
         Ok(())
     }
 }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_much_is_synced_on_the_way() {
+    fn only_large_writes_are_synced_incrementally() {
         let syncs = |bytes: usize| {
             let (mut pace, mut syncs) = (Pace::default(), 0);
             for _ in 0..bytes / 4096 {
@@ -59,8 +59,8 @@ mod tests {
             }
             syncs
         };
-        assert_eq!(syncs(SMALL - 4096), 0);
-        assert_eq!(syncs(SMALL + 3 * GATHERED), 4);
+        assert_eq!(syncs(UNPACED_BYTES - 4096), 0);
+        assert_eq!(syncs(UNPACED_BYTES + 3 * SYNC_INTERVAL_BYTES), 4);
         assert_eq!(Pace::default().wrote(usize::MAX, || Err("the disk")), Err("the disk"));
     }
 }

@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The longest path in a socket's address, in bytes.
-const ROOM: usize = 107;
+const MAX_PATH_LEN: usize = 107;
 
 /// A short path for `bind` or `connect`, valid while this value lives.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl SocketPath {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(SocketPath { short: path.to_owned(), _directory: None });
         };
-        if path.as_os_str().len() <= ROOM {
+        if path.as_os_str().len() <= MAX_PATH_LEN {
             return Ok(SocketPath { short: path.to_owned(), _directory: None });
         }
         let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC;
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn paths_of_any_length_can_be_bound_and_found() {
         let temp = tempfile::tempdir().unwrap();
-        for length in [ROOM - 1, ROOM, ROOM + 1, 900] {
+        for length in [MAX_PATH_LEN - 1, MAX_PATH_LEN, MAX_PATH_LEN + 1, 900] {
             let mut path = temp.path().to_owned();
             while path.as_os_str().len() + 22 < length {
                 path.push("d".repeat(200.min(length - path.as_os_str().len() - 21)));
@@ -65,7 +65,7 @@ mod tests {
             app.write_all(b"x").unwrap();
             listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
             // Connect as an older build does, by the ordinary path.
-            assert_eq!(UnixStream::connect(&path).is_ok(), length <= ROOM, "{length}");
+            assert_eq!(UnixStream::connect(&path).is_ok(), length <= MAX_PATH_LEN, "{length}");
         }
     }
 }

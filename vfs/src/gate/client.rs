@@ -26,20 +26,20 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How long an open may take: the node may have to wait for an election to create the database.
-const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an open retries while the node is down, as during a restart or an upgrade.
-const RESTART: Duration = Duration::from_secs(10);
+const NODE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that exceeds its own deadline by this much counts as hung.
-pub(super) const GRACE: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The environment variable that holds the number of the app's claim.
 pub const CLAIM_VARIABLE: &str = "QUIRE_CLAIM";
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why talking to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The connection to the socket failed.
-    #[error("{}", unconnected(path, error))]
+    #[error("{}", connect_error_message(path, error))]
     Connect {
         /// The socket.
         path: PathBuf,
@@ -75,7 +75,7 @@ pub enum ClientError {
     },
 }
 
-fn unconnected(path: &Path, error: &io::Error) -> String {
+fn connect_error_message(path: &Path, error: &io::Error) -> String {
     let path = path.display();
     match error.kind() {
         io::ErrorKind::PermissionDenied => format!(
@@ -102,7 +102,7 @@ impl ClientError {
     }
 
     /// Whether the node is down, or closed the connection without responding.
-    pub(super) fn is_away(&self) -> bool {
+    pub(super) fn is_node_down(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
             ClientError::Io { error, .. } => {
@@ -127,7 +127,7 @@ impl Wire {
             match connect(fd.as_fd().as_raw_fd(), &address) {
                 Ok(()) => return Ok(Wire { fd, max }),
                 // EAGAIN: the listen backlog is full, as happens when the node is stopped.
-                Err(Errno::EAGAIN | Errno::EINTR) if Instant::now() < deadline => sleep(RETRY_PAUSE),
+                Err(Errno::EAGAIN | Errno::EINTR) if Instant::now() < deadline => sleep(RETRY_DELAY),
                 Err(errno) => return Err(errno.into()),
             }
         }
@@ -135,11 +135,12 @@ impl Wire {
 
     fn wait(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(timed_out());
             }
-            let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
+            let timeout =
+                PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
             match poll(&mut [PollFd::new(self.fd.as_fd(), flags)], timeout) {
                 Ok(0) | Err(Errno::EINTR) => {}
                 Ok(_) => return Ok(()),
@@ -164,25 +165,25 @@ impl Wire {
     fn recv(&self, deadline: Instant) -> io::Result<Vec<u8>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let mut message = vec![0; 4 + self.max];
-        let mut have = 0;
+        let mut filled = 0;
         let end = loop {
-            if let Some(prefix) = message[..have].first_chunk::<4>() {
+            if let Some(prefix) = message[..filled].first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max).map_err(|e| invalid(e.to_string()))?;
-                if have > 4 + len {
+                if filled > 4 + len {
                     return Err(invalid("the node said more than it was asked".into()));
                 }
-                if have == 4 + len {
+                if filled == 4 + len {
                     break 4 + len;
                 }
             }
             // Poll first: the response is never ready immediately.
             self.wait(PollFlags::POLLIN, deadline)?;
-            match recv(self.fd.as_fd().as_raw_fd(), &mut message[have..], MsgFlags::empty()) {
+            match recv(self.fd.as_fd().as_raw_fd(), &mut message[filled..], MsgFlags::empty()) {
                 Ok(0) => {
                     let why = "the node closed the connection";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
                 }
-                Ok(n) => have += n,
+                Ok(n) => filled += n,
                 Err(Errno::EINTR | Errno::EAGAIN) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -208,7 +209,7 @@ pub struct SocketGate {
     /// Device and inode of the database file when it was opened.
     identity: Option<(u64, u64)>,
     /// The node is too old for reservations.
-    without_reservations: bool,
+    lacks_reservations: bool,
 }
 
 impl SocketGate {
@@ -220,24 +221,13 @@ impl SocketGate {
         hello: Hello,
         claim: Option<u64>,
     ) -> Result<SocketGate, ClientError> {
-        let (wire, info) = greet(&socket, &hello, claim, Instant::now() + OPEN_DEADLINE)?;
+        let (wire, info) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
         let pid = std::process::id();
         // Taken after the node has responded and before SQLite opens the file; see `wire`.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
-        let (wire, lock, without_reservations) = (Some(wire), None, false);
-        Ok(SocketGate {
-            socket,
-            database,
-            hello,
-            claim,
-            info,
-            wire,
-            lock,
-            pid,
-            identity,
-            without_reservations,
-        })
+        let (wire, lock, lacks_reservations) = (Some(wire), None, false);
+        Ok(SocketGate { socket, database, hello, claim, info, wire, lock, pid, identity, lacks_reservations })
     }
 
     /// Like [`SocketGate::open`], but retries while the node restarts. All opens in the process share one deadline, so
@@ -251,24 +241,24 @@ impl SocketGate {
         loop {
             let error = match SocketGate::open(socket.clone(), database.clone(), hello.clone(), claim) {
                 // Retry only if the marker shows that a node has used this directory.
-                Err(error) if error.is_away() && database.with_file_name(MARKER).exists() => error,
-                answer => {
-                    away().remove(&socket);
-                    return answer;
+                Err(error) if error.is_node_down() && database.with_file_name(MARKER).exists() => error,
+                response => {
+                    outages().remove(&socket);
+                    return response;
                 }
             };
             let now = Instant::now();
-            let mut away = away();
-            let (since, last) = away.entry(socket.clone()).or_insert((now, now));
-            if now.duration_since(*last) > RESTART {
+            let mut outages = outages();
+            let (since, last) = outages.entry(socket.clone()).or_insert((now, now));
+            if now.duration_since(*last) > NODE_RESTART_TIMEOUT {
                 *since = now; // It was back meanwhile, for all that is known.
             }
             *last = now;
-            if now.duration_since(*since) >= RESTART {
+            if now.duration_since(*since) >= NODE_RESTART_TIMEOUT {
                 return Err(error);
             }
-            drop(away);
-            sleep(RETRY_PAUSE);
+            drop(outages);
+            sleep(RETRY_DELAY);
         }
     }
 
@@ -285,7 +275,7 @@ impl SocketGate {
         match &mut self.wire {
             Some(wire) => Ok(wire),
             empty => {
-                let (wire, info) = greet(&self.socket, &self.hello, self.claim, deadline)?;
+                let (wire, info) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
                 // has the old file, whose pages must not get into the new one.
                 if self.identity != identity(&self.database) {
@@ -298,7 +288,7 @@ impl SocketGate {
         }
     }
 
-    fn ask(&mut self, message: &[u8], deadline: Instant) -> Result<Response, ClientError> {
+    fn call(&mut self, message: &[u8], deadline: Instant) -> Result<Response, ClientError> {
         let socket = self.socket.clone();
         let wire = self.wire(deadline)?;
         let result = exchange(wire, &socket, message, deadline);
@@ -310,27 +300,27 @@ impl SocketGate {
 
     /// Sends a stateless request. If the existing connection turns out to be broken, retries once on a new one: the
     /// node may have restarted.
-    fn ask_anew(&mut self, message: &[u8], patience: Duration) -> Result<Response, ClientError> {
+    fn call_reconnecting(&mut self, message: &[u8], timeout: Duration) -> Result<Response, ClientError> {
         let was_connected = self.wire.is_some();
-        let deadline = Instant::now() + patience;
-        match self.ask(message, deadline) {
+        let deadline = Instant::now() + timeout;
+        match self.call(message, deadline) {
             Err(ClientError::Io { error, .. })
                 if was_connected && error.kind() != io::ErrorKind::TimedOut && self.wire.is_none() =>
             {
-                self.ask(message, deadline)
+                self.call(message, deadline)
             }
-            answer => answer,
+            response => response,
         }
     }
 
     /// Like `call_reconnecting`, but retries until the timeout while the node is down. Used for reads.
-    fn ask_patiently(&mut self, message: &[u8], patience: Duration) -> Result<Response, ClientError> {
-        let deadline = Instant::now() + patience;
+    fn call_with_retry(&mut self, message: &[u8], timeout: Duration) -> Result<Response, ClientError> {
+        let deadline = Instant::now() + timeout;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_anew(message, left) {
-                Err(error) if error.is_away() && left > RETRY_PAUSE => sleep(RETRY_PAUSE),
-                answer => return answer,
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.call_reconnecting(message, remaining) {
+                Err(error) if error.is_node_down() && remaining > RETRY_DELAY => sleep(RETRY_DELAY),
+                response => return response,
             }
         }
     }
@@ -347,10 +337,10 @@ impl SocketGate {
     fn try_acquire(&mut self, wait: Duration) -> Result<Grant, ClientError> {
         let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
         let message = Request::Acquire { wait_ms }.encode();
-        let grant = match self.ask_anew(&message, wait + GRACE)? {
+        let grant = match self.call_reconnecting(&message, wait + RESPONSE_GRACE_PERIOD)? {
             Response::Granted { token, base, pages } => Grant { token, base, pages },
             Response::Refused(refusal) => return Err(refusal.into()),
-            other => return Err(self.protocol(format!("{other:?} in answer to Acquire"))),
+            other => return Err(self.protocol_error(format!("{other:?} in answer to Acquire"))),
         };
         match self.lock() {
             Ok(true) => Ok(grant),
@@ -366,14 +356,14 @@ impl SocketGate {
     }
 
     /// Fails if the connection was lost, as the lease ended with it.
-    fn still_connected(&self) -> Result<(), String> {
+    fn check_connected(&self) -> Result<(), String> {
         match &self.wire {
             Some(_) if self.pid == std::process::id() => Ok(()),
             _ => Err("the connection to the node was lost during the transaction".into()),
         }
     }
 
-    fn protocol(&mut self, reason: String) -> ClientError {
+    fn protocol_error(&mut self, reason: String) -> ClientError {
         self.wire = None;
         ClientError::Protocol { path: self.socket.clone(), reason }
     }
@@ -382,14 +372,14 @@ impl SocketGate {
     fn resolve(&mut self, message: &[u8], why: ClientError, deadline: Instant) -> Outcome {
         let mut why = why;
         loop {
-            sleep(RETRY_PAUSE.min(deadline.saturating_duration_since(Instant::now())));
+            sleep(RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now())));
             if Instant::now() >= deadline {
                 return Outcome::Unknown(why.to_string());
             }
-            match self.ask(message, deadline) {
+            match self.call(message, deadline) {
                 Ok(Response::Outcome(outcome)) => return outcome,
                 Ok(Response::Refused(refusal)) => why = refusal.into(),
-                Ok(other) => why = self.protocol(format!("{other:?} in answer to Resolve")),
+                Ok(other) => why = self.protocol_error(format!("{other:?} in answer to Resolve")),
                 Err(error) => why = error,
             }
         }
@@ -397,9 +387,9 @@ impl SocketGate {
 }
 
 /// For each unreachable socket: when this process first and last found it down.
-fn away() -> MutexGuard<'static, BTreeMap<PathBuf, (Instant, Instant)>> {
-    static AWAY: Mutex<BTreeMap<PathBuf, (Instant, Instant)>> = Mutex::new(BTreeMap::new());
-    AWAY.lock().unwrap_or_else(PoisonError::into_inner)
+fn outages() -> MutexGuard<'static, BTreeMap<PathBuf, (Instant, Instant)>> {
+    static OUTAGES: Mutex<BTreeMap<PathBuf, (Instant, Instant)>> = Mutex::new(BTreeMap::new());
+    OUTAGES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Device and inode of a file.
@@ -434,7 +424,7 @@ pub fn claim() -> Option<u64> {
     *CLAIM.get_or_init(|| std::env::var(CLAIM_VARIABLE).ok()?.parse().ok())
 }
 
-fn greet(
+fn handshake(
     socket: &Path,
     hello: &Hello,
     claim: Option<u64>,
@@ -442,8 +432,8 @@ fn greet(
 ) -> Result<(Wire, DatabaseInfo), ClientError> {
     let wire = Wire::connect(socket, proto::MAX_RESPONSE, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
-    let answer = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
-    match answer {
+    let response = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
+    match response {
         Response::Welcome(welcome) => {
             let info = DatabaseInfo::of(&hello.name, &welcome);
             if let Some(claim) = claim {
@@ -481,31 +471,33 @@ impl Gate for SocketGate {
     }
 
     fn reserve(&mut self, wait: Duration) -> Option<Result<Grant, Refusal>> {
-        if self.without_reservations {
+        if self.lacks_reservations {
             return None;
         }
         let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
-        match self.ask_anew(&Request::Reserve { wait_ms }.encode(), wait + GRACE) {
+        match self.call_reconnecting(&Request::Reserve { wait_ms }.encode(), wait + RESPONSE_GRACE_PERIOD) {
             Ok(Response::Granted { token, base, pages }) => Some(Ok(Grant { token, base, pages })),
             Ok(Response::Refused(refusal)) => Some(Err(refusal)),
-            Ok(other) => Some(Err(self.protocol(format!("{other:?} in answer to Reserve")).into_refusal())),
+            Ok(other) => {
+                Some(Err(self.protocol_error(format!("{other:?} in answer to Reserve")).into_refusal()))
+            }
             Err(error) => {
                 // A node that closes a fresh connection too doesn't support this request.
-                self.without_reservations = error.is_away() && !error.is_unconnected();
+                self.lacks_reservations = error.is_node_down() && !error.is_unconnected();
                 Some(Err(error.into_refusal()))
             }
         }
     }
 
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
-        self.still_connected()?;
+        self.check_connected()?;
         // Each part gets a full commit timeout, so a large transaction can take as long as it keeps making progress.
-        let deadline = Instant::now() + self.info.commit_deadline + GRACE;
+        let deadline = Instant::now() + self.info.commit_deadline + RESPONSE_GRACE_PERIOD;
         let message = proto::finish_part(message, grant.token);
-        match self.ask(&message, deadline) {
+        match self.call(&message, deadline) {
             Ok(Response::Taken { .. }) => Ok(()),
             Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => Err(why),
-            Ok(other) => Err(self.protocol(format!("{other:?} in answer to Part")).to_string()),
+            Ok(other) => Err(self.protocol_error(format!("{other:?} in answer to Part")).to_string()),
             // The part may be in the log, but it has no effect without the final Commit.
             Err(error) => Err(error.to_string()),
         }
@@ -513,20 +505,20 @@ impl Gate for SocketGate {
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
         let deadline = Instant::now() + self.info.commit_deadline;
-        if let Err(why) = self.still_connected() {
+        if let Err(why) = self.check_connected() {
             return Outcome::Refused(why);
         }
         let message = proto::finish_commit(message, grant.token, &target);
         // The node reports "unknown" at its own deadline, so wait a little longer than that.
-        let error = match self.ask(&message, deadline + GRACE) {
+        let error = match self.call(&message, deadline + RESPONSE_GRACE_PERIOD) {
             Ok(Response::Outcome(outcome)) => return outcome,
             Ok(Response::Refused(refusal)) => return Outcome::Refused(refusal.message),
-            Ok(other) => self.protocol(format!("{other:?} in answer to Commit")),
+            Ok(other) => self.protocol_error(format!("{other:?} in answer to Commit")),
             Err(error) => error,
         };
         drop(message);
-        let question = Request::Resolve { base: grant.base, target, id }.encode();
-        self.resolve(&question, error, deadline)
+        let request = Request::Resolve { base: grant.base, target, id }.encode();
+        self.resolve(&request, error, deadline)
     }
 
     fn is_replaced(&self) -> bool {
@@ -553,26 +545,30 @@ impl Gate for SocketGate {
         fault::point("release.unlocked");
         let message = Request::Release { token: grant.token, linger }.encode();
         if let Some(wire) = &self.wire
-            && wire.send(&message, Instant::now() + GRACE).is_err()
+            && wire.send(&message, Instant::now() + RESPONSE_GRACE_PERIOD).is_err()
         {
             self.wire = None; // The node takes the end of the connection for a release.
         }
     }
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
         let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
-        let answer = self.ask_patiently(&Request::Read { goal, wait_ms }.encode(), wait + GRACE);
-        match answer.map_err(ClientError::into_refusal)? {
+        let response =
+            self.call_with_retry(&Request::Read { goal, wait_ms }.encode(), wait + RESPONSE_GRACE_PERIOD);
+        match response.map_err(ClientError::into_refusal)? {
             Response::Reached { index, age_ms } => Ok((index, Duration::from_millis(age_ms.into()))),
             Response::Refused(refusal) => Err(refusal),
-            other => Err(self.protocol(format!("{other:?} in answer to Read")).into_refusal()),
+            other => Err(self.protocol_error(format!("{other:?} in answer to Read")).into_refusal()),
         }
     }
 
     fn status(&mut self) -> Result<NodeStatus, Refusal> {
-        match self.ask_patiently(&Request::Status.encode(), GRACE).map_err(ClientError::into_refusal)? {
+        match self
+            .call_with_retry(&Request::Status.encode(), RESPONSE_GRACE_PERIOD)
+            .map_err(ClientError::into_refusal)?
+        {
             Response::Status(status) => Ok(status),
             Response::Refused(refusal) => Err(refusal),
-            other => Err(self.protocol(format!("{other:?} in answer to Status")).into_refusal()),
+            other => Err(self.protocol_error(format!("{other:?} in answer to Status")).into_refusal()),
         }
     }
 }

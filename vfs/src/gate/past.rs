@@ -1,13 +1,13 @@
 //! Point-in-time reads (`at=` in the URI). The node fetches the pages from its archive.
 
-use super::client::{ClientError, GRACE, Wire, exchange};
+use super::client::{ClientError, RESPONSE_GRACE_PERIOD, Wire, exchange};
 use super::proto::{MAX_PAGE, PastState, Refusal, Request, Response};
 use crate::format::PageNo;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long the node may take to find the state or to read a page. The archive may be remote.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection that reads a database as of a point in time.
 #[derive(Debug)]
@@ -21,18 +21,18 @@ pub struct PastGate {
     last: Option<(PageNo, Vec<u8>)>,
 }
 
-fn malformed(socket: &Path, answer: &Response) -> ClientError {
-    let reason = format!("{answer:?} when it was asked for a past state");
+fn unexpected_response(socket: &Path, response: &Response) -> ClientError {
+    let reason = format!("{response:?} when it was asked for a past state");
     ClientError::Protocol { path: socket.to_owned(), reason }
 }
 
 fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), ClientError> {
-    let deadline = Instant::now() + PATIENCE + GRACE;
+    let deadline = Instant::now() + ARCHIVE_READ_TIMEOUT + RESPONSE_GRACE_PERIOD;
     let wire = Wire::connect(socket, MAX_PAGE, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
-    let wait_ms = PATIENCE.as_millis() as u32;
-    let question = Request::Past { wait_ms, name: name.to_owned(), at: at.to_owned() };
-    match exchange(&wire, socket, &question.encode(), deadline)? {
+    let wait_ms = ARCHIVE_READ_TIMEOUT.as_millis() as u32;
+    let request = Request::Past { wait_ms, name: name.to_owned(), at: at.to_owned() };
+    match exchange(&wire, socket, &request.encode(), deadline)? {
         Response::Past(state) => Ok((wire, state)),
         // This is how a node responds that is too old for this request.
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
@@ -40,7 +40,7 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), Cli
             Err(Refusal::new(refusal.code, why).into())
         }
         Response::Refused(refusal) => Err(refusal.into()),
-        other => Err(malformed(socket, &other)),
+        other => Err(unexpected_response(socket, &other)),
     }
 }
 
@@ -82,31 +82,31 @@ impl PastGate {
             (self.wire, self.pid) = (None, pid);
         }
         let was_connected = self.wire.is_some();
-        match self.ask(page) {
-            Err(error) if was_connected && error.is_away() => self.ask(page),
-            answer => answer,
+        match self.request_page(page) {
+            Err(error) if was_connected && error.is_node_down() => self.request_page(page),
+            response => response,
         }
     }
 
-    fn ask(&mut self, page: PageNo) -> Result<Vec<u8>, ClientError> {
+    fn request_page(&mut self, page: PageNo) -> Result<Vec<u8>, ClientError> {
         let wire = match self.wire.take() {
             Some(wire) => wire,
             None => {
-                let (wire, again) = connect(&self.socket, &self.name, &self.state.index.to_string())?;
-                if (again.index, again.pages) != (self.state.index, self.state.pages) {
-                    return Err(malformed(&self.socket, &Response::Past(again)));
+                let (wire, reopened) = connect(&self.socket, &self.name, &self.state.index.to_string())?;
+                if (reopened.index, reopened.pages) != (self.state.index, self.state.pages) {
+                    return Err(unexpected_response(&self.socket, &Response::Past(reopened)));
                 }
                 wire
             }
         };
-        let deadline = Instant::now() + PATIENCE + GRACE;
-        let answer = exchange(&wire, &self.socket, &Request::Page { page }.encode(), deadline)?;
-        let answer = match answer {
+        let deadline = Instant::now() + ARCHIVE_READ_TIMEOUT + RESPONSE_GRACE_PERIOD;
+        let response = exchange(&wire, &self.socket, &Request::Page { page }.encode(), deadline)?;
+        let response = match response {
             Response::Page(image) if image.len() == self.state.page_size.bytes() => Ok(image),
             Response::Refused(refusal) => Err(refusal.into()),
-            other => return Err(malformed(&self.socket, &other)),
+            other => return Err(unexpected_response(&self.socket, &other)),
         };
         self.wire = Some(wire);
-        answer
+        response
     }
 }

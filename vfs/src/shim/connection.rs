@@ -25,11 +25,11 @@ use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
 /// A WAL counts as long when it reaches this multiple of its limit.
-const LONG_WAL: u64 = 4;
+const LONG_WAL_FACTOR: u64 = 4;
 /// How long a transaction waits for a reservation before it reads without one.
-const BEFORE_READING: Duration = Duration::from_secs(2);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
-const AFTER_READING: Duration = Duration::from_millis(100);
+const UPGRADE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What to do with a call.
 #[derive(Debug, PartialEq, Eq)]
@@ -387,7 +387,7 @@ impl Connection {
                 }
                 Some(Err(refusal)) if refusal.code == RefusalCode::Busy => {
                     std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
-                    if waits.began.elapsed() < BEFORE_READING {
+                    if waits.began.elapsed() < RESERVATION_TIMEOUT {
                         return Some(waits);
                     }
                 }
@@ -454,12 +454,13 @@ impl Connection {
 
     /// Whether a transaction that begins now must wait for a checkpoint ([`Connection::await_checkpoint`]).
     fn is_checkpoint_due(&self) -> bool {
-        const EVERY: Duration = Duration::from_millis(500);
+        const CHECKPOINT_WAIT_INTERVAL: Duration = Duration::from_millis(500);
         let info = self.gate.info();
         let size = u64::from(info.page_size.get());
         let is_due =
             |(all, left): (u64, u64)| all * size >= info.wal_limit && left * size <= info.wal_limit / 4;
-        self.frames().is_some_and(is_due) && self.awaited.is_none_or(|at| at.elapsed() >= EVERY)
+        self.frames().is_some_and(is_due)
+            && self.awaited.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
     /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer that began
@@ -468,12 +469,12 @@ impl Connection {
     /// checkpoint completed: SQLite then gets BUSY for its reader slot, reads the header again (`walTryBeginRead`), and
     /// begins at the database file.
     fn await_checkpoint(&mut self) -> bool {
-        const PATIENCE: Duration = Duration::from_millis(50);
+        const CHECKPOINT_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
         if !self.is_checkpoint_due() {
             return false;
         }
         let began = *self.awaited.insert(Instant::now());
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < CHECKPOINT_WAIT_TIMEOUT {
             if self.frames().is_some_and(|(_, left)| left == 0) {
                 return true;
             }
@@ -487,9 +488,9 @@ impl Connection {
     /// and it grows far beyond its limit. So this one waits for the node's checkpoint. In plain SQLite, the writer
     /// would copy it itself, within COMMIT.
     fn make_room(&mut self, before: u64) {
-        const ENDS: Duration = Duration::from_secs(10);
+        const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
         self.want_room(before);
-        while self.lacks_room(ENDS) {
+        while self.lacks_room(BACKPRESSURE_TIMEOUT) {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -504,12 +505,12 @@ impl Connection {
 
     fn want_room(&mut self, before: u64) {
         /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
-        const IN_VAIN: Duration = Duration::from_secs(30);
+        const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
         // A single large transaction needn't wait: the next one finds the WAL checkpointed, or waits then.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
             && self.is_long()
-            && self.waited_in_vain.is_none_or(|at| at.elapsed() >= IN_VAIN);
+            && self.waited_in_vain.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
         let frames = self.frames().map_or(0, |(all, _)| all);
         self.room = is_wanted.then(|| Room { since: Instant::now(), frames });
     }
@@ -518,16 +519,16 @@ impl Connection {
     fn is_long(&self) -> bool {
         let (size, limit) = (u64::from(self.gate.info().page_size.get()), self.gate.info().wal_limit);
         self.frames().is_some_and(|(all, left)| {
-            all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL)
+            all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL_FACTOR)
                 && left.saturating_mul(size) > limit / 4
         })
     }
 
     /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
     /// finish.
-    pub fn lacks_room(&mut self, patience: Duration) -> bool {
+    pub fn lacks_room(&mut self, timeout: Duration) -> bool {
         /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
-        const BEGINS: Duration = Duration::from_secs(2);
+        const CHECKPOINT_START_TIMEOUT: Duration = Duration::from_secs(2);
         let Some(Room { since, frames }) = self.room else { return false };
         if !self.is_long() {
             self.room = None;
@@ -535,7 +536,7 @@ impl Connection {
         }
         let is_at_it =
             self.region0.is_some_and(|region0| u64::from(wal_index::attempted(region0).0) >= frames);
-        if since.elapsed() < if is_at_it { patience } else { BEGINS } {
+        if since.elapsed() < if is_at_it { timeout } else { CHECKPOINT_START_TIMEOUT } {
             return true;
         }
         self.room = None;
@@ -575,7 +576,7 @@ impl Connection {
         };
         // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
         let attempt = match self.opening {
-            Some(_) => Attempt::only(Instant::now(), AFTER_READING),
+            Some(_) => Attempt::only(Instant::now(), UPGRADE_TIMEOUT),
             None => match self.patience.attempt(Instant::now()) {
                 Some(attempt) => attempt,
                 None => return SQLITE_BUSY,
@@ -860,10 +861,10 @@ fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
 
 /// Splits a message between words, so that each line survives SQLite's buffer (`renderLogMsg`).
 fn lines(message: &str) -> Vec<String> {
-    const ROOM: usize = 190;
+    const MAX_LINE_BYTES: usize = 190;
     let (mut lines, mut rest, mut lead) = (Vec::new(), message, "quire: ");
-    while rest.len() > ROOM {
-        let mut end = ROOM;
+    while rest.len() > MAX_LINE_BYTES {
+        let mut end = MAX_LINE_BYTES;
         while !rest.is_char_boundary(end) {
             end -= 1;
         }

@@ -5,7 +5,7 @@
 //!
 //! Nothing here may block or kill the app: a line that can't be written at once is dropped. So there is no lock, which
 //! a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
-//! writes at most `MOST_LINES` per `WINDOW`; a file that reaches `MOST_BYTES` is renamed to `FILE.1`.
+//! writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is renamed to `FILE.1`.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -24,20 +24,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// The environment variable.
 pub const VARIABLE: &str = "QUIRE_VFS_LOG";
 /// The longest line that a pipe writes atomically (`PIPE_BUF`).
-const MOST_LINE: usize = 4096;
-const MOST_LINES: u64 = 100;
-const WINDOW: Duration = Duration::from_secs(10);
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_LINE_BYTES: usize = 4096;
+const MAX_LINES_PER_WINDOW: u64 = 100;
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
 enum Target {
-    Nowhere,
+    Disabled,
     Stderr,
     File(PathBuf),
 }
 
 static TARGET: OnceLock<Target> = OnceLock::new();
-static NEWEST: Mutex<String> = Mutex::new(String::new());
+static LAST_MESSAGE: Mutex<String> = Mutex::new(String::new());
 
 /// Enables reporting. Called when an app loads the extension; a node doesn't use this log.
 pub fn begin() {
@@ -53,11 +53,11 @@ pub fn begin_with(value: Option<OsString>) {
 
 fn target(value: Option<OsString>) -> Target {
     match value {
-        None => Target::Nowhere,
-        Some(value) if value.is_empty() => Target::Nowhere,
+        None => Target::Disabled,
+        Some(value) if value.is_empty() => Target::Disabled,
         Some(value) if value == "stderr" => Target::Stderr,
         // Absolute, as the app may change its directory.
-        Some(value) => std::path::absolute(value).map_or(Target::Nowhere, Target::File),
+        Some(value) => std::path::absolute(value).map_or(Target::Disabled, Target::File),
     }
 }
 
@@ -74,22 +74,22 @@ pub fn replaced_link(path: &Path) -> String {
 /// Logs a message, and keeps it for `quire_error()`.
 pub fn tell(message: &str) {
     let Some(target) = TARGET.get() else { return };
-    if let Ok(mut newest) = NEWEST.try_lock() {
+    if let Ok(mut newest) = LAST_MESSAGE.try_lock() {
         message.clone_into(&mut newest);
     }
-    if matches!(target, Target::Nowhere) {
+    if matches!(target, Target::Disabled) {
         return;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let Some(left_out) = PACE.next(now) else { return };
+    let Some(suppressed) = RATE_LIMITER.admit(now) else { return };
     let pid = std::process::id();
     let mut text = String::new();
-    if left_out > 0 {
-        text = line(now, pid, &format!("{left_out} lines before this were left out"));
+    if suppressed > 0 {
+        text = line(now, pid, &format!("{suppressed} lines before this were left out"));
     }
     text += &line(now, pid, message);
     match target {
-        Target::Nowhere => {}
+        Target::Disabled => {}
         Target::Stderr => write(std::io::stderr().as_fd(), &text),
         Target::File(path) => {
             if let Some(file) = open(path) {
@@ -101,26 +101,26 @@ pub fn tell(message: &str) {
 
 /// The last message of this process, or an empty string.
 pub fn newest() -> String {
-    NEWEST.try_lock().map(|newest| newest.clone()).unwrap_or_default()
+    LAST_MESSAGE.try_lock().map(|newest| newest.clone()).unwrap_or_default()
 }
 
 /// Limits the number of lines per time window.
-struct Pace {
+struct RateLimiter {
     window: AtomicU64,
     lines: AtomicU64,
 }
 
-static PACE: Pace = Pace { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
+static RATE_LIMITER: RateLimiter = RateLimiter { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
 
-impl Pace {
+impl RateLimiter {
     /// Returns `None` if the line must be dropped. Otherwise returns the number of lines dropped in the previous
     /// window, once.
-    fn next(&self, now: Duration) -> Option<u64> {
-        let window = now.as_secs() / WINDOW.as_secs();
+    fn admit(&self, now: Duration) -> Option<u64> {
+        let window = now.as_secs() / RATE_LIMIT_WINDOW.as_secs();
         let is_new = self.window.swap(window, Ordering::Relaxed) != window;
         let before = if is_new { self.lines.swap(0, Ordering::Relaxed) } else { 0 };
-        let is_free = self.lines.fetch_add(1, Ordering::Relaxed) < MOST_LINES;
-        is_free.then_some(before.saturating_sub(MOST_LINES))
+        let is_allowed = self.lines.fetch_add(1, Ordering::Relaxed) < MAX_LINES_PER_WINDOW;
+        is_allowed.then_some(before.saturating_sub(MAX_LINES_PER_WINDOW))
     }
 }
 
@@ -135,7 +135,7 @@ fn line(now: Duration, pid: u32, message: &str) -> String {
         now.subsec_millis()
     );
     for c in message.chars() {
-        if line.len() > MOST_LINE / 2 - 16 {
+        if line.len() > MAX_LINE_BYTES / 2 - 16 {
             line.push('…');
             break;
         }
@@ -169,7 +169,7 @@ fn open(path: &Path) -> Option<File> {
     };
     let file = open()?;
     let metadata = file.metadata().ok()?;
-    if !metadata.is_file() || metadata.len() < MOST_BYTES {
+    if !metadata.is_file() || metadata.len() < MAX_FILE_BYTES {
         return Some(file);
     }
     // One of several processes renames it; the others use the old one meanwhile.
@@ -225,8 +225,8 @@ fn without_sigpipe(body: impl FnOnce()) {
     // SAFETY: as above.
     unsafe {
         if libc::sigismember(&pending, libc::SIGPIPE) == 0 {
-            let at_once = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-            libc::sigtimedwait(&sigpipe, std::ptr::null_mut(), &at_once);
+            let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+            libc::sigtimedwait(&sigpipe, std::ptr::null_mut(), &no_wait);
         }
         libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut());
     }
@@ -238,23 +238,23 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn lines_have_time_and_process_and_stay_one() {
+    fn lines_have_timestamp_and_pid_and_escape_newlines() {
         let at = |seconds| line(Duration::from_secs(seconds), 7, "a\nb\u{1b}[2J é");
         assert_eq!(at(0), "1970-01-01T00:00:00.000Z quire[7]: a\\nb\\u{1b}[2J é\n");
         assert!(at(951_782_400).starts_with("2000-02-29T00:00:00"), "{}", at(951_782_400));
         assert!(at(1_798_761_599).starts_with("2026-12-31T23:59:59"), "{}", at(1_798_761_599));
         assert!(at(4_107_542_400).starts_with("2100-03-01T00:00:00"), "{}", at(4_107_542_400));
         let long = line(Duration::ZERO, 1, &"\u{202e}\n".repeat(5000));
-        assert!(2 * long.len() <= MOST_LINE && long.ends_with("…\n"), "{}", long.len());
+        assert!(2 * long.len() <= MAX_LINE_BYTES && long.ends_with("…\n"), "{}", long.len());
     }
 
     #[test]
-    fn an_app_that_fails_all_the_time_writes_so_many_lines() {
-        let pace = Pace { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
-        let now = 1000 * WINDOW;
-        assert_eq!((0..1000).filter(|_| pace.next(now).is_some()).count() as u64, MOST_LINES);
-        assert_eq!(pace.next(now + WINDOW), Some(1000 - MOST_LINES));
-        assert_eq!(pace.next(now + WINDOW), Some(0));
+    fn lines_are_rate_limited() {
+        let limiter = RateLimiter { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
+        let now = 1000 * RATE_LIMIT_WINDOW;
+        assert_eq!((0..1000).filter(|_| limiter.admit(now).is_some()).count() as u64, MAX_LINES_PER_WINDOW);
+        assert_eq!(limiter.admit(now + RATE_LIMIT_WINDOW), Some(1000 - MAX_LINES_PER_WINDOW));
+        assert_eq!(limiter.admit(now + RATE_LIMIT_WINDOW), Some(0));
     }
 
     #[test]
@@ -264,17 +264,17 @@ mod tests {
         write(open(&path).unwrap().as_fd(), "one\n");
         write(open(&path).unwrap().as_fd(), "two\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\n");
-        File::options().write(true).open(&path).unwrap().set_len(MOST_BYTES).unwrap();
+        File::options().write(true).open(&path).unwrap().set_len(MAX_FILE_BYTES).unwrap();
         write(open(&path).unwrap().as_fd(), "three\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "three\n");
-        assert_eq!(dir.path().join("quire.log.1").metadata().unwrap().len(), MOST_BYTES);
+        assert_eq!(dir.path().join("quire.log.1").metadata().unwrap().len(), MAX_FILE_BYTES);
     }
 
     /// Standard error may be a pipe that nobody reads, or whose reader has ended.
     #[test]
-    fn a_pipe_stops_nobody() {
+    fn a_full_or_closed_pipe_never_blocks() {
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let line = "x".repeat(MOST_LINE);
+        let line = "x".repeat(MAX_LINE_BYTES);
         for _ in 0..100 {
             write(writer.as_fd(), &line);
         }
