@@ -1,12 +1,12 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only translate.
 
+use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::Caller;
 use super::ffi::*;
 use super::habits::{Opening, habits};
 use super::host::HostFile;
 use super::pages::{Failure, Pages};
-use super::patience::{Attempt, Patience};
 use super::reads::{ReadLevel, Reads};
 use super::report;
 use super::writers::{Reserving, Writing};
@@ -75,7 +75,7 @@ pub struct Connection {
     /// When such a wait last timed out.
     waited_in_vain: Option<Instant>,
     /// Computes how long a writer waits at the gate.
-    patience: Patience,
+    busy_timeout: BusyTimeout,
     /// Whether this process can only read the files; that is logged once.
     only_reads: bool,
     /// The last refusal that was logged, so that a busy handler's retries don't flood the log.
@@ -140,7 +140,7 @@ impl Connection {
             wrote_after: None,
             room: None,
             waited_in_vain: None,
-            patience: Patience::new(),
+            busy_timeout: BusyTimeout::new(),
             only_reads: false,
             refused: String::new(),
             error: RefCell::default(),
@@ -376,17 +376,17 @@ impl Connection {
     /// Tries to get the reservation. Returns the request if it has to keep waiting.
     fn reserve(&mut self, waits: Waits) -> Option<Waits> {
         if !waits.is_over
-            && let Some(attempt) = self.patience.attempt(Instant::now())
+            && let Some(attempt) = self.busy_timeout.begin_attempt(Instant::now())
         {
             match self.gate.reserve(attempt.wait) {
                 None => return None,
                 Some(Ok(grant)) => {
-                    self.patience.had_turn();
+                    self.busy_timeout.record_grant();
                     self.reserved = Some(Reserved { grant, _reserving: waits.reserving });
                     return None;
                 }
                 Some(Err(refusal)) if refusal.code == RefusalCode::Busy => {
-                    std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
+                    std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
                     if waits.began.elapsed() < RESERVATION_TIMEOUT {
                         return Some(waits);
                     }
@@ -576,8 +576,8 @@ impl Connection {
         };
         // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
         let attempt = match self.opening {
-            Some(_) => Attempt::only(Instant::now(), UPGRADE_TIMEOUT),
-            None => match self.patience.attempt(Instant::now()) {
+            Some(_) => Attempt::single(Instant::now(), UPGRADE_TIMEOUT),
+            None => match self.busy_timeout.begin_attempt(Instant::now()) {
                 Some(attempt) => attempt,
                 None => return SQLITE_BUSY,
             },
@@ -610,7 +610,7 @@ impl Connection {
                         return self.is_late(opening, reserved);
                     }
                     None if code == SQLITE_BUSY => {
-                        std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
+                        std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
                     }
                     _ => {}
                 }
@@ -619,10 +619,10 @@ impl Connection {
         };
         let Some((region0, header)) = self.region0.and_then(|r| Some((r, wal_index::read_header(r)?))) else {
             self.gate.release(grant, false);
-            std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
+            std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
             return SQLITE_BUSY;
         };
-        self.patience.had_turn();
+        self.busy_timeout.record_grant();
         // The node repairs this when a writer dies, but it may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
@@ -671,7 +671,7 @@ impl Connection {
         if let Some(writer) = self.writer.take() {
             let linger = writer.stale && writer.capture.is_empty();
             if linger {
-                self.patience.was_late(Instant::now());
+                self.busy_timeout.record_stale_grant(Instant::now());
             }
             self.gate.release(writer.grant, linger);
         }

@@ -10,7 +10,7 @@
 //! | [`reads`] | read consistency levels |
 //! | [`pragma`] | Quire's own pragmas, and those that it overrides |
 //! | `past` | the read-only file of a point in time |
-//! | `patience` | how long a writer waits at the gate, by its busy timeout |
+//! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
 //! | `habits` | predicts which transactions write after reading |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
@@ -20,6 +20,7 @@
 //! | [`plain`] | the WAL of a connection whose SQLite is in another process |
 //! | [`extension`] | the entry points of the loadable extension |
 
+mod busy_timeout;
 mod caller;
 pub mod connection;
 pub mod extension;
@@ -29,7 +30,6 @@ mod habits;
 pub mod host;
 mod pages;
 mod past;
-mod patience;
 pub mod plain;
 pub mod pragma;
 pub mod reads;

@@ -5,7 +5,7 @@ use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
 use super::reads::{ReadLevel, Reads, parse_token};
-use super::{past, patience, report};
+use super::{busy_timeout, past, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
@@ -585,10 +585,10 @@ unsafe extern "C" fn x_full_pathname(
     }
 }
 
-/// The busy handler's sleeps are spent waiting at the gate instead; see [`patience`].
+/// The busy handler's sleeps are spent waiting at the gate instead; see [`busy_timeout`].
 unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_int {
     let time = Duration::from_micros(microseconds.max(0) as u64);
-    if file::guard(0, || c_int::from(patience::pauses(time))) != 0 {
+    if file::guard(0, || c_int::from(busy_timeout::defer_sleep(time))) != 0 {
         return microseconds;
     }
     // SAFETY: SQLite passes a registered VFS; the host's method takes the same argument.
