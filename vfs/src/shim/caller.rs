@@ -1,7 +1,7 @@
 //! The app's connection (`sqlite3*`) that calls the VFS, and what it is doing.
 
 use super::ffi::{Api, Statements};
-use super::habits::Opening;
+use super::write_intent::Fingerprint;
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
 use std::ptr::null_mut;
@@ -50,7 +50,7 @@ impl Caller<'_> {
 
     /// The fingerprint of the running statement, if it is read-only and inside an explicit transaction. Called at a
     /// transaction's first read.
-    pub(super) fn opening(&self) -> Option<Opening> {
+    pub(super) fn first_read_fingerprint(&self) -> Option<Fingerprint> {
         let Statements { get_autocommit, next_stmt, sql, stmt_busy, stmt_readonly } = self.functions?;
         // SAFETY: the connection is valid, as `new` requires, and locked by this thread (`sqlite3_step`). Its
         // statements and their SQL texts stay valid while it is locked.
@@ -66,7 +66,7 @@ impl Caller<'_> {
                 return None;
             }
             let text = sql(statement);
-            (!text.is_null()).then(|| Opening::of(CStr::from_ptr(text).to_bytes()))
+            (!text.is_null()).then(|| Fingerprint::of(CStr::from_ptr(text).to_bytes()))
         }
     }
 }

@@ -4,11 +4,11 @@
 use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::Caller;
 use super::ffi::*;
-use super::habits::{Opening, habits};
 use super::host::HostFile;
 use super::pages::{Failure, Pages};
 use super::reads::{ReadLevel, Reads};
 use super::report;
+use super::write_intent::{Fingerprint, predictor};
 use super::writers::{Reserving, Writing};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
@@ -58,7 +58,7 @@ pub struct Connection {
     /// changed.
     may_read: bool,
     /// The fingerprint of the open transaction's first statement, if that was a read after `BEGIN`.
-    opening: Option<Opening>,
+    fingerprint: Option<Fingerprint>,
     /// The reservation that the transaction is waiting for.
     waits: Option<Waits>,
     /// The wal-index header when that wait began. SQLite has already read it.
@@ -95,7 +95,7 @@ struct Room {
 
 /// A transaction that is waiting for a reservation before its first read.
 struct Waits {
-    opening: Opening,
+    fingerprint: Fingerprint,
     began: Instant,
     /// The busy handler has given up.
     is_over: bool,
@@ -131,7 +131,7 @@ impl Connection {
             snapshot: [0; 12],
             reads,
             may_read: false,
-            opening: None,
+            fingerprint: None,
             waits: None,
             header_before_turn: None,
             reserved: None,
@@ -362,12 +362,14 @@ impl Connection {
         }
         let waits = self.waits.take().or_else(|| {
             self.header_before_turn = None;
-            self.opening = caller.opening();
+            self.fingerprint = caller.first_read_fingerprint();
             let is_ready = self.reserved.is_some() || self.only_reads;
-            let opening = self.opening.filter(|opening| !is_ready && habits().writes(*opening))?;
+            let fingerprint = self
+                .fingerprint
+                .filter(|fingerprint| !is_ready && predictor().predicts_write(*fingerprint))?;
             let reserving = Reserving::begin(caller.address(), &self.gate.info().name)?;
             self.header_before_turn = self.region0.map(wal_index::raw_header);
-            Some(Waits { opening, began: Instant::now(), is_over: false, reserving })
+            Some(Waits { fingerprint, began: Instant::now(), is_over: false, reserving })
         });
         self.waits = waits.and_then(|waits| self.reserve(waits));
         self.waits.is_some()
@@ -396,7 +398,7 @@ impl Connection {
         } else if !waits.is_over {
             return Some(waits);
         }
-        habits().was_kept_waiting(waits.opening);
+        predictor().record_reservation_timeout(waits.fingerprint);
         None
     }
 
@@ -411,8 +413,8 @@ impl Connection {
     fn end_reserved(&mut self) {
         if let Some(Reserved { grant, .. }) = self.reserved.take() {
             self.gate.release(grant, false);
-            if let Some(opening) = self.opening {
-                habits().was_in_vain(opening);
+            if let Some(fingerprint) = self.fingerprint {
+                predictor().record_unused_reservation(fingerprint);
             }
         }
     }
@@ -554,12 +556,12 @@ impl Connection {
         if self.only_reads {
             return SQLITE_READONLY; // SQLite doesn't ask then; what follows writes to the mapping.
         }
-        if let Some(opening) = self.opening.filter(|_| self.is_stale()) {
+        if let Some(fingerprint) = self.fingerprint.filter(|_| self.is_stale()) {
             let reserved = self.reserved.take();
             if let Some(Reserved { grant, .. }) = reserved {
                 self.gate.release(grant, false);
             }
-            return self.is_late(opening, reserved);
+            return self.is_late(fingerprint, reserved);
         }
         let name = &self.gate.info().name;
         let writing = match Writing::begin(handle, name) {
@@ -575,7 +577,7 @@ impl Connection {
             }
         };
         // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
-        let attempt = match self.opening {
+        let attempt = match self.fingerprint {
             Some(_) => Attempt::single(Instant::now(), UPGRADE_TIMEOUT),
             None => match self.busy_timeout.begin_attempt(Instant::now()) {
                 Some(attempt) => attempt,
@@ -605,9 +607,9 @@ impl Connection {
                 } else {
                     self.error.replace(text);
                 }
-                match self.opening {
-                    Some(opening) if code == SQLITE_BUSY && self.is_stale() => {
-                        return self.is_late(opening, reserved);
+                match self.fingerprint {
+                    Some(fingerprint) if code == SQLITE_BUSY && self.is_stale() => {
+                        return self.is_late(fingerprint, reserved);
                     }
                     None if code == SQLITE_BUSY => {
                         std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
@@ -628,16 +630,16 @@ impl Connection {
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, header.max_frame, header.salts);
         let stale = wal_index::raw_header(region0) != self.snapshot;
-        if let Some(opening) = self.opening {
+        if let Some(fingerprint) = self.fingerprint {
             if stale {
                 self.gate.release(grant, false);
-                return self.is_late(opening, reserved);
+                return self.is_late(fingerprint, reserved);
             }
             match reserved {
                 Some(Reserved { grant: Grant { token, .. }, .. }) if token == grant.token => {
-                    habits().wrote(opening);
+                    predictor().record_write(fingerprint);
                 }
-                Some(_) => habits().was_too_slow(opening),
+                Some(_) => predictor().record_expired_reservation(fingerprint),
                 None => {}
             }
         }
@@ -653,10 +655,10 @@ impl Connection {
 
     /// Fails a transaction that read first and now wants to write on a stale snapshot, and updates the predictor.
     /// `reserved` is the reservation that the transaction had, if any.
-    fn is_late(&self, opening: Opening, reserved: Option<Reserved>) -> c_int {
+    fn is_late(&self, fingerprint: Fingerprint, reserved: Option<Reserved>) -> c_int {
         match reserved {
-            Some(_) => habits().was_too_slow(opening),
-            None => habits().clashed(opening),
+            Some(_) => predictor().record_expired_reservation(fingerprint),
+            None => predictor().record_conflict(fingerprint),
         }
         let name = &self.gate.info().name;
         self.error.replace(format!(

@@ -12,7 +12,7 @@
 //! | `past` | the read-only file of a point in time |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
-//! | `habits` | predicts which transactions write after reading |
+//! | `write_intent` | predicts which transactions write after reading |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
 //! | `writers` | keeps a handle from writing to two replicated databases at once |
 //! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
@@ -26,7 +26,6 @@ pub mod connection;
 pub mod extension;
 pub mod ffi;
 pub mod file;
-mod habits;
 pub mod host;
 mod pages;
 mod past;
@@ -35,4 +34,5 @@ pub mod pragma;
 pub mod reads;
 pub mod report;
 pub mod vfs;
+mod write_intent;
 mod writers;
