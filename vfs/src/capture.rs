@@ -135,12 +135,12 @@ impl Capture {
 
     /// Records a write, and returns what to do with it.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<Action, CaptureError> {
-        self.note(offset, data.len(), data)
+        self.record_write(offset, data.len(), data)
     }
 
     /// Like [`Capture::write`], for a write of `len` bytes. `head` must hold the data of a header; page data isn't
     /// needed.
-    pub fn note(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, CaptureError> {
+    pub fn record_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, CaptureError> {
         let shape = CaptureError::Shape { offset, len, page_size: self.page_size };
         if self.state == State::Complete {
             return Ok(Action::Forward); // Checksum rewrites and padding; the outcome is known.
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_may_be_mixed_where_the_write_before_tells() {
+    fn orders_may_be_mixed_unless_ambiguous() {
         for orders in [[HeaderFirst, PageFirst], [PageFirst, HeaderFirst]] {
             let mut c = capture(0);
             frame(&mut c, orders[0], 1, 5, 0);
@@ -406,7 +406,7 @@ mod tests {
             assert!(matches!(c.write(at, &vec![1; len]), Err(CaptureError::Shape { .. })), "{at} {len}");
         }
         assert!(matches!(c.write(0, &[0; 32]), Err(CaptureError::Header(_))));
-        assert!(matches!(c.note(offset(3), 24, &header(1, 0)[..8]), Err(CaptureError::Shape { .. })));
+        assert!(matches!(c.record_write(offset(3), 24, &header(1, 0)[..8]), Err(CaptureError::Shape { .. })));
         assert_eq!(c.write(offset(4), &header(1, 0)).unwrap(), Action::Forward);
         assert_eq!(c.write(offset(5), &header(1, 1)).unwrap(), Action::Hold);
         assert_eq!(

@@ -20,13 +20,13 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Regions in one block of the table.
-const IN_BLOCK: usize = 64;
+const SLOTS_PER_BLOCK: usize = 64;
 
 /// A region that is mapped. Connections of one process share their mappings.
 struct Slot {
     /// 0 if the slot is free.
     address: AtomicUsize,
-    /// Changed under [`CHANGES`].
+    /// Changed under [`TABLE_LOCK`].
     users: AtomicUsize,
     is_lost: AtomicBool,
 }
@@ -44,27 +44,27 @@ impl Slot {
 }
 
 struct Block {
-    slots: [Slot; IN_BLOCK],
+    slots: [Slot; SLOTS_PER_BLOCK],
     next: AtomicPtr<Block>,
 }
 
 impl Block {
     const fn new() -> Block {
-        Block { slots: [const { Slot::free() }; IN_BLOCK], next: AtomicPtr::new(null_mut()) }
+        Block { slots: [const { Slot::free() }; SLOTS_PER_BLOCK], next: AtomicPtr::new(null_mut()) }
     }
 }
 
-static FIRST: Block = Block::new();
-static CHANGES: Mutex<()> = Mutex::new(());
+static FIRST_BLOCK: Block = Block::new();
+static TABLE_LOCK: Mutex<()> = Mutex::new(());
 /// Set once any region has been lost.
 static ANY_LOST: AtomicBool = AtomicBool::new(false);
 /// The previous action for SIGBUS.
-static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 /// Size of the system's pages, in bytes.
-static PAGE: AtomicUsize = AtomicUsize::new(4096);
+static PAGE_SIZE: AtomicUsize = AtomicUsize::new(4096);
 
 fn slots() -> impl Iterator<Item = &'static Slot> {
-    let mut block = Some(&FIRST);
+    let mut block = Some(&FIRST_BLOCK);
     std::iter::from_fn(move || {
         let this = block?;
         // SAFETY: blocks are leaked boxes, published when they were complete.
@@ -74,8 +74,8 @@ fn slots() -> impl Iterator<Item = &'static Slot> {
     .flatten()
 }
 
-fn changes() -> MutexGuard<'static, ()> {
-    CHANGES.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_table() -> MutexGuard<'static, ()> {
+    TABLE_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A region that is guarded until this is dropped, which must be before it is unmapped.
@@ -92,7 +92,7 @@ impl Guarded {
     /// Guards a mapped region of a wal-index.
     pub fn new(region: NonNull<Region>) -> Guarded {
         install();
-        let _turn = changes();
+        let _lock = lock_table();
         let address = region.as_ptr() as usize;
         if let Some(slot) = slots().find(|slot| slot.address.load(Ordering::Relaxed) == address) {
             slot.users.fetch_add(1, Ordering::Relaxed);
@@ -114,7 +114,7 @@ impl Guarded {
 
 impl Drop for Guarded {
     fn drop(&mut self) {
-        let _turn = changes();
+        let _lock = lock_table();
         if self.0.users.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.0.address.store(0, Ordering::Release);
         }
@@ -129,7 +129,7 @@ pub fn any_lost() -> bool {
 /// Appends a block to the table, and returns its first slot. The caller holds the table lock.
 fn add_block() -> &'static Slot {
     let new: &'static Block = Box::leak(Box::new(Block::new()));
-    let mut last = &FIRST;
+    let mut last = &FIRST_BLOCK;
     // SAFETY: as in `slots`.
     while let Some(next) = unsafe { last.next.load(Ordering::Acquire).as_ref() } {
         last = next;
@@ -140,34 +140,34 @@ fn add_block() -> &'static Slot {
 
 /// Installs the handler, and saves the previous one for chaining.
 fn install() {
-    if BEFORE.get().is_some() {
+    if PREVIOUS_ACTION.get().is_some() {
         return;
     }
-    let _turn = changes();
-    if BEFORE.get().is_some() {
+    let _lock = lock_table();
+    if PREVIOUS_ACTION.get().is_some() {
         return;
     }
     // SAFETY: `sysconf` has no preconditions.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    PAGE.store(usize::try_from(page).unwrap_or(4096), Ordering::Relaxed);
-    let mut before = MaybeUninit::<libc::sigaction>::uninit();
+    PAGE_SIZE.store(usize::try_from(page).unwrap_or(4096), Ordering::Relaxed);
+    let mut previous = MaybeUninit::<libc::sigaction>::uninit();
     // SAFETY: the buffer is large enough for the result, and is initialized if the call succeeds.
-    let before = unsafe {
-        if libc::sigaction(libc::SIGBUS, std::ptr::null(), before.as_mut_ptr()) != 0 {
+    let previous = unsafe {
+        if libc::sigaction(libc::SIGBUS, std::ptr::null(), previous.as_mut_ptr()) != 0 {
             return;
         }
-        before.assume_init()
+        previous.assume_init()
     };
     let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) = on_bus_error;
     // Keep the flags and the signal mask that the previous handler relies on.
-    let kept = before.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
+    let kept = previous.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
     let ours = libc::sigaction {
         sa_sigaction: handler as libc::sighandler_t,
         sa_flags: libc::SA_SIGINFO | libc::SA_ONSTACK | kept,
-        ..before
+        ..previous
     };
     // Stored before the handler can run.
-    let _ = BEFORE.set(before);
+    let _ = PREVIOUS_ACTION.set(previous);
     // SAFETY: the handler stays loaded: the extension is never unloaded (`shim::extension`).
     unsafe { libc::sigaction(libc::SIGBUS, &ours, null_mut()) };
 }
@@ -177,9 +177,9 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     unsafe {
         let errno = *libc::__errno_location();
         // An access beyond the end of a file. A signal sent by `kill` has no address.
-        let is_cut = (*info).si_code == libc::BUS_ADRERR;
-        if !is_cut || !put_zeros((*info).si_addr() as usize) {
-            pass_on(signal, info, context);
+        let is_truncated = (*info).si_code == libc::BUS_ADRERR;
+        if !is_truncated || !map_zero_page((*info).si_addr() as usize) {
+            chain_handler(signal, info, context);
         }
         *libc::__errno_location() = errno;
     }
@@ -187,9 +187,9 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
 
 /// Maps a zero page at a guarded address, and marks its region as lost. Returns false if the address isn't guarded or
 /// the mapping fails.
-fn put_zeros(address: usize) -> bool {
+fn map_zero_page(address: usize) -> bool {
     const REGION: isize = REGION_SIZE.cast_signed();
-    let page = PAGE.load(Ordering::Relaxed);
+    let page = PAGE_SIZE.load(Ordering::Relaxed);
     let start = address & !(page - 1);
     if !slots().any(|slot| slot.distance(address).is_some_and(|at| at <= 0 && at > -REGION)) {
         return false;
@@ -202,11 +202,11 @@ fn put_zeros(address: usize) -> bool {
         }
     }
     ANY_LOST.store(true, Ordering::Release);
-    let (rights, flags) =
+    let (protection, flags) =
         (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
     // SAFETY: the page lies in a live mapping whose file no longer backs it. Unmapping the region also unmaps this
     // page.
-    let mapped = unsafe { libc::mmap(start as *mut c_void, page, rights, flags, -1, 0) };
+    let mapped = unsafe { libc::mmap(start as *mut c_void, page, protection, flags, -1, 0) };
     mapped != libc::MAP_FAILED
 }
 
@@ -214,24 +214,24 @@ fn put_zeros(address: usize) -> bool {
 ///
 /// # Safety
 /// The arguments must be those of the signal that is being handled.
-unsafe fn pass_on(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
-    let Some(before) = BEFORE.get() else { return };
-    // SAFETY: `before` is what `sigaction` returned, so its handler has the signature that its flags indicate; the
+unsafe fn chain_handler(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    let Some(previous) = PREVIOUS_ACTION.get() else { return };
+    // SAFETY: `previous` is what `sigaction` returned, so its handler has the signature that its flags indicate; the
     // arguments are the kernel's.
     unsafe {
         let was_sent = (*info).si_code <= 0;
-        match before.sa_sigaction {
+        match previous.sa_sigaction {
             libc::SIG_IGN if was_sent => {}
             libc::SIG_DFL | libc::SIG_IGN => {
                 // A faulting access is re-executed and kills the process; a signal sent by `kill` is raised again.
-                let mut default = *before;
+                let mut default = *previous;
                 default.sa_sigaction = libc::SIG_DFL;
                 libc::sigaction(signal, &default, null_mut());
                 if was_sent {
                     libc::raise(signal);
                 }
             }
-            handler if before.sa_flags & libc::SA_SIGINFO != 0 => {
+            handler if previous.sa_flags & libc::SA_SIGINFO != 0 => {
                 let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) =
                     std::mem::transmute(handler);
                 handler(signal, info, context);
@@ -254,12 +254,12 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     /// Maps a new file of one region, and truncates it.
-    fn cut() -> NonNull<Region> {
+    fn truncated_region() -> NonNull<Region> {
         let file: File = tempfile::tempfile().unwrap();
         file.set_len(REGION_SIZE as u64).unwrap();
-        let (rights, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
+        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
         // SAFETY: a new mapping, which stays.
-        let mapped = unsafe { libc::mmap(null_mut(), REGION_SIZE, rights, flags, file.as_raw_fd(), 0) };
+        let mapped = unsafe { libc::mmap(null_mut(), REGION_SIZE, protection, flags, file.as_raw_fd(), 0) };
         assert_ne!(mapped, libc::MAP_FAILED);
         let region = NonNull::new(mapped.cast::<Region>()).unwrap();
         // SAFETY: as above.
@@ -270,7 +270,7 @@ mod tests {
     }
 
     /// Reads from the region in a child, and returns the child's exit status.
-    fn reads(region: NonNull<Region>) -> WaitStatus {
+    fn read_in_child(region: NonNull<Region>) -> WaitStatus {
         // SAFETY: the child does nothing but read memory, and ends.
         match unsafe { fork() }.unwrap() {
             ForkResult::Child => unsafe {
@@ -283,24 +283,27 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_cut_short_is_lost_and_nothing_else_is_touched() {
-        let (ours, other) = (cut(), cut());
+    fn only_guarded_regions_survive_truncation() {
+        let (ours, other) = (truncated_region(), truncated_region());
         let guarded = Guarded::new(ours);
         let again = Guarded::new(ours);
         assert!(!guarded.is_lost());
-        assert!(matches!(reads(ours), WaitStatus::Exited(_, 0)));
-        assert!(matches!(reads(other), WaitStatus::Signaled(_, Signal::SIGBUS, _)), "the default action");
+        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
+        assert!(
+            matches!(read_in_child(other), WaitStatus::Signaled(_, Signal::SIGBUS, _)),
+            "the default action"
+        );
         // SAFETY: mapped above.
         assert_eq!(unsafe { ours.as_ref() }[9].load(Ordering::Relaxed), 0);
         assert!(guarded.is_lost() && again.is_lost() && any_lost());
         // Another user of the mapping still exists.
         drop(guarded);
-        assert!(matches!(reads(ours), WaitStatus::Exited(_, 0)));
+        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
     }
 
     #[test]
-    fn the_table_grows_and_its_places_are_used_again() {
-        let regions: Vec<_> = (0..3 * IN_BLOCK).map(|_| cut()).collect();
+    fn the_table_grows_and_reuses_slots() {
+        let regions: Vec<_> = (0..3 * SLOTS_PER_BLOCK).map(|_| truncated_region()).collect();
         for _ in 0..3 {
             let guarded: Vec<_> = regions.iter().map(|region| Guarded::new(*region)).collect();
             for region in &regions {
@@ -309,6 +312,6 @@ mod tests {
             }
             drop(guarded);
         }
-        assert!(slots().count() <= 5 * IN_BLOCK);
+        assert!(slots().count() <= 5 * SLOTS_PER_BLOCK);
     }
 }

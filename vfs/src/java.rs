@@ -11,30 +11,31 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::null_mut;
 
 /// The method that opens a database, and the JVM signature of its class.
-const OPEN: &CStr = c"_open_utf8";
-const DATABASE: &CStr = c"Lorg/sqlite/core/NativeDB;";
+const OPEN_METHOD: &CStr = c"_open_utf8";
+const DATABASE_CLASS: &CStr = c"Lorg/sqlite/core/NativeDB;";
 /// `SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE`.
 const READ_AND_CREATE: jint = 6;
 type Open = unsafe extern "system" fn(*mut JNIEnv, jobject, jbyteArray, jint);
 
 // Declarations from `jvmti.h`. The agent interface is a table of numbered functions.
-const INTERFACE: jint = 0x3001_0200;
+const JVMTI_VERSION: jint = 0x3001_0200;
 const ENABLE: jint = 1;
 const NATIVE_METHOD_BIND: jint = 67;
 /// The index of that event in the callback table, which starts at event 50.
 const BIND_CALLBACK: usize = 67 - 50;
 /// `can_generate_native_method_bind_events`.
 const CAPABILITIES: [u32; 4] = [1 << 30, 0, 0, 0];
-type Tools = *const *const *const c_void;
-type Bound = unsafe extern "system" fn(Tools, *mut JNIEnv, jobject, jmethodID, Open, *mut *mut c_void);
-type Text = *mut *mut c_char;
+type JvmtiEnv = *const *const *const c_void;
+type BindCallback =
+    unsafe extern "system" fn(JvmtiEnv, *mut JNIEnv, jobject, jmethodID, Open, *mut *mut c_void);
+type StringOut = *mut *mut c_char;
 
 /// # Safety
 /// `F` must be the type of the function that has this number.
-unsafe fn function<F: Copy>(tools: Tools, number: usize) -> F {
+unsafe fn function<F: Copy>(jvmti: JvmtiEnv, number: usize) -> F {
     const { assert!(size_of::<F>() == size_of::<*const c_void>()) };
     // SAFETY: the table begins with function 1; the caller vouches for the type.
-    unsafe { (*tools).add(number - 1).cast::<F>().read() }
+    unsafe { (*jvmti).add(number - 1).cast::<F>().read() }
 }
 
 /// Subscribes to native method bindings. Failures are only logged: returning an error would abort the JVM.
@@ -44,30 +45,30 @@ unsafe fn function<F: Copy>(tools: Tools, number: usize) -> F {
 #[unsafe(no_mangle)]
 pub unsafe extern "system" fn Agent_OnLoad(vm: *mut JavaVM, _: *mut c_char, _: *mut c_void) -> jint {
     // SAFETY: the VM passes itself.
-    if catch_unwind(|| unsafe { watch(vm) }).ok().flatten().is_none() {
+    if catch_unwind(|| unsafe { enable_bind_events(vm) }).ok().flatten().is_none() {
         warn("this Java VM doesn't tell agents of native methods");
     }
     JNI_OK
 }
 
-unsafe fn watch(vm: *mut JavaVM) -> Option<()> {
-    type AddCapabilities = unsafe extern "system" fn(Tools, *const u32) -> jint;
-    type SetCallbacks = unsafe extern "system" fn(Tools, *const Option<Bound>, jint) -> jint;
-    type SetNotification = unsafe extern "system" fn(Tools, jint, jint, jobject, ...) -> jint;
+unsafe fn enable_bind_events(vm: *mut JavaVM) -> Option<()> {
+    type AddCapabilities = unsafe extern "system" fn(JvmtiEnv, *const u32) -> jint;
+    type SetCallbacks = unsafe extern "system" fn(JvmtiEnv, *const Option<BindCallback>, jint) -> jint;
+    type SetNotification = unsafe extern "system" fn(JvmtiEnv, jint, jint, jobject, ...) -> jint;
     let done = |code: jint| (code == JNI_OK).then_some(());
-    let mut callbacks: [Option<Bound>; BIND_CALLBACK + 1] = [None; _];
-    callbacks[BIND_CALLBACK] = Some(bound);
-    let mut tools: Tools = std::ptr::null();
+    let mut callbacks: [Option<BindCallback>; BIND_CALLBACK + 1] = [None; _];
+    callbacks[BIND_CALLBACK] = Some(on_method_bind);
+    let mut jvmti: JvmtiEnv = std::ptr::null();
     // SAFETY: the functions have these numbers and types, and copy what they are given.
     unsafe {
-        done(((**vm).v1_2.GetEnv)(vm, (&raw mut tools).cast(), INTERFACE))?;
-        done(function::<AddCapabilities>(tools, 142)(tools, CAPABILITIES.as_ptr()))?;
-        done(function::<SetCallbacks>(tools, 122)(
-            tools,
+        done(((**vm).v1_2.GetEnv)(vm, (&raw mut jvmti).cast(), JVMTI_VERSION))?;
+        done(function::<AddCapabilities>(jvmti, 142)(jvmti, CAPABILITIES.as_ptr()))?;
+        done(function::<SetCallbacks>(jvmti, 122)(
+            jvmti,
             callbacks.as_ptr(),
             size_of_val(&callbacks) as jint,
         ))?;
-        done(function::<SetNotification>(tools, 2)(tools, ENABLE, NATIVE_METHOD_BIND, null_mut()))
+        done(function::<SetNotification>(jvmti, 2)(jvmti, ENABLE, NATIVE_METHOD_BIND, null_mut()))
     }
 }
 
@@ -78,8 +79,8 @@ fn warn(why: &str) {
 }
 
 /// Called when the JVM binds a native method to its function.
-unsafe extern "system" fn bound(
-    tools: Tools,
+unsafe extern "system" fn on_method_bind(
+    jvmti: JvmtiEnv,
     env: *mut JNIEnv,
     _: jobject,
     method: jmethodID,
@@ -88,7 +89,7 @@ unsafe extern "system" fn bound(
 ) {
     let load = AssertUnwindSafe(|| {
         // SAFETY: the JVM passed these arguments, and the method with this name and class has the type `Open`.
-        unsafe { database_class(tools, method).map(|class| load(env, class, open)) }
+        unsafe { database_class(jvmti, method).map(|class| load(env, class, open)) }
     });
     if !env.is_null()
         && let Ok(Some(Err(why))) = catch_unwind(load)
@@ -98,25 +99,27 @@ unsafe extern "system" fn bound(
 }
 
 /// The class of the method that opens databases; `None` for all other methods.
-unsafe fn database_class(tools: Tools, method: jmethodID) -> Option<jclass> {
-    type MethodName = unsafe extern "system" fn(Tools, jmethodID, Text, Text, Text) -> jint;
-    type MethodClass = unsafe extern "system" fn(Tools, jmethodID, *mut jclass) -> jint;
-    type ClassSignature = unsafe extern "system" fn(Tools, jclass, Text, Text) -> jint;
-    type Deallocate = unsafe extern "system" fn(Tools, *mut c_char) -> jint;
+unsafe fn database_class(jvmti: JvmtiEnv, method: jmethodID) -> Option<jclass> {
+    type MethodName = unsafe extern "system" fn(JvmtiEnv, jmethodID, StringOut, StringOut, StringOut) -> jint;
+    type MethodClass = unsafe extern "system" fn(JvmtiEnv, jmethodID, *mut jclass) -> jint;
+    type ClassSignature = unsafe extern "system" fn(JvmtiEnv, jclass, StringOut, StringOut) -> jint;
+    type Deallocate = unsafe extern "system" fn(JvmtiEnv, *mut c_char) -> jint;
     let (mut name, mut signature, mut class) = (null_mut(), null_mut(), null_mut());
     // SAFETY: the functions have these numbers and types. The agent owns the returned strings, and deallocates them.
     unsafe {
         let is = |text: *mut c_char, expected: &CStr| {
             let is_equal = !text.is_null() && CStr::from_ptr(text) == expected;
-            function::<Deallocate>(tools, 47)(tools, text);
+            function::<Deallocate>(jvmti, 47)(jvmti, text);
             is_equal
         };
-        function::<MethodName>(tools, 64)(tools, method, &raw mut name, null_mut(), null_mut());
-        if !is(name, OPEN) || function::<MethodClass>(tools, 65)(tools, method, &raw mut class) != JNI_OK {
+        function::<MethodName>(jvmti, 64)(jvmti, method, &raw mut name, null_mut(), null_mut());
+        if !is(name, OPEN_METHOD)
+            || function::<MethodClass>(jvmti, 65)(jvmti, method, &raw mut class) != JNI_OK
+        {
             return None;
         }
-        function::<ClassSignature>(tools, 48)(tools, class, &raw mut signature, null_mut());
-        is(signature, DATABASE).then_some(class)
+        function::<ClassSignature>(jvmti, 48)(jvmti, class, &raw mut signature, null_mut());
+        is(signature, DATABASE_CLASS).then_some(class)
     }
 }
 
@@ -126,7 +129,7 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String
     let extension = extension.into_string().map_err(|path| format!("{} isn't UTF-8", path.display()))?;
     let sql = format!("SELECT load_extension('{}')", extension.replace('\'', "''"));
     // SAFETY: the VM passed `env` and the class to this thread. Methods are called with the arguments that their signatures
-    // name, and nothing but `failure` is called while an exception is pending.
+    // name, and nothing but `take_exception` is called while an exception is pending.
     unsafe {
         let java = &(**env).v1_2;
         let bytes = |text: &str| {
@@ -134,31 +137,31 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String
             if !array.is_null() {
                 (java.SetByteArrayRegion)(env, array, 0, text.len() as jint, text.as_ptr().cast());
             }
-            failure(env).map(|()| array)
+            take_exception(env).map(|()| array)
         };
         let call = |database: jobject, name: &CStr, signature: &CStr, argument: jvalue| {
             let method = (java.GetMethodID)(env, class, name.as_ptr(), signature.as_ptr());
-            failure(env)?;
+            take_exception(env)?;
             // Void functions don't write a result.
             (java.CallIntMethodA)(env, database, method, &raw const argument);
-            failure(env)
+            take_exception(env)
         };
         // Skip the constructor, which only stores its arguments.
         let database = (java.AllocObject)(env, class);
-        failure(env)?;
+        take_exception(env)?;
         open(env, database, bytes(":memory:")?, READ_AND_CREATE);
-        failure(env)?;
+        take_exception(env)?;
         let loaded = call(database, c"enable_load_extension", c"(Z)I", jvalue { z: true })
             .and_then(|()| call(database, c"_exec_utf8", c"([B)I", jvalue { l: bytes(&sql)? }));
         let method = (java.GetMethodID)(env, class, c"_close".as_ptr(), c"()V".as_ptr());
-        failure(env)?;
+        take_exception(env)?;
         (java.CallVoidMethodA)(env, database, method, std::ptr::null());
-        loaded.and(failure(env))
+        loaded.and(take_exception(env))
     }
 }
 
 /// Clears a pending exception, and returns it as an error.
-unsafe fn failure(env: *mut JNIEnv) -> Result<(), String> {
+unsafe fn take_exception(env: *mut JNIEnv) -> Result<(), String> {
     // SAFETY: as in `load`; each object is of the class that its method is looked up in.
     unsafe {
         let java = &(**env).v1_2;

@@ -27,8 +27,8 @@ struct Module {
     api: u32,
     is_debug: u8,
     has_threads: u8,
-    settings: *const c_void,
-    needs: *const c_void,
+    ini_entries: *const c_void,
+    dependencies: *const c_void,
     name: *const c_char,
     functions: *const c_void,
     start: Option<unsafe extern "C" fn(c_int, c_int) -> c_int>,
@@ -36,7 +36,7 @@ struct Module {
     hooks: [*const c_void; 4],
     version: *const c_char,
     globals: [*const c_void; 4],
-    after_page: *const c_void,
+    post_deactivate: *const c_void,
     is_started: c_int,
     kind: u8,
     handle: *const c_void,
@@ -73,27 +73,27 @@ pub extern "C" fn get_module() -> *const c_void {
     let core = module(c"core");
     let is_known = core.is_some_and(|core| usize::from(core.size) == size_of::<Module>());
     // PHP keeps this struct and modifies it. If the core's fields can't be found, PHP reports a version mismatch.
-    let described = Module {
+    let entry = Module {
         size: size_of::<Module>() as u16,
         api: core.map_or(0, |core| core.api),
         is_debug: core.map_or(0, |core| core.is_debug),
         has_threads: core.map_or(0, |core| core.has_threads),
-        settings: null(),
-        needs: null(),
+        ini_entries: null(),
+        dependencies: null(),
         name: c"quire".as_ptr(),
         functions: null(),
         start: is_known.then_some(start),
         hooks: [null(); 4],
         version: VERSION.as_ptr(),
         globals: [null(); 4],
-        after_page: null(),
+        post_deactivate: null(),
         is_started: 0,
         kind: 0,
         handle: null(),
         number: 0,
         build: core.filter(|_| is_known).map_or(c"".as_ptr(), |core| core.build),
     };
-    Box::into_raw(Box::new(described)).cast()
+    Box::into_raw(Box::new(entry)).cast()
 }
 
 /// The module's startup callback. Failures are only logged: returning an error would abort PHP.

@@ -220,9 +220,9 @@ mod tests {
                     }
                 }
                 let delta = PageHashes::delta(len, pages.iter().map(|(no, d)| (*no, d.as_slice())));
-                let foretold = hashes.checksum_after(&delta);
-                prop_assert_eq!(hashes.apply(&delta), foretold);
-                prop_assert_eq!(foretold, from_scratch(size, &model));
+                let predicted = hashes.checksum_after(&delta);
+                prop_assert_eq!(hashes.apply(&delta), predicted);
+                prop_assert_eq!(predicted, from_scratch(size, &model));
             }
             let stored = PageHashes::from_hashes(size, hashes.as_slice().to_vec());
             prop_assert_eq!(stored.checksum(), hashes.checksum());

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_empty_database_is_sqlites() {
+    fn the_empty_database_matches_sqlite() {
         for bytes in [512u32, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
             let size = PageSize::new(bytes).unwrap();
             let dir = tempfile::tempdir().unwrap();

@@ -132,7 +132,7 @@ impl FormatError {
 
 /// A format version that this build can't read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the {what} has version {found}, this build of Quire reads version {reads}: {}", way_out(*found, *reads))]
+#[error("the {what} has version {found}, this build of Quire reads version {reads}: {}", remedy(*found, *reads))]
 pub struct VersionError {
     /// The format, such as "manifest".
     pub what: &'static str,
@@ -155,7 +155,7 @@ impl VersionError {
     }
 }
 
-fn way_out(found: u32, reads: u32) -> &'static str {
+fn remedy(found: u32, reads: u32) -> &'static str {
     if found > reads {
         "a newer Quire wrote it; run that version or a later one"
     } else {
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_version_is_told_from_damage() {
+    fn another_version_is_distinguished_from_corruption() {
         let check = |bytes: &[u8]| VersionError::check("thing", bytes, b"QUIRETHG", 2);
         let file = |version: u32| [&b"QUIRETHG"[..], &version.to_le_bytes(), b"rest"].concat();
         assert_eq!(check(&file(2)), Ok(()));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn page_sizes_are_sqlites() {
+    fn page_sizes_match_sqlite() {
         for shift in 0..20 {
             let bytes = 1u32 << shift;
             assert_eq!(PageSize::new(bytes).is_some(), (9..=16).contains(&shift), "{bytes}");

@@ -227,8 +227,8 @@ impl<'a> Transaction<'a> {
         }
         if let Piece::Last(before) = piece {
             let fits = u64::from(before.pages) + u64::from(count) <= u64::from(db_size);
-            let is_sound = before.parts > 0 && before.pages >= before.parts && before.fills <= before.pages;
-            if !fits || !is_sound {
+            let is_valid = before.parts > 0 && before.pages >= before.parts && before.fills <= before.pages;
+            if !fits || !is_valid {
                 return Err(err(40, format!("{before:?}, then {count} pages, database of {db_size}")));
             }
         }
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_round_trip_and_what_cannot_be_is_refused() {
+    fn pieces_round_trip_and_invalid_ones_are_refused() {
         let before = Before { parts: 2, pages: 3, fills: 1 };
         for piece in
             [Piece::Whole, Piece::Part { sequence: 0 }, Piece::Part { sequence: 9 }, Piece::Last(before)]
@@ -423,7 +423,7 @@ mod tests {
         }
 
         #[test]
-        fn decode_takes_any_bytes(mut bytes in proptest::collection::vec(any::<u8>(), 0..1200), v in 0u8..3) {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..1200), v in 0u8..3) {
             if let Some(first) = bytes.first_mut() { *first = v; }
             let _ = Transaction::decode(&bytes);
         }

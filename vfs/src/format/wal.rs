@@ -301,7 +301,7 @@ mod tests {
         }
 
         #[test]
-        fn scan_takes_any_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn scan_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             if let Ok(scan) = Scan::new(&bytes) {
                 prop_assert!(scan.count() < 100);
             }

@@ -122,7 +122,7 @@ impl IndexHeader {
         let [a, b, c, d, e, f, g, h] = self.salts.0;
         words[8] = u32::from_ne_bytes([a, b, c, d]);
         words[9] = u32::from_ne_bytes([e, f, g, h]);
-        let sum = seal(&words);
+        let sum = header_checksum(&words);
         words[10] = sum.0;
         words[11] = sum.1;
         words
@@ -130,7 +130,7 @@ impl IndexHeader {
 
     fn from_words(words: &[u32; HEADER_WORDS]) -> Option<IndexHeader> {
         let [is_init, big, s0, s1] = words[3].to_ne_bytes();
-        if is_init == 0 || seal(words) != Checksum(words[10], words[11]) || words[0] != VERSION {
+        if is_init == 0 || header_checksum(words) != Checksum(words[10], words[11]) || words[0] != VERSION {
             return None;
         }
         let mut salts = [0; 8];
@@ -149,7 +149,7 @@ impl IndexHeader {
 }
 
 /// The header's own checksum: always over native words.
-fn seal(words: &[u32; HEADER_WORDS]) -> Checksum {
+fn header_checksum(words: &[u32; HEADER_WORDS]) -> Checksum {
     let mut bytes = [0; 40];
     for (chunk, word) in bytes.chunks_exact_mut(4).zip(words) {
         chunk.copy_from_slice(&word.to_ne_bytes());
@@ -298,15 +298,15 @@ pub fn reset_checkpoint_info(region0: &Region, max_frame: FrameNo) {
 }
 
 /// The region that indexes a frame, and the frame's zero-based position in it.
-fn place(frame: FrameNo) -> (u32, u32) {
+fn locate(frame: FrameNo) -> (u32, u32) {
     match frame.0.checked_sub(PAGES_IN_FIRST + 1) {
         None => (0, frame.0 - 1),
         Some(beyond) => (1 + beyond / PAGES_PER_REGION, beyond % PAGES_PER_REGION),
     }
 }
 
-fn page_word(region: u32, place: u32) -> usize {
-    place as usize + if region == 0 { FIRST_PAGE_WORD } else { 0 }
+fn page_word(region: u32, position: u32) -> usize {
+    position as usize + if region == 0 { FIRST_PAGE_WORD } else { 0 }
 }
 
 fn pages_in(region: u32) -> u32 {
@@ -351,7 +351,7 @@ pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexErro
     if max_frame.0 == 0 {
         return Ok(()); // The first append clears its region.
     }
-    let (n, last) = place(max_frame);
+    let (n, last) = locate(max_frame);
     let region = index.region(n).map_err(IndexError::Region)?;
     let next = last + 1;
     if next >= pages_in(n) || region[page_word(n, next)].load(Ordering::Relaxed) == 0 {
@@ -362,17 +362,17 @@ pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexErro
             store_slot(region, slot, 0);
         }
     }
-    for place in next..pages_in(n) {
-        region[page_word(n, place)].store(0, Ordering::Relaxed);
+    for position in next..pages_in(n) {
+        region[page_word(n, position)].store(0, Ordering::Relaxed);
     }
     Ok(())
 }
 
 /// Adds a frame to the index (SQLite's `walIndexAppend`). Frames must be added in order, after a [`sweep`].
 pub fn append<I: WalIndex>(index: &I, frame: FrameNo, page: PageNo) -> Result<(), IndexError<I::Error>> {
-    let (n, place) = place(frame);
+    let (n, position) = locate(frame);
     let region = index.region(n).map_err(IndexError::Region)?;
-    if place == 0 {
+    if position == 0 {
         // The first frame of a region clears it, as its content is left over from an earlier generation.
         for word in &region[page_word(n, 0)..] {
             word.store(0, Ordering::Relaxed);
@@ -387,8 +387,8 @@ pub fn append<I: WalIndex>(index: &I, frame: FrameNo, page: PageNo) -> Result<()
             return Err(IndexError::Full(n));
         }
     }
-    region[page_word(n, place)].store(page.0, Ordering::Relaxed);
-    store_slot(region, key, place + 1);
+    region[page_word(n, position)].store(page.0, Ordering::Relaxed);
+    store_slot(region, key, position + 1);
     Ok(())
 }
 
@@ -401,10 +401,10 @@ pub fn find<I: WalIndex>(
     if max_frame.0 == 0 {
         return Ok(None);
     }
-    let (last_region, last_place) = place(max_frame);
+    let (last_region, last_position) = locate(max_frame);
     for n in (0..=last_region).rev() {
         let region = index.region(n).map_err(IndexError::Region)?;
-        let limit = if n == last_region { last_place + 1 } else { pages_in(n) };
+        let limit = if n == last_region { last_position + 1 } else { pages_in(n) };
         let base = if n == 0 { 0 } else { PAGES_IN_FIRST + (n - 1) * PAGES_PER_REGION };
         let mut key = hash(page);
         let mut found = None;
@@ -483,12 +483,12 @@ mod tests {
     }
 
     #[test]
-    fn places_are_sqlites() {
-        assert_eq!(place(FrameNo(1)), (0, 0));
-        assert_eq!(place(FrameNo(4062)), (0, 4061));
-        assert_eq!(place(FrameNo(4063)), (1, 0));
-        assert_eq!(place(FrameNo(4062 + 4096)), (1, 4095));
-        assert_eq!(place(FrameNo(4063 + 4096)), (2, 0));
+    fn frame_positions_match_sqlite() {
+        assert_eq!(locate(FrameNo(1)), (0, 0));
+        assert_eq!(locate(FrameNo(4062)), (0, 4061));
+        assert_eq!(locate(FrameNo(4063)), (1, 0));
+        assert_eq!(locate(FrameNo(4062 + 4096)), (1, 4095));
+        assert_eq!(locate(FrameNo(4063 + 4096)), (2, 0));
     }
 
     proptest! {

@@ -40,16 +40,16 @@ fn identity(fd: i32) -> Option<Identity> {
     done.then(|| unsafe { stat.assume_init() }).map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-/// A descriptor and the identity of its file. Accessed only under the [`Turn`].
-struct Known {
+/// A descriptor and the identity of its file. Accessed only under the [`TableLock`].
+struct TrackedFd {
     fd: AtomicI32,
     device: AtomicU64,
     inode: AtomicU64,
 }
 
-impl Known {
-    const fn new() -> Known {
-        Known { fd: AtomicI32::new(FREE), device: AtomicU64::new(0), inode: AtomicU64::new(0) }
+impl TrackedFd {
+    const fn new() -> TrackedFd {
+        TrackedFd { fd: AtomicI32::new(FREE), device: AtomicU64::new(0), inode: AtomicU64::new(0) }
     }
 
     fn set(&self, fd: i32, (device, inode): Identity) {
@@ -63,78 +63,78 @@ impl Known {
     }
 
     /// The descriptor, if it still refers to the same file.
-    fn ours(&self) -> Option<i32> {
+    fn owned_fd(&self) -> Option<i32> {
         let fd = self.fd.load(Ordering::Relaxed);
         (fd >= 0 && identity(fd) == Some(self.identity())).then_some(fd)
     }
 }
 
 /// A table entry for one descriptor. Never freed: a fork handler may be reading it.
-struct Place {
-    known: Known,
-    next: *const Place,
+struct Slot {
+    tracked: TrackedFd,
+    next: *const Slot,
 }
 
-static PLACES: AtomicPtr<Place> = AtomicPtr::new(std::ptr::null_mut());
+static SLOTS: AtomicPtr<Slot> = AtomicPtr::new(std::ptr::null_mut());
 /// Held while a descriptor is opened or closed, and while a process forks.
-static TURN: AtomicBool = AtomicBool::new(false);
+static TABLE_LOCKED: AtomicBool = AtomicBool::new(false);
 /// The file that replaces descriptors in a child.
-static NULL: Known = Known::new();
+static DEV_NULL: TrackedFd = TrackedFd::new();
 
-struct Turn;
+struct TableLock;
 
-impl Turn {
-    fn take() -> Turn {
-        while TURN.compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed).is_err() {
+impl TableLock {
+    fn acquire() -> TableLock {
+        while TABLE_LOCKED.compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed).is_err() {
             std::thread::yield_now();
         }
-        Turn
+        TableLock
     }
 }
 
-impl Drop for Turn {
+impl Drop for TableLock {
     fn drop(&mut self) {
-        TURN.store(false, Ordering::Release);
+        TABLE_LOCKED.store(false, Ordering::Release);
     }
 }
 
-fn places() -> impl Iterator<Item = &'static Place> {
-    let mut next = PLACES.load(Ordering::Acquire).cast_const();
+fn slots() -> impl Iterator<Item = &'static Slot> {
+    let mut next = SLOTS.load(Ordering::Acquire).cast_const();
     std::iter::from_fn(move || {
         // SAFETY: slots are leaked boxes, linked before they were published and not changed since.
-        let place = unsafe { next.as_ref() }?;
-        next = place.next;
-        Some(place)
+        let slot = unsafe { next.as_ref() }?;
+        next = slot.next;
+        Some(slot)
     })
 }
 
 /// Marks entries for `fd` as lost: the kernel has just reused the number, so their file was closed.
-fn given(fd: i32) {
-    for place in places() {
-        let _ = place.known.fd.compare_exchange(fd, LOST, Ordering::Relaxed, Ordering::Relaxed);
+fn invalidate(fd: i32) {
+    for slot in slots() {
+        let _ = slot.tracked.fd.compare_exchange(fd, LOST, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
-fn put(fd: i32, identity: Identity) -> &'static Place {
-    given(fd);
-    let free = places().find(|place| place.known.fd.load(Ordering::Relaxed) == FREE);
-    let place = free.unwrap_or_else(|| {
-        let next = PLACES.load(Ordering::Relaxed).cast_const();
-        let place = Box::leak(Box::new(Place { known: Known::new(), next }));
-        PLACES.store(place, Ordering::Release);
-        place
+fn register(fd: i32, identity: Identity) -> &'static Slot {
+    invalidate(fd);
+    let free = slots().find(|slot| slot.tracked.fd.load(Ordering::Relaxed) == FREE);
+    let slot = free.unwrap_or_else(|| {
+        let next = SLOTS.load(Ordering::Relaxed).cast_const();
+        let slot = Box::leak(Box::new(Slot { tracked: TrackedFd::new(), next }));
+        SLOTS.store(slot, Ordering::Release);
+        slot
     });
-    place.known.set(fd, identity);
-    place
+    slot.tracked.set(fd, identity);
+    slot
 }
 
 /// A descriptor that forked children don't inherit.
 pub struct Private {
     fd: Option<OwnedFd>,
-    place: &'static Place,
+    slot: &'static Slot,
 }
 
-// SAFETY: `place` points to a leaked allocation that holds only atomics and a pointer that never changes.
+// SAFETY: `slot` points to a leaked allocation that holds only atomics and a pointer that never changes.
 unsafe impl Send for Private {}
 // SAFETY: as above.
 unsafe impl Sync for Private {}
@@ -148,13 +148,13 @@ impl std::fmt::Debug for Private {
 impl Private {
     /// Opens a descriptor with `make`, and registers it.
     pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<Private> {
-        watch(); // First: a child of a fork that isn't watched would find the turn taken for ever.
-        let _turn = Turn::take();
-        keep_null()?;
+        register_fork_handlers(); // First: a child of a fork that isn't watched would find the turn taken for ever.
+        let _lock = TableLock::acquire();
+        ensure_dev_null()?;
         let fd = make()?;
         let identity = identity(fd.as_raw_fd()).ok_or_else(io::Error::last_os_error)?;
-        let place = put(fd.as_raw_fd(), identity);
-        Ok(Private { fd: Some(fd), place })
+        let slot = register(fd.as_raw_fd(), identity);
+        Ok(Private { fd: Some(fd), slot })
     }
 }
 
@@ -167,71 +167,71 @@ impl AsFd for Private {
 
 impl Drop for Private {
     fn drop(&mut self) {
-        let _turn = Turn::take();
-        let ours = self.place.known.ours().is_some();
-        self.place.known.fd.store(FREE, Ordering::Release);
+        let _lock = TableLock::acquire();
+        let owned_fd = self.slot.tracked.owned_fd().is_some();
+        self.slot.tracked.fd.store(FREE, Ordering::Release);
         match self.fd.take() {
-            Some(fd) if !ours => drop(fd.into_raw_fd()), // Another's by now, or closed.
+            Some(fd) if !owned_fd => drop(fd.into_raw_fd()), // Another's by now, or closed.
             fd => drop(fd),
         }
     }
 }
 
 /// Registers the fork handlers, once.
-fn watch() {
-    static WATCH: Once = Once::new();
-    WATCH.call_once(|| {
+fn register_fork_handlers() {
+    static REGISTERED: Once = Once::new();
+    REGISTERED.call_once(|| {
         // SAFETY: the handlers take no arguments and never unwind; glibc unregisters them when this library is
         // unloaded. The call fails only if memory is exhausted, and children then keep their copies.
-        unsafe { libc::pthread_atfork(Some(before), Some(after_in_parent), Some(after_in_child)) };
+        unsafe { libc::pthread_atfork(Some(before_fork), Some(after_in_parent), Some(after_in_child)) };
     });
 }
 
 /// Opens `/dev/null`, again if the program has closed it.
-fn keep_null() -> io::Result<()> {
-    if NULL.ours().is_none() {
+fn ensure_dev_null() -> io::Result<()> {
+    if DEV_NULL.owned_fd().is_none() {
         let null = File::options().read(true).write(true).open("/dev/null")?;
         let identity = identity(null.as_raw_fd()).ok_or_else(io::Error::last_os_error)?;
-        given(null.as_raw_fd());
-        NULL.set(null.into_raw_fd(), identity);
+        invalidate(null.as_raw_fd());
+        DEV_NULL.set(null.into_raw_fd(), identity);
     }
     Ok(())
 }
 
-extern "C" fn before() {
-    std::mem::forget(Turn::take());
+extern "C" fn before_fork() {
+    std::mem::forget(TableLock::acquire());
 }
 
 extern "C" fn after_in_parent() {
-    drop(Turn);
+    drop(TableLock);
 }
 
 /// Uses only async-signal-safe calls: other threads of the parent may have held any lock.
 extern "C" fn after_in_child() {
-    let null = NULL.ours();
-    for Place { known, .. } in places() {
-        if known.fd.load(Ordering::Relaxed) == FREE {
+    let null = DEV_NULL.owned_fd();
+    for Slot { tracked, .. } in slots() {
+        if tracked.fd.load(Ordering::Relaxed) == FREE {
             continue;
         }
-        match (known.ours(), null) {
+        match (tracked.owned_fd(), null) {
             // An ancestor's fork handler has already replaced it.
-            (Some(_), Some(_)) if known.identity() == NULL.identity() => {}
+            (Some(_), Some(_)) if tracked.identity() == DEV_NULL.identity() => {}
             (Some(fd), Some(null)) => {
                 // SAFETY: both descriptors are open and ours, so `dup3` closes no file of other code.
                 if unsafe { libc::dup3(null, fd, libc::O_CLOEXEC) } == fd {
-                    known.set(fd, NULL.identity());
+                    tracked.set(fd, DEV_NULL.identity());
                 }
             }
             (Some(fd), None) => {
                 // SAFETY: the descriptor is open and ours. It is marked as lost below, so its owner won't close it
                 // again.
                 unsafe { libc::close(fd) };
-                known.fd.store(LOST, Ordering::Relaxed);
+                tracked.fd.store(LOST, Ordering::Relaxed);
             }
-            (None, _) => known.fd.store(LOST, Ordering::Relaxed),
+            (None, _) => tracked.fd.store(LOST, Ordering::Relaxed),
         }
     }
-    drop(Turn);
+    drop(TableLock);
 }
 
 #[cfg(test)]
@@ -239,27 +239,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_used_again() {
+    fn slots_are_reused() {
         let open = || Private::new(|| Ok(File::open("/dev/null")?.into()));
         let numbers = |all: &[Private]| all.iter().map(|it| it.as_fd().as_raw_fd()).collect::<Vec<_>>();
         let three = [open().unwrap(), open().unwrap(), open().unwrap()];
-        let is_put = |fd: &i32| places().any(|place| place.known.fd.load(Ordering::Relaxed) == *fd);
-        assert!(numbers(&three).iter().all(is_put));
-        let places = three.each_ref().map(|it| std::ptr::from_ref(it.place));
+        let is_registered = |fd: &i32| slots().any(|slot| slot.tracked.fd.load(Ordering::Relaxed) == *fd);
+        assert!(numbers(&three).iter().all(is_registered));
+        let slots = three.each_ref().map(|it| std::ptr::from_ref(it.slot));
         drop(three);
         let again = open().unwrap();
-        assert!(places.contains(&std::ptr::from_ref(again.place)));
+        assert!(slots.contains(&std::ptr::from_ref(again.slot)));
     }
 
-    /// Runs `look` in a forked child, which has no other threads, and returns its result.
+    /// Runs `check` in a forked child, which has no other threads, and returns its result.
     #[track_caller]
-    fn in_child(look: impl FnOnce() -> bool) -> bool {
+    fn in_child(check: impl FnOnce() -> bool) -> bool {
         // SAFETY: glibc's allocator works in the child, which exits without unwinding or running the harness's
         // teardown.
         match unsafe { libc::fork() } {
             -1 => panic!("fork: {}", io::Error::last_os_error()),
             0 => {
-                let good = std::panic::catch_unwind(std::panic::AssertUnwindSafe(look)).unwrap_or(false);
+                let good = std::panic::catch_unwind(std::panic::AssertUnwindSafe(check)).unwrap_or(false);
                 // SAFETY: as above.
                 unsafe { libc::_exit(if good { 7 } else { 8 }) }
             }
@@ -325,12 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_dev_null_takes_a_place() {
+    fn only_dev_null_replaces_a_descriptor() {
         let zero = open("/dev/zero");
         assert!(in_child(|| {
             let private = socket();
             let fd = private.as_fd().as_raw_fd();
-            let null = NULL.ours().unwrap();
+            let null = DEV_NULL.owned_fd().unwrap();
             take_over(null, &zero);
             let closed = in_child(|| identity(fd).is_none() && is(null, &zero));
             let another = socket();
@@ -338,21 +338,21 @@ mod tests {
                 in_child(|| is(another.as_fd().as_raw_fd(), &open("/dev/null")) && is(null, &zero));
             // The stale object must not close the new file that has reused its number.
             let kept = in_child(|| {
-                take_over(NULL.ours().unwrap(), &zero);
+                take_over(DEV_NULL.owned_fd().unwrap(), &zero);
                 let fd = another.as_fd().as_raw_fd();
                 // SAFETY: as in `take_over`.
                 unsafe { libc::close(fd) };
                 let _next = socket();
-                assert_eq!(NULL.ours(), Some(fd), "the lowest number that is free");
+                assert_eq!(DEV_NULL.owned_fd(), Some(fd), "the lowest number that is free");
                 drop(another);
-                NULL.ours().is_some()
+                DEV_NULL.owned_fd().is_some()
             });
             closed && replaced && kept
         }));
     }
 
     #[test]
-    fn the_end_of_one_that_lost_its_number_leaves_the_next_alone() {
+    fn dropping_a_lost_descriptor_does_not_close_its_successor() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gate");
         File::create(&path).unwrap();

@@ -42,16 +42,16 @@ pub fn mark(database: &Path) {
     // Hashes of the marked paths. Lock-free, because a fork could leave a lock held.
     static MARKED: [AtomicU64; MAX_MARKS] = [const { AtomicU64::new(0) }; MAX_MARKS];
     let hash = xxh3_64(database.as_os_str().as_bytes()) | 1;
-    let Some(place) = MARKED.iter().find(|place| [0, hash].contains(&place.load(Ordering::Acquire))) else {
+    let Some(slot) = MARKED.iter().find(|slot| [0, hash].contains(&slot.load(Ordering::Acquire))) else {
         return;
     };
-    if place.load(Ordering::Acquire) == hash {
+    if slot.load(Ordering::Acquire) == hash {
         return;
     }
     let Ok(file) = File::open(gate_path(database)) else { return };
     // SAFETY: a new mapping at an address that the kernel chooses, which nothing reads or writes.
     unsafe { libc::mmap(std::ptr::null_mut(), 1, libc::PROT_NONE, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
-    place.store(hash, Ordering::Release);
+    slot.store(hash, Ordering::Release);
 }
 
 /// Whether `maps`, the content of `/proc/PID/maps`, shows the [`mark`] of a database. Only the file name is compared:
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_openings_exclude_each_other_and_closing_frees() {
+    fn open_files_exclude_each_other_and_closing_unlocks() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         assert!(GateLock::open(&db, false).is_err());

@@ -39,7 +39,7 @@ impl Caller<'_> {
     }
 
     /// Calls the busy handler, which usually sleeps. Returns false if the handler gives up.
-    pub(super) fn waits(&self) -> bool {
+    pub(super) fn call_busy_handler(&self) -> bool {
         // SAFETY: guaranteed by the caller of `new`. SQLite permits a VFS to call the handler (sqlite3.h,
         // SQLITE_FCNTL_BUSYHANDLER).
         unsafe {

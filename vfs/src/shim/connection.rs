@@ -56,30 +56,30 @@ pub struct Connection {
     reads: Reads,
     /// Freshness is already confirmed for the next read transaction, which SQLite retries because the header has
     /// changed.
-    may_read: bool,
+    is_read_confirmed: bool,
     /// The fingerprint of the open transaction's first statement, if that was a read after `BEGIN`.
     fingerprint: Option<Fingerprint>,
     /// The reservation that the transaction is waiting for.
-    waits: Option<Waits>,
+    pending: Option<PendingReservation>,
     /// The wal-index header when that wait began. SQLite has already read it.
-    header_before_turn: Option<[u32; 12]>,
+    header_before_reservation: Option<[u32; 12]>,
     /// The reservation that the transaction holds.
-    reserved: Option<Reserved>,
+    reservation: Option<Reservation>,
     writer: Option<Writer>,
     /// When a transaction last waited for a checkpoint.
-    awaited: Option<Instant>,
+    last_checkpoint_wait: Option<Instant>,
     /// The WAL's length in frames when the current write transaction began.
-    wrote_after: Option<u64>,
+    frames_before_write: Option<u64>,
     /// Set while the next transaction must wait for the WAL to be checkpointed.
-    room: Option<Room>,
+    backpressure: Option<Backpressure>,
     /// When such a wait last timed out.
-    waited_in_vain: Option<Instant>,
+    backpressure_timed_out_at: Option<Instant>,
     /// Computes how long a writer waits at the gate.
     busy_timeout: BusyTimeout,
     /// Whether this process can only read the files; that is logged once.
-    only_reads: bool,
+    is_read_only: bool,
     /// The last refusal that was logged, so that a busy handler's retries don't flood the log.
-    refused: String,
+    last_logged: String,
     /// The last error, for `PRAGMA quire_error`.
     error: RefCell<String>,
     /// Paces the writes of the node's checkpointer.
@@ -88,22 +88,22 @@ pub struct Connection {
 
 /// A wait for the node to checkpoint the WAL: when it began, and the WAL's length then.
 #[derive(Clone, Copy)]
-struct Room {
+struct Backpressure {
     since: Instant,
     frames: u64,
 }
 
 /// A transaction that is waiting for a reservation before its first read.
-struct Waits {
+struct PendingReservation {
     fingerprint: Fingerprint,
     began: Instant,
     /// The busy handler has given up.
-    is_over: bool,
+    is_cancelled: bool,
     reserving: Reserving,
 }
 
 /// A granted reservation, which briefly blocks other writers.
-struct Reserved {
+struct Reservation {
     grant: Grant,
     _reserving: Reserving,
 }
@@ -130,19 +130,19 @@ impl Connection {
             read_locks: 0,
             snapshot: [0; 12],
             reads,
-            may_read: false,
+            is_read_confirmed: false,
             fingerprint: None,
-            waits: None,
-            header_before_turn: None,
-            reserved: None,
+            pending: None,
+            header_before_reservation: None,
+            reservation: None,
             writer: None,
-            awaited: None,
-            wrote_after: None,
-            room: None,
-            waited_in_vain: None,
+            last_checkpoint_wait: None,
+            frames_before_write: None,
+            backpressure: None,
+            backpressure_timed_out_at: None,
             busy_timeout: BusyTimeout::new(),
-            only_reads: false,
-            refused: String::new(),
+            is_read_only: false,
+            last_logged: String::new(),
             error: RefCell::default(),
             pace: Pace::default(),
         }
@@ -154,7 +154,7 @@ impl Connection {
         log(&self.api, code, message);
     }
 
-    fn refuse(&self, code: c_int, what: &str) {
+    fn log_refusal(&self, code: c_int, what: &str) {
         self.log(code, &format!("{}: refused {what}", self.gate.info().name));
     }
 
@@ -172,14 +172,14 @@ impl Connection {
     pub fn mapped(&mut self, region0: &'static Region, is_read_only: bool) {
         self.region0 = Some(region0);
         if is_read_only {
-            self.only_reads();
+            self.set_read_only();
         }
     }
 
     /// Records that this process can read the files but not write them. SQLite refuses writes with `SQLITE_READONLY`;
     /// the log has the reason.
-    pub fn only_reads(&mut self) {
-        if !std::mem::replace(&mut self.only_reads, true) {
+    pub fn set_read_only(&mut self) {
+        if !std::mem::replace(&mut self.is_read_only, true) {
             let name = &self.gate.info().name;
             let text = format!(
                 "{name} can be read here, and not written: its directory is mounted read-only, or this user may not write \
@@ -195,7 +195,7 @@ impl Connection {
     }
 
     /// Forgets the regions before SQLite unmaps them.
-    pub fn unmapped(&mut self) {
+    pub fn detach_index(&mut self) {
         self.abandon();
         self.region0 = None;
         self.regions.clear();
@@ -216,12 +216,12 @@ impl Connection {
     pub fn lets_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
-            && self.room.is_none()
+            && self.backpressure.is_none()
             && !self.is_checkpoint_due()
     }
 
     /// Fails if the database has moved to new files since this connection opened it.
-    fn still_current(&mut self) -> Result<(), c_int> {
+    fn check_current(&mut self) -> Result<(), c_int> {
         if self.is_current() {
             return Ok(());
         }
@@ -229,9 +229,9 @@ impl Connection {
             "the files of {} were emptied, removed or replaced under this connection; close it and open it again",
             self.gate.info().name
         );
-        if self.refused != text {
+        if self.last_logged != text {
             self.log(SQLITE_IOERR_SHMLOCK, &text);
-            self.refused = text;
+            self.last_logged = text;
         }
         Err(SQLITE_IOERR_SHMLOCK)
     }
@@ -260,7 +260,7 @@ impl Connection {
     /// `handle` is the address of the `sqlite3` that is calling, or 0.
     pub fn shm_lock(&mut self, offset: c_int, n: c_int, flags: c_int, handle: usize) -> Verdict {
         if flags & SQLITE_SHM_LOCK != 0
-            && let Err(code) = self.still_current()
+            && let Err(code) = self.check_current()
         {
             return Verdict::Answer(code);
         }
@@ -297,7 +297,7 @@ impl Connection {
             return;
         }
         if code != SQLITE_OK {
-            self.may_read &= code == SQLITE_BUSY;
+            self.is_read_confirmed &= code == SQLITE_BUSY;
             return;
         }
         let bit = 1u8 << (offset - WAL_READ_LOCK0);
@@ -311,11 +311,11 @@ impl Connection {
         } else {
             self.read_locks &= !bit;
             if self.read_locks == 0 {
-                if !self.may_read {
-                    self.end_reserved();
+                if !self.is_read_confirmed {
+                    self.release_reservation();
                 }
-                if let Some(before) = self.wrote_after.take() {
-                    self.make_room(before);
+                if let Some(before) = self.frames_before_write.take() {
+                    self.apply_backpressure(before);
                 }
             }
         }
@@ -330,10 +330,10 @@ impl Connection {
     fn begin_read(&mut self) -> Verdict {
         // A writer that restarts the WAL takes another reader slot during COMMIT (`walRestartLog`), for the same
         // snapshot.
-        if self.writer.is_some() || std::mem::take(&mut self.may_read) {
+        if self.writer.is_some() || std::mem::take(&mut self.is_read_confirmed) {
             return Verdict::Forward;
         }
-        let waited = self.header_before_turn.take();
+        let waited = self.header_before_reservation.take();
         if waited.is_none() && self.reads.level() == ReadLevel::Local {
             return Verdict::Forward;
         }
@@ -341,77 +341,77 @@ impl Connection {
         let before = waited.or_else(|| header(self.region0));
         let deadline = Instant::now() + self.gate.info().commit_deadline;
         for goal in self.reads.goals(Instant::now()) {
-            if let Err(refusal) = self.reach(goal, deadline) {
+            if let Err(refusal) = self.wait_for_goal(goal, deadline) {
                 let (name, level) = (&self.gate.info().name, self.reads.level());
                 let text = format!("no read of {name} with reads={level}: {refusal}");
                 self.log(SQLITE_IOERR_SHMLOCK, &text);
                 return Verdict::Answer(SQLITE_IOERR_SHMLOCK);
             }
         }
-        self.may_read = header(self.region0) != before;
+        self.is_read_confirmed = header(self.region0) != before;
         Verdict::Forward
     }
 
     /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
     /// waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then reads without one. If
-    /// this returns true, the caller must call the busy handler, pass the result to [`Connection::waited`], and call
+    /// this returns true, the caller must call the busy handler, pass the result to [`Connection::record_busy_handler_result`], and call
     /// this again.
-    pub fn takes_turn(&mut self, caller: &Caller<'_>) -> bool {
-        if self.writer.is_some() || self.may_read || self.read_locks != 0 {
+    pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
+        if self.writer.is_some() || self.is_read_confirmed || self.read_locks != 0 {
             return false;
         }
-        let waits = self.waits.take().or_else(|| {
-            self.header_before_turn = None;
+        let pending = self.pending.take().or_else(|| {
+            self.header_before_reservation = None;
             self.fingerprint = caller.first_read_fingerprint();
-            let is_ready = self.reserved.is_some() || self.only_reads;
+            let is_ready = self.reservation.is_some() || self.is_read_only;
             let fingerprint = self
                 .fingerprint
                 .filter(|fingerprint| !is_ready && predictor().predicts_write(*fingerprint))?;
             let reserving = Reserving::begin(caller.address(), &self.gate.info().name)?;
-            self.header_before_turn = self.region0.map(wal_index::raw_header);
-            Some(Waits { fingerprint, began: Instant::now(), is_over: false, reserving })
+            self.header_before_reservation = self.region0.map(wal_index::raw_header);
+            Some(PendingReservation { fingerprint, began: Instant::now(), is_cancelled: false, reserving })
         });
-        self.waits = waits.and_then(|waits| self.reserve(waits));
-        self.waits.is_some()
+        self.pending = pending.and_then(|pending| self.reserve(pending));
+        self.pending.is_some()
     }
 
     /// Tries to get the reservation. Returns the request if it has to keep waiting.
-    fn reserve(&mut self, waits: Waits) -> Option<Waits> {
-        if !waits.is_over
+    fn reserve(&mut self, pending: PendingReservation) -> Option<PendingReservation> {
+        if !pending.is_cancelled
             && let Some(attempt) = self.busy_timeout.begin_attempt(Instant::now())
         {
             match self.gate.reserve(attempt.wait) {
                 None => return None,
                 Some(Ok(grant)) => {
                     self.busy_timeout.record_grant();
-                    self.reserved = Some(Reserved { grant, _reserving: waits.reserving });
+                    self.reservation = Some(Reservation { grant, _reserving: pending.reserving });
                     return None;
                 }
                 Some(Err(refusal)) if refusal.code == RefusalCode::Busy => {
                     std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
-                    if waits.began.elapsed() < RESERVATION_TIMEOUT {
-                        return Some(waits);
+                    if pending.began.elapsed() < RESERVATION_TIMEOUT {
+                        return Some(pending);
                     }
                 }
                 Some(Err(_)) => {} // It can read without its node.
             }
-        } else if !waits.is_over {
-            return Some(waits);
+        } else if !pending.is_cancelled {
+            return Some(pending);
         }
-        predictor().record_reservation_timeout(waits.fingerprint);
+        predictor().record_reservation_timeout(pending.fingerprint);
         None
     }
 
     /// Records whether the busy handler wants to keep waiting.
-    pub fn waited(&mut self, goes_on: bool) {
-        if let Some(waits) = &mut self.waits {
-            waits.is_over = !goes_on;
+    pub fn record_busy_handler_result(&mut self, keep_waiting: bool) {
+        if let Some(pending) = &mut self.pending {
+            pending.is_cancelled = !keep_waiting;
         }
     }
 
     /// Releases a reservation that was not used for a write.
-    fn end_reserved(&mut self) {
-        if let Some(Reserved { grant, .. }) = self.reserved.take() {
+    fn release_reservation(&mut self) {
+        if let Some(Reservation { grant, .. }) = self.reservation.take() {
             self.gate.release(grant, false);
             if let Some(fingerprint) = self.fingerprint {
                 predictor().record_unused_reservation(fingerprint);
@@ -420,16 +420,16 @@ impl Connection {
     }
 
     /// Waits until the local replica has reached `goal`.
-    fn reach(&mut self, goal: ReadGoal, deadline: Instant) -> Result<u64, Refusal> {
-        let asked = Instant::now();
-        let (index, age) = self.gate.read(goal, deadline.saturating_duration_since(asked))?;
-        self.reads.reached(goal, asked, index, age);
+    fn wait_for_goal(&mut self, goal: ReadGoal, deadline: Instant) -> Result<u64, Refusal> {
+        let requested_at = Instant::now();
+        let (index, age) = self.gate.read(goal, deadline.saturating_duration_since(requested_at))?;
+        self.reads.record_confirmation(goal, requested_at, index, age);
         Ok(index)
     }
 
     /// The connection's read consistency state.
     pub fn reads(&mut self) -> &mut Reads {
-        self.may_read = false;
+        self.is_read_confirmed = false;
         &mut self.reads
     }
 
@@ -444,7 +444,7 @@ impl Connection {
             return Err("quire_barrier inside a write transaction: end the transaction first".into());
         }
         let deadline = Instant::now() + self.gate.info().commit_deadline;
-        self.reach(ReadGoal::Newest, deadline).map_err(|refusal| refusal.message)
+        self.wait_for_goal(ReadGoal::Newest, deadline).map_err(|refusal| refusal.message)
     }
 
     /// Frames in the WAL, and how many of them are not yet checkpointed.
@@ -459,10 +459,11 @@ impl Connection {
         const CHECKPOINT_WAIT_INTERVAL: Duration = Duration::from_millis(500);
         let info = self.gate.info();
         let size = u64::from(info.page_size.get());
-        let is_due =
-            |(all, left): (u64, u64)| all * size >= info.wal_limit && left * size <= info.wal_limit / 4;
+        let is_due = |(all, remaining): (u64, u64)| {
+            all * size >= info.wal_limit && remaining * size <= info.wal_limit / 4
+        };
         self.frames().is_some_and(is_due)
-            && self.awaited.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
+            && self.last_checkpoint_wait.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
     /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer that began
@@ -475,9 +476,9 @@ impl Connection {
         if !self.is_checkpoint_due() {
             return false;
         }
-        let began = *self.awaited.insert(Instant::now());
+        let began = *self.last_checkpoint_wait.insert(Instant::now());
         while began.elapsed() < CHECKPOINT_WAIT_TIMEOUT {
-            if self.frames().is_some_and(|(_, left)| left == 0) {
+            if self.frames().is_some_and(|(_, remaining)| remaining == 0) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -489,9 +490,9 @@ impl Connection {
     /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the database file,
     /// and it grows far beyond its limit. So this one waits for the node's checkpoint. In plain SQLite, the writer
     /// would copy it itself, within COMMIT.
-    fn make_room(&mut self, before: u64) {
+    fn apply_backpressure(&mut self, before: u64) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
-        self.want_room(before);
+        self.request_backpressure(before);
         while self.lacks_room(BACKPRESSURE_TIMEOUT) {
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -500,29 +501,29 @@ impl Connection {
     /// Skips the checkpoint wait at the end of this transaction. The next one must poll [`Connection::lacks_room`]
     /// instead.
     pub fn leave_room_to_next(&mut self) {
-        if let Some(before) = self.wrote_after.take() {
-            self.want_room(before);
+        if let Some(before) = self.frames_before_write.take() {
+            self.request_backpressure(before);
         }
     }
 
-    fn want_room(&mut self, before: u64) {
+    fn request_backpressure(&mut self, before: u64) {
         /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
         const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
         // A single large transaction needn't wait: the next one finds the WAL checkpointed, or waits then.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
-            && self.is_long()
-            && self.waited_in_vain.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
+            && self.is_wal_long()
+            && self.backpressure_timed_out_at.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
         let frames = self.frames().map_or(0, |(all, _)| all);
-        self.room = is_wanted.then(|| Room { since: Instant::now(), frames });
+        self.backpressure = is_wanted.then(|| Backpressure { since: Instant::now(), frames });
     }
 
     /// Whether the WAL is far beyond its limit, and much of it is not yet checkpointed.
-    fn is_long(&self) -> bool {
+    fn is_wal_long(&self) -> bool {
         let (size, limit) = (u64::from(self.gate.info().page_size.get()), self.gate.info().wal_limit);
-        self.frames().is_some_and(|(all, left)| {
+        self.frames().is_some_and(|(all, remaining)| {
             all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL_FACTOR)
-                && left.saturating_mul(size) > limit / 4
+                && remaining.saturating_mul(size) > limit / 4
         })
     }
 
@@ -531,18 +532,18 @@ impl Connection {
     pub fn lacks_room(&mut self, timeout: Duration) -> bool {
         /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
         const CHECKPOINT_START_TIMEOUT: Duration = Duration::from_secs(2);
-        let Some(Room { since, frames }) = self.room else { return false };
-        if !self.is_long() {
-            self.room = None;
+        let Some(Backpressure { since, frames }) = self.backpressure else { return false };
+        if !self.is_wal_long() {
+            self.backpressure = None;
             return false;
         }
-        let is_at_it =
+        let is_checkpointing =
             self.region0.is_some_and(|region0| u64::from(wal_index::attempted(region0).0) >= frames);
-        if since.elapsed() < if is_at_it { timeout } else { CHECKPOINT_START_TIMEOUT } {
+        if since.elapsed() < if is_checkpointing { timeout } else { CHECKPOINT_START_TIMEOUT } {
             return true;
         }
-        self.room = None;
-        self.waited_in_vain = Some(Instant::now());
+        self.backpressure = None;
+        self.backpressure_timed_out_at = Some(Instant::now());
         false
     }
 
@@ -550,18 +551,18 @@ impl Connection {
         // Without a read lock, the caller is not a writer but a reader that found a torn header and wants to read it
         // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
         if self.read_locks == 0 || self.is_checkpointer() || self.writer.is_some() {
-            self.may_read = false;
+            self.is_read_confirmed = false;
             return SQLITE_BUSY;
         }
-        if self.only_reads {
+        if self.is_read_only {
             return SQLITE_READONLY; // SQLite doesn't ask then; what follows writes to the mapping.
         }
         if let Some(fingerprint) = self.fingerprint.filter(|_| self.is_stale()) {
-            let reserved = self.reserved.take();
-            if let Some(Reserved { grant, .. }) = reserved {
+            let reservation = self.reservation.take();
+            if let Some(Reservation { grant, .. }) = reservation {
                 self.gate.release(grant, false);
             }
-            return self.is_late(fingerprint, reserved);
+            return self.fail_stale_snapshot(fingerprint, reservation);
         }
         let name = &self.gate.info().name;
         let writing = match Writing::begin(handle, name) {
@@ -584,10 +585,10 @@ impl Connection {
                 None => return SQLITE_BUSY,
             },
         };
-        let reserved = self.reserved.take();
+        let reservation = self.reservation.take();
         let grant = match self.gate.acquire(attempt.wait) {
             Ok(grant) => {
-                self.refused.clear();
+                self.last_logged.clear();
                 self.error.take();
                 grant
             }
@@ -601,15 +602,15 @@ impl Connection {
                     RefusalCode::Invalid | RefusalCode::NotFound => SQLITE_IOERR_WRITE,
                 };
                 let text = format!("no write to {}: {refusal}", self.gate.info().name);
-                if !refusal.is_ordinary() && self.refused != refusal.message {
+                if !refusal.is_ordinary() && self.last_logged != refusal.message {
                     self.log(code, &text);
-                    self.refused = refusal.message;
+                    self.last_logged = refusal.message;
                 } else {
                     self.error.replace(text);
                 }
                 match self.fingerprint {
                     Some(fingerprint) if code == SQLITE_BUSY && self.is_stale() => {
-                        return self.is_late(fingerprint, reserved);
+                        return self.fail_stale_snapshot(fingerprint, reservation);
                     }
                     None if code == SQLITE_BUSY => {
                         std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
@@ -633,17 +634,17 @@ impl Connection {
         if let Some(fingerprint) = self.fingerprint {
             if stale {
                 self.gate.release(grant, false);
-                return self.is_late(fingerprint, reserved);
+                return self.fail_stale_snapshot(fingerprint, reservation);
             }
-            match reserved {
-                Some(Reserved { grant: Grant { token, .. }, .. }) if token == grant.token => {
+            match reservation {
+                Some(Reservation { grant: Grant { token, .. }, .. }) if token == grant.token => {
                     predictor().record_write(fingerprint);
                 }
                 Some(_) => predictor().record_expired_reservation(fingerprint),
                 None => {}
             }
         }
-        self.wrote_after = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
+        self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
     }
@@ -654,9 +655,9 @@ impl Connection {
     }
 
     /// Fails a transaction that read first and now wants to write on a stale snapshot, and updates the predictor.
-    /// `reserved` is the reservation that the transaction had, if any.
-    fn is_late(&self, fingerprint: Fingerprint, reserved: Option<Reserved>) -> c_int {
-        match reserved {
+    /// `reservation` is the reservation that the transaction had, if any.
+    fn fail_stale_snapshot(&self, fingerprint: Fingerprint, reservation: Option<Reservation>) -> c_int {
+        match reservation {
             Some(_) => predictor().record_expired_reservation(fingerprint),
             None => predictor().record_conflict(fingerprint),
         }
@@ -681,7 +682,7 @@ impl Connection {
 
     /// Releases the grant and any reservation when the file is closed or unmapped inside a transaction.
     pub fn abandon(&mut self) {
-        self.end_reserved();
+        self.release_reservation();
         if let Some(writer) = self.writer.take() {
             self.gate.release(writer.grant, false);
         }
@@ -689,22 +690,23 @@ impl Connection {
 
     /// `xWrite` on the WAL. The second half of a commit frame blocks until the outcome is known.
     pub fn wal_write(&mut self, wal: HostFile, data: &[u8], offset: u64) -> c_int {
-        match self.wal_note(offset, data.len(), data) {
+        match self.capture_write(offset, data.len(), data) {
             Ok(action) => self.wal_act(wal, action, data, offset),
             Err(code) => code,
         }
     }
 
-    /// Passes a write to the WAL to [`Capture::note`].
-    fn wal_note(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, c_int> {
-        let noted = match &mut self.writer {
-            Some(writer) => {
-                writer.capture.note(offset, len, head).map_err(|error| format!("a write to the WAL: {error}"))
-            }
+    /// Passes a write to the WAL to [`Capture::record_write`].
+    fn capture_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, c_int> {
+        let captured = match &mut self.writer {
+            Some(writer) => writer
+                .capture
+                .record_write(offset, len, head)
+                .map_err(|error| format!("a write to the WAL: {error}")),
             None => Err("a write to the WAL without the node's grant".to_owned()),
         };
-        noted.map_err(|why| {
-            self.refuse(SQLITE_IOERR_WRITE, &why);
+        captured.map_err(|why| {
+            self.log_refusal(SQLITE_IOERR_WRITE, &why);
             SQLITE_IOERR_WRITE
         })
     }
@@ -712,7 +714,7 @@ impl Connection {
     /// Classifies a WAL write of a SQLite in another process. Returns `None` if that process may do the write itself;
     /// otherwise the caller passes the action to [`Connection::wal_act`].
     pub fn wal_passes(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Option<Action>, c_int> {
-        let action = self.wal_note(offset, len, head)?;
+        let action = self.capture_write(offset, len, head)?;
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
         match pace.filter(|pace| action == Action::Forward && offset != 0 && !pace.is_due(len)) {
             Some(pace) => pace.wrote(len, || Ok(())).map(|()| None),
@@ -725,7 +727,7 @@ impl Connection {
         match action {
             Action::Forward => {
                 let pace = self.writer.as_mut().map_or(&mut self.pace, |writer| &mut writer.pace);
-                match paced(pace, wal, data, offset) {
+                match write_paced(pace, wal, data, offset) {
                     // The header of a restarted WAL is synced, so that the first new frames never follow an
                     // old header after a power cut.
                     SQLITE_OK if offset == 0 => wal.sync(SQLITE_SYNC_NORMAL),
@@ -747,14 +749,14 @@ impl Connection {
         if self.writer.is_some() || self.is_checkpointer() {
             return Verdict::Forward;
         }
-        self.refuse(SQLITE_IOERR_TRUNCATE, "to truncate the WAL without the node's grant");
+        self.log_refusal(SQLITE_IOERR_TRUNCATE, "to truncate the WAL without the node's grant");
         Verdict::Answer(SQLITE_IOERR_TRUNCATE)
     }
 
     /// `xWrite` on the main file.
     pub fn main_write(&mut self, main: HostFile, data: &[u8], offset: u64) -> c_int {
         match self.main_change() {
-            Verdict::Forward => paced(&mut self.pace, main, data, offset),
+            Verdict::Forward => write_paced(&mut self.pace, main, data, offset),
             Verdict::Answer(code) => code,
         }
     }
@@ -764,11 +766,11 @@ impl Connection {
         if self.is_checkpointer() {
             return Verdict::Forward;
         }
-        self.refuse(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
+        self.log_refusal(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
         Verdict::Answer(SQLITE_IOERR_WRITE)
     }
 
-    fn not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
+    fn log_not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
         self.log(*code, &format!("commit to {name} not proposed: {why}"));
         *code
     }
@@ -784,14 +786,14 @@ impl Connection {
             .and_then(|()| Pages::gather(id, info, writer.grant.pages, commit));
         let pages = match pages {
             Ok(pages) => pages,
-            Err(failure) => return self.not_proposed(&name, &failure),
+            Err(failure) => return self.log_not_proposed(&name, &failure),
         };
         // A transaction that doesn't fit into one message is sent in parts before the commit.
         let parts = pages.parts();
         for n in 0..parts {
             let message = match pages.encode(n, |out, offset| wal.read(out, offset)) {
                 Ok(message) => message,
-                Err(failure) => return self.not_proposed(&name, &failure),
+                Err(failure) => return self.log_not_proposed(&name, &failure),
             };
             if let Err(why) = self.gate.part(&writer.grant, message) {
                 self.log(
@@ -804,13 +806,13 @@ impl Connection {
         }
         let message = match pages.encode(parts, |out, offset| wal.read(out, offset)) {
             Ok(message) => message,
-            Err(failure) => return self.not_proposed(&name, &failure),
+            Err(failure) => return self.log_not_proposed(&name, &failure),
         };
         let target = WalTarget { salts: commit.salts, frame: commit.frame };
         match self.gate.commit(&writer.grant, id, target, message) {
             Outcome::Committed(index) => {
                 fault::point("commit.decided");
-                self.reads.committed(index);
+                self.reads.record_commit(index);
                 let code = match writer.capture.take_held() {
                     Some((offset, header)) => wal.write(&header, offset),
                     None => SQLITE_IOERR_WRITE,
@@ -848,7 +850,7 @@ pub fn log(api: &Api, code: c_int, message: &str) {
 }
 
 /// Writes to a file, with pacing ([`crate::pace`]).
-fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
+fn write_paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
     match file.write(data, offset) {
         SQLITE_OK => {
             let sync = || match file.sync(SQLITE_SYNC_NORMAL) {
@@ -864,7 +866,7 @@ fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
 /// Splits a message between words, so that each line survives SQLite's buffer (`renderLogMsg`).
 fn lines(message: &str) -> Vec<String> {
     const MAX_LINE_BYTES: usize = 190;
-    let (mut lines, mut rest, mut lead) = (Vec::new(), message, "quire: ");
+    let (mut lines, mut rest, mut prefix) = (Vec::new(), message, "quire: ");
     while rest.len() > MAX_LINE_BYTES {
         let mut end = MAX_LINE_BYTES;
         while !rest.is_char_boundary(end) {
@@ -872,10 +874,10 @@ fn lines(message: &str) -> Vec<String> {
         }
         let end = rest[..end].rfind(' ').filter(|at| *at > 0).unwrap_or(end);
         let (line, more) = rest.split_at(end);
-        lines.push(format!("{lead}{line}"));
-        (rest, lead) = (more.strip_prefix(' ').unwrap_or(more), "quire: ... ");
+        lines.push(format!("{prefix}{line}"));
+        (rest, prefix) = (more.strip_prefix(' ').unwrap_or(more), "quire: ... ");
     }
-    lines.push(format!("{lead}{rest}"));
+    lines.push(format!("{prefix}{rest}"));
     lines
 }
 
@@ -889,9 +891,9 @@ mod tests {
         let long = "word ".repeat(100);
         let split = lines(long.trim_end());
         assert!(split.len() == 3 && split.iter().all(|line| line.len() <= 201), "{split:?}");
-        let whole: Vec<_> =
+        let words: Vec<_> =
             split.iter().map(|line| line.trim_start_matches("quire: ").trim_start_matches("... ")).collect();
-        assert_eq!(whole.join(" "), long.trim_end());
+        assert_eq!(words.join(" "), long.trim_end());
         // No spaces to split at, and multi-byte characters.
         let split = lines(&"ä".repeat(300));
         assert_eq!(split.iter().map(|line| line.matches('ä').count()).sum::<usize>(), 300);

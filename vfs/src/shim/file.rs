@@ -17,7 +17,7 @@ use super::caller::{BusyHandler, Caller};
 use super::connection::{Connection, Verdict};
 use super::ffi::*;
 use super::host::HostFile;
-use super::pragma::{self, Answer};
+use super::pragma::{self, PragmaResult};
 use crate::format::wal_index::REGION_SIZE;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -264,7 +264,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
     match op {
         // The argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA).
         SQLITE_FCNTL_PRAGMA => {
-            let answered = guard(SQLITE_ERROR, || {
+            let handled = guard(SQLITE_ERROR, || {
                 // SAFETY: the argument has that layout; name and value are C strings, the value may be null; the result
                 // must come from `sqlite3_mprintf`.
                 unsafe {
@@ -272,10 +272,10 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                     let text = |p: *const c_char| (!p.is_null()).then(|| CStr::from_ptr(p).to_string_lossy());
                     let (name, value) = (text(*arg.add(1)), text(*arg.add(2)));
                     let name = name.as_deref().unwrap_or_default();
-                    let (code, text) = match with(file, |c| pragma::answer(c, name, value.as_deref())) {
-                        Answer::Pass => return SQLITE_NOTFOUND,
-                        Answer::Row(text) => (SQLITE_OK, text),
-                        Answer::Error(why) => (SQLITE_ERROR, why),
+                    let (code, text) = match with(file, |c| pragma::handle(c, name, value.as_deref())) {
+                        PragmaResult::Pass => return SQLITE_NOTFOUND,
+                        PragmaResult::Row(text) => (SQLITE_OK, text),
+                        PragmaResult::Error(why) => (SQLITE_ERROR, why),
                     };
                     let Ok(text) = CString::new(text.replace('\0', " ")) else { return SQLITE_ERROR };
                     let vfs = &*(*file.cast::<QuireFile>()).vfs;
@@ -283,8 +283,8 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                     code
                 }
             });
-            if answered != SQLITE_NOTFOUND {
-                return answered;
+            if handled != SQLITE_NOTFOUND {
+                return handled;
             }
         }
         // The argument is a `sqlite3**`, inside the b-tree object to which the file belongs.
@@ -368,9 +368,9 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
             let caller = Caller::new(handle, ours.busy, (*ours.vfs).api());
             if flags == SQLITE_SHM_LOCK | SQLITE_SHM_SHARED && offset >= WAL_READ_LOCK0 {
                 // The handler may call this VFS again, so the connection must not be locked.
-                while with(file, |c| c.takes_turn(&caller)) {
-                    let goes_on = caller.waits();
-                    with(file, |c| c.waited(goes_on));
+                while with(file, |c| c.poll_reservation(&caller)) {
+                    let keep_waiting = caller.call_busy_handler();
+                    with(file, |c| c.record_busy_handler_result(keep_waiting));
                 }
             }
             match with(file, |c| c.shm_lock(offset, n, flags, caller.address())) {
@@ -399,7 +399,7 @@ unsafe extern "C" fn main_shm_unmap(file: *mut sqlite3_file, delete: c_int) -> c
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            with(file, |c| c.unmapped());
+            with(file, |c| c.detach_index());
             // Never delete the index: the node and other apps have it mapped.
             let _ = delete;
             host(file).shm_unmap(0)

@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_make_the_whole(
+        fn pieces_add_up_to_the_transaction(
             pages in proptest::collection::btree_set(1u32..60, 1..40),
             spare in 0u32..4,
             old_size in 1u32..60,
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_counts_what_is_sent_and_a_wal_that_cannot_be_read_is_named() {
+    fn oversized_transactions_and_wal_read_errors_are_reported() {
         let id = TxnId::default();
         assert!(Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1, 2, 3], 4)).is_ok());
         let (code, why) =

@@ -47,10 +47,10 @@ static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     read: Some(x_read),
     write: Some(x_write),
     truncate: Some(x_truncate),
-    sync: Some(x_nothing),
+    sync: Some(x_noop),
     file_size: Some(x_file_size),
-    lock: Some(x_nothing),
-    unlock: Some(x_nothing),
+    lock: Some(x_noop),
+    unlock: Some(x_noop),
     check_reserved_lock: Some(x_check_reserved_lock),
     file_control: Some(x_file_control),
     sector_size: Some(x_sector_size),
@@ -82,8 +82,8 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
             with(file, |past, vfs| {
                 let offset = offset.max(0) as u64;
-                let there = past.size().saturating_sub(offset).min(out.len() as u64) as usize;
-                let (inside, beyond) = out.split_at_mut(there);
+                let available = past.size().saturating_sub(offset).min(out.len() as u64) as usize;
+                let (inside, beyond) = out.split_at_mut(available);
                 beyond.fill(0);
                 match past.read(inside, offset) {
                     Ok(()) if beyond.is_empty() => SQLITE_OK,
@@ -106,7 +106,7 @@ unsafe extern "C" fn x_truncate(_: *mut sqlite3_file, _: i64) -> c_int {
     SQLITE_READONLY
 }
 
-unsafe extern "C" fn x_nothing(_: *mut sqlite3_file, _: c_int) -> c_int {
+unsafe extern "C" fn x_noop(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
 

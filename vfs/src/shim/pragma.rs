@@ -8,12 +8,12 @@
 use super::connection::Connection;
 use super::reads::{ReadLevel, parse_token};
 
-const OURS: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
+const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
                     quire_reads[=LEVEL], quire_session[=TOKEN]";
 
 /// What to do with a pragma.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum PragmaResult {
     /// Let SQLite handle it.
     Pass,
     /// One row with this text.
@@ -23,22 +23,22 @@ pub enum Answer {
 }
 
 /// Handles a pragma.
-pub fn answer(connection: &mut Connection, name: &str, value: Option<&str>) -> Answer {
+pub fn handle(connection: &mut Connection, name: &str, value: Option<&str>) -> PragmaResult {
     let value = value.map(|v| v.trim_matches(|c: char| c == '\'' || c == '"' || c.is_whitespace()));
-    if let Some(mode) = kept(name, value) {
-        return Answer::Row(mode.to_owned());
+    if let Some(mode) = forced_mode(name, value) {
+        return PragmaResult::Row(mode.to_owned());
     }
     let name = name.to_ascii_lowercase();
     if !name.starts_with("quire_") {
-        return Answer::Pass;
+        return PragmaResult::Pass;
     }
-    match ours(connection, &name, value) {
-        Ok(text) => Answer::Row(text),
-        Err(why) => Answer::Error(why),
+    match run_quire_pragma(connection, &name, value) {
+        Ok(text) => PragmaResult::Row(text),
+        Err(why) => PragmaResult::Error(why),
     }
 }
 
-fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<String, String> {
+fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<String, String> {
     match (name, value) {
         ("quire_reads", None) => Ok(connection.reads().level().to_string()),
         ("quire_reads", Some(level)) => {
@@ -69,13 +69,13 @@ fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<
             | "quire_error",
             Some(_),
         ) => Err(format!("{name} takes no value")),
-        _ => Err(format!("{name} is no pragma of Quire's; there are {OURS}")),
+        _ => Err(format!("{name} is no pragma of Quire's; there are {PRAGMA_NAMES}")),
     }
 }
 
 /// The fixed result of a pragma that tries to change a required mode: replication needs the WAL, and the node shares
 /// the file.
-fn kept(name: &str, value: Option<&str>) -> Option<&'static str> {
+fn forced_mode(name: &str, value: Option<&str>) -> Option<&'static str> {
     let value = value?;
     if name.eq_ignore_ascii_case("journal_mode") && !value.eq_ignore_ascii_case("wal") {
         return Some("wal");
@@ -98,7 +98,7 @@ mod tests {
             ("locking_mode", Some("normal"), None),
             ("synchronous", Some("off"), None),
         ] {
-            assert_eq!(kept(name, value), expected, "{name}={value:?}");
+            assert_eq!(forced_mode(name, value), expected, "{name}={value:?}");
         }
     }
 }

@@ -82,7 +82,7 @@ pub struct Reads {
     /// The highest log index that the session has seen.
     token: u64,
     /// The local replica is known to have applied the log up to this index.
-    seen: u64,
+    confirmed: u64,
     /// When the last confirmation becomes too old for the bound.
     fresh_until: Option<Instant>,
 }
@@ -120,14 +120,14 @@ impl Reads {
     }
 
     /// Records a commit of this connection, which the local replica has immediately.
-    pub fn committed(&mut self, index: u64) {
+    pub fn record_commit(&mut self, index: u64) {
         self.token = self.token.max(index);
-        self.seen = self.seen.max(index);
+        self.confirmed = self.confirmed.max(index);
     }
 
     /// The goals that the node must confirm before a read transaction begins.
     pub fn goals(&self, now: Instant) -> impl Iterator<Item = ReadGoal> + use<> {
-        let token = (self.token > self.seen).then_some(ReadGoal::Index(self.token));
+        let token = (self.token > self.confirmed).then_some(ReadGoal::Index(self.token));
         let goals = match self.level {
             ReadLevel::Local => [None, None],
             ReadLevel::Session => [token, None],
@@ -141,13 +141,13 @@ impl Reads {
         goals.into_iter().flatten()
     }
 
-    /// Records the confirmation of a goal that was requested at `asked`: the replica has everything up to `index`, and
+    /// Records the confirmation of a goal that was requested at `requested_at`: the replica has everything up to `index`, and
     /// everything that was committed `age` before the response.
-    pub fn reached(&mut self, goal: ReadGoal, asked: Instant, index: u64, age: Duration) {
-        self.seen = self.seen.max(index);
+    pub fn record_confirmation(&mut self, goal: ReadGoal, requested_at: Instant, index: u64, age: Duration) {
+        self.confirmed = self.confirmed.max(index);
         // Measure from the request, not the response, so that the age is never underestimated.
         if let (ReadGoal::Age(_), ReadLevel::Bounded(bound)) = (goal, self.level) {
-            self.fresh_until = bound.checked_sub(age).map(|left| asked + left);
+            self.fresh_until = bound.checked_sub(age).map(|left| requested_at + left);
         }
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_and_shown() {
+    fn levels_parse_and_display() {
         for (text, shown) in [
             ("local", "local"),
             (" Session", "session"),
@@ -187,19 +187,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_asked_for_once_and_own_commits_never() {
+    fn a_token_is_confirmed_once_and_own_commits_need_no_confirmation() {
         let now = Instant::now();
         let mut reads = Reads::new(ReadLevel::Local, 0);
-        reads.committed(5);
+        reads.record_commit(5);
         assert_eq!(goals(&reads, now), []);
         reads.join_session(9);
         assert_eq!(reads.level(), ReadLevel::Session);
         assert_eq!(goals(&reads, now), [ReadGoal::Index(9)]);
-        reads.reached(ReadGoal::Index(9), now, 12, Duration::ZERO);
+        reads.record_confirmation(ReadGoal::Index(9), now, 12, Duration::ZERO);
         assert_eq!(goals(&reads, now), []);
         reads.join_session(11);
         assert_eq!((goals(&reads, now), reads.token()), (vec![], 11));
-        reads.committed(20);
+        reads.record_commit(20);
         assert_eq!((goals(&reads, now), reads.token()), (vec![], 20));
         reads.join_session(21);
         reads.set_level(ReadLevel::Local);
@@ -207,25 +207,25 @@ mod tests {
     }
 
     #[test]
-    fn linearizable_asks_each_time_and_bounded_when_the_last_answer_is_too_old() {
+    fn linearizable_always_confirms_and_bounded_only_after_expiry() {
         let now = Instant::now();
         let ms = Duration::from_millis;
         let mut reads = Reads::new(ReadLevel::Linearizable, 7);
         for _ in 0..2 {
             assert_eq!(goals(&reads, now), [ReadGoal::Newest]);
-            reads.reached(ReadGoal::Newest, now, 3, Duration::ZERO);
+            reads.record_confirmation(ReadGoal::Newest, now, 3, Duration::ZERO);
         }
         reads.set_level(ReadLevel::Bounded(ms(500)));
         assert_eq!(goals(&reads, now), [ReadGoal::Index(7), ReadGoal::Age(500)]);
-        reads.reached(ReadGoal::Index(7), now, 7, Duration::ZERO);
-        reads.reached(ReadGoal::Age(500), now, 7, ms(200));
+        reads.record_confirmation(ReadGoal::Index(7), now, 7, Duration::ZERO);
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(200));
         assert_eq!(goals(&reads, now + ms(299)), []);
         assert_eq!(goals(&reads, now + ms(300)), [ReadGoal::Age(500)]);
         // A confirmation that is already too old doesn't count.
-        reads.reached(ReadGoal::Age(500), now, 7, ms(501));
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(501));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(500)]);
         // Changing the bound discards the confirmation.
-        reads.reached(ReadGoal::Age(500), now, 7, ms(0));
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(0));
         reads.set_level(ReadLevel::Bounded(ms(5)));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(5)]);
     }

@@ -85,8 +85,8 @@ pub enum RegisterError {
 /// `api` must hold functions of one SQLite library, initialised and loaded until the process ends.
 pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(), RegisterError> {
     // SAFETY: the caller vouches for `api`; names are C strings that live forever.
-    let is_there = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
-    let (has_ours, has_default) = (is_there(c"quire"), is_there(c"quire-default") || !make_default);
+    let is_registered = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
+    let (has_ours, has_default) = (is_registered(c"quire"), is_registered(c"quire-default") || !make_default);
     if has_ours && has_default {
         return Ok(());
     }
@@ -175,7 +175,7 @@ fn links() -> Option<&'static [PathBuf]> {
 /// Opens a database's gate on behalf of the process `pid`, which need not be this one, under its claim.
 pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, String> {
     let (directory, name) = locate(&request.path)?;
-    let metadata = std::fs::metadata(&directory).map_err(|error| unseen(&directory, &error))?;
+    let metadata = std::fs::metadata(&directory).map_err(|error| access_error_message(&directory, &error))?;
     let named = named_socket(request);
     let is_named = named.is_some();
     let socket = named.unwrap_or_else(|| directory.join(SOCKET));
@@ -188,8 +188,8 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         name,
     };
     let gate = SocketGate::open_patiently(socket, request.path.clone(), hello, claim).map_err(|error| {
-        let elsewhere = elsewhere(&request.path, &directory).filter(|_| error.is_unconnected());
-        match elsewhere {
+        let directory_hint = directory_hint(&request.path, &directory).filter(|_| error.is_unconnected());
+        match directory_hint {
             Some(hint) if is_named => {
                 format!("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")
             }
@@ -214,7 +214,7 @@ fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, String> {
 }
 
 /// Explains why a directory or a file can't be read, with the remedy.
-fn unseen(path: &Path, error: &std::io::Error) -> String {
+fn access_error_message(path: &Path, error: &std::io::Error) -> String {
     let path = path.display();
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => format!(
@@ -226,7 +226,7 @@ fn unseen(path: &Path, error: &std::io::Error) -> String {
 }
 
 /// Explains where the database has to be opened, if no node has ever used this directory.
-fn elsewhere(path: &Path, directory: &Path) -> Option<String> {
+fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
     if directory.join(MARKER).exists() {
         return None;
     }
@@ -396,7 +396,7 @@ impl QuireVfs {
 }
 
 /// Checks whether the database whose WAL SQLite is about to open has been replaced, and logs it if so.
-fn refuses_replaced(connection: &Connection, database: *const c_char) -> bool {
+fn log_if_replaced(connection: &Connection, database: *const c_char) -> bool {
     let is_replaced = connection.is_replaced();
     if is_replaced {
         // SAFETY: the name of an open database, which SQLite keeps until it is closed.
@@ -441,8 +441,7 @@ unsafe extern "C" fn x_open(
                 let connection = vfs.open_files().get(&(database as usize)).cloned();
                 if let Some(connection) = connection {
                     // SQLite opens the WAL by name, at the first read. Another database may have taken that name since.
-                    if refuses_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database)
-                    {
+                    if log_if_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database) {
                         return SQLITE_CANTOPEN;
                     }
                     return vfs.open_ours(Kind::Wal, connection, name, file, flags, out);
@@ -491,12 +490,12 @@ unsafe extern "C" fn x_open(
             if code != SQLITE_OK
                 && let Err(error) = std::fs::File::open(&request.path)
             {
-                connection::log(&vfs.api, code, &unseen(&request.path, &error));
+                connection::log(&vfs.api, code, &access_error_message(&request.path, &error));
             }
             if code == SQLITE_OK {
                 // The host's VFS falls back to read-only if it lacks write permission.
                 if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
-                    connection.lock().unwrap_or_else(PoisonError::into_inner).only_reads();
+                    connection.lock().unwrap_or_else(PoisonError::into_inner).set_read_only();
                 }
                 vfs.open_files().insert(name as usize, connection);
             }
@@ -576,7 +575,7 @@ unsafe extern "C" fn x_full_pathname(
             file::guard(SQLITE_OK, || {
                 let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
                 if let Err(error) = std::fs::symlink_metadata(path) {
-                    connection::log(&ours.api, SQLITE_CANTOPEN, &unseen(path, &error));
+                    connection::log(&ours.api, SQLITE_CANTOPEN, &access_error_message(path, &error));
                 }
                 SQLITE_OK
             });

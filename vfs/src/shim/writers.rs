@@ -13,13 +13,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 
 /// Maps a handle to the database that it holds, and to its thread.
-type Turns = BTreeMap<usize, (String, ThreadId)>;
+type Holders = BTreeMap<usize, (String, ThreadId)>;
 
-static WRITING: Mutex<Turns> = Mutex::new(BTreeMap::new());
-static RESERVED: Mutex<Turns> = Mutex::new(BTreeMap::new());
+static WRITING: Mutex<Holders> = Mutex::new(BTreeMap::new());
+static RESERVED: Mutex<Holders> = Mutex::new(BTreeMap::new());
 
-fn lock(turns: &'static Mutex<Turns>) -> MutexGuard<'static, Turns> {
-    turns.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(holders: &'static Mutex<Holders>) -> MutexGuard<'static, Holders> {
+    holders.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A handle's right to write, until this is dropped.
@@ -35,8 +35,8 @@ impl Writing {
         }
         match lock(&WRITING).entry(handle) {
             Entry::Occupied(other) => Err(other.get().0.clone()),
-            Entry::Vacant(place) => {
-                place.insert((database.to_owned(), std::thread::current().id()));
+            Entry::Vacant(entry) => {
+                entry.insert((database.to_owned(), std::thread::current().id()));
                 Ok(Some(Writing(handle)))
             }
         }
@@ -57,14 +57,15 @@ impl Reserving {
     /// Registers a handle that is about to wait for a reservation. Returns `None` if waiting could deadlock.
     pub(super) fn begin(handle: usize, database: &str) -> Option<Reserving> {
         let thread = std::thread::current().id();
-        let is_in_the_way = |turns: &Turns| {
-            turns.contains_key(&handle) || turns.values().any(|(name, of)| name == database && *of == thread)
+        let would_deadlock = |holders: &Holders| {
+            holders.contains_key(&handle)
+                || holders.values().any(|(name, owner)| name == database && *owner == thread)
         };
-        if is_in_the_way(&lock(&WRITING)) {
+        if would_deadlock(&lock(&WRITING)) {
             return None;
         }
         let mut reserved = lock(&RESERVED);
-        if is_in_the_way(&reserved) {
+        if would_deadlock(&reserved) {
             return None;
         }
         reserved.insert(handle, (database.to_owned(), thread));
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_turn_who_has_another_or_whose_thread_has_it() {
+    fn a_reservation_that_could_deadlock_is_refused() {
         let elsewhere =
             |handle, name| std::thread::scope(|s| s.spawn(|| Reserving::begin(handle, name)).join());
         let first = Reserving::begin(0x5000, "c").unwrap();

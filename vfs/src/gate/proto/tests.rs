@@ -102,14 +102,14 @@ proptest! {
     }
 
     #[test]
-    fn cut_messages_are_refused(request in request(), cut in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_refused(request in request(), cut in any::<proptest::sample::Index>()) {
         let message = request.encode();
         let body = body(&message);
         prop_assert!(Request::decode(&body[..cut.index(body.len())]).is_err());
     }
 
     #[test]
-    fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Request::decode(&bytes);
         let _ = Response::decode(&bytes);
     }
