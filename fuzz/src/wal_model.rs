@@ -161,7 +161,7 @@ fn take(world: &mut World, step: &Step) {
             world.sql(&format!("BEGIN; {all} ROLLBACK"), |_| {});
         }
         Step::Restart => drop(world.replica().try_restart()),
-        Step::RestartCutShort => drop(world.replica().restart_cut_short()),
+        Step::RestartCutShort => drop(world.replica().interrupt_restart()),
         Step::DeadWriter { key, half } => {
             let key = i64::from(key);
             world.origin.execute_batch(&put(key, 700, 9)).expect("SQLite runs it");

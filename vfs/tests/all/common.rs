@@ -217,7 +217,7 @@ impl Replica {
 
     /// Repairs the index after a writer's crash, and returns the published header. An interrupted restart is detected
     /// from the index alone, as any process may be the next writer.
-    pub(crate) fn tidy(&self) -> IndexHeader {
+    pub(crate) fn repair_index(&self) -> IndexHeader {
         wal_index::finish_restart(self.holder.region(0).unwrap(), self.header())
     }
 
@@ -249,7 +249,7 @@ impl Replica {
 
     /// Writes the first `count` frames of a transaction and enters them into the index.
     fn write(&mut self, txn: &Txn, count: usize) -> IndexHeader {
-        let base = self.tidy();
+        let base = self.repair_index();
         let fresh = if base.salts == Salts::default() { Salts(random()) } else { base.salts };
         let (mut appender, wal_header) = Appender::new(base, self.page_size, fresh, 0);
         if let Some(bytes) = wal_header {
@@ -281,7 +281,7 @@ impl Replica {
     }
 
     /// As [`Replica::try_restart`] by a writer that dies once the header is published.
-    pub(crate) fn restart_cut_short(&mut self) -> bool {
+    pub(crate) fn interrupt_restart(&mut self) -> bool {
         self.restart(false)
     }
 
@@ -356,8 +356,8 @@ fn tool(path: &'static str) -> Option<&'static Path> {
 /// Runs a command that must succeed with an empty stderr, and returns its stdout.
 pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && complaint.is_empty(), "{command:?}: {}\n{complaint}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stderr.is_empty(), "{command:?}: {}\n{stderr}", output.status);
     String::from_utf8(output.stdout).unwrap()
 }
 

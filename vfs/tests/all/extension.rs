@@ -16,8 +16,9 @@ const ENTRY_POINTS: [&str; 3] =
 /// The extension that was built along with this test.
 fn library() -> PathBuf {
     let deps = std::env::current_exe().unwrap().parent().unwrap().to_owned();
-    let places = [deps.join("libquire_vfs.so"), deps.parent().unwrap().join("libquire_vfs.so")];
-    let built = places.into_iter().filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)));
+    let candidates = [deps.join("libquire_vfs.so"), deps.parent().unwrap().join("libquire_vfs.so")];
+    let built =
+        candidates.into_iter().filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)));
     built.max().unwrap_or_else(|| panic!("no libquire_vfs.so beside {}", deps.display())).1
 }
 
@@ -114,7 +115,7 @@ fn headers() -> Vec<PathBuf> {
 }
 
 #[test]
-fn places_of_the_routines_are_those_of_the_header() {
+fn routine_indexes_match_the_header() {
     let headers = headers();
     if headers.is_empty() {
         eprintln!("skipped: no sqlite3ext.h on this machine");
@@ -122,9 +123,9 @@ fn places_of_the_routines_are_those_of_the_header() {
     for header in headers {
         let members = members(&std::fs::read_to_string(&header).unwrap());
         assert_eq!(members[0], "aggregate_context", "{}", header.display());
-        for (name, place) in ROUTINES {
+        for (name, index) in ROUTINES {
             // The header calls `sqlite3_vfs_register` by the name that the table's macros give it.
-            assert_eq!(members[place], name, "{}", header.display());
+            assert_eq!(members[index], name, "{}", header.display());
         }
         println!("{}: {} routines", header.display(), members.len());
     }

@@ -133,10 +133,12 @@ fn golden_dialogue(name: &str, requests: &[Request], responses: &[Response]) {
     bytes.extend(responses.iter().flat_map(Response::encode));
     let kept = golden(name, &bytes);
     let all = messages(&kept);
-    let (asked, answered) = all.split_at(requests.len());
-    let asked: Vec<_> = asked.iter().map(|message| Request::decode(message).unwrap()).collect();
-    let answered: Vec<_> = answered.iter().map(|message| Response::decode(message).unwrap()).collect();
-    assert_eq!((asked.as_slice(), answered.as_slice()), (requests, responses));
+    let (decoded_requests, decoded_responses) = all.split_at(requests.len());
+    let decoded_requests: Vec<_> =
+        decoded_requests.iter().map(|message| Request::decode(message).unwrap()).collect();
+    let decoded_responses: Vec<_> =
+        decoded_responses.iter().map(|message| Response::decode(message).unwrap()).collect();
+    assert_eq!((decoded_requests.as_slice(), decoded_responses.as_slice()), (requests, responses));
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn golden_messages_of_reports() {
 }
 
 #[test]
-fn golden_messages_of_the_past() {
+fn golden_point_in_time_messages() {
     let (name, at) = ("app".to_owned(), "-10m".to_owned());
     let requests = [Request::Past { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];
     let state = PastState { page_size: small(), pages: 9, index: 4711, time: 1_777_630_830_000 };
@@ -167,7 +169,7 @@ fn golden_messages_of_the_past() {
 }
 
 #[test]
-fn golden_message_that_reserves_a_turn() {
+fn golden_reserve_message() {
     golden_dialogue("gate-3-reserve", &[Request::Reserve { wait_ms: 2000 }], &[]);
 }
 

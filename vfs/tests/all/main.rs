@@ -6,11 +6,11 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod a_restart_cut_short;
-mod a_turn_before_reading;
 mod common;
 mod extension;
 mod golden;
-mod readers_never_see_a_mix;
-mod reads_ask_the_node;
+mod interrupted_restart;
+mod read_levels;
+mod reservations;
+mod snapshot_isolation;
 mod wal_against_sqlite;

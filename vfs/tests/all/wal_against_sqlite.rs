@@ -120,23 +120,23 @@ impl Pair {
 
     /// Checks the replica through the live wal-index, with every available SQLite.
     fn check_live(&self, is_equal: bool) {
-        let judge = |expected: String, found: String, who: &str| {
+        let check = |expected: String, found: String, who: &str| {
             assert!(found.starts_with("ok\n") || found.starts_with("[('ok',)]\n"), "{who}: {}", head(&found));
             if is_equal {
                 assert!(expected == found, "{who} finds\n{}\nexpected\n{}", head(&found), head(&expected));
             }
         };
         let here = Connection::open(&self.replica.path).unwrap();
-        judge(content(&self.conn), content(&here), "the bundled SQLite");
+        check(content(&self.conn), content(&here), "the bundled SQLite");
         if let Some(cli) = cli() {
             let dump = |db| cli_output(cli, db, DUMP);
-            judge(dump(&self.origin), dump(&self.replica.path), "the machine's sqlite3");
+            check(dump(&self.origin), dump(&self.replica.path), "the machine's sqlite3");
         }
         if let Some(python) = python().filter(|_| is_equal) {
             let databases = [&self.origin, &self.replica.path];
             let both = run(Command::new(python).arg("-c").arg(PYTHON_DUMP).args(databases));
             let (expected, found) = both.strip_suffix("end\n").unwrap().split_once("end\n").unwrap();
-            judge(expected.to_owned(), found.to_owned(), "Python's sqlite3");
+            check(expected.to_owned(), found.to_owned(), "Python's sqlite3");
         }
     }
 
@@ -321,7 +321,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
     #[test]
-    fn a_replica_is_the_origin(
+    fn a_replica_equals_its_origin(
         page_size in prop_oneof![
             3 => Just(512u32), 1 => Just(1024u32), 1 => Just(2048u32), 3 => Just(4096u32),
             1 => Just(8192u32), 1 => Just(16384u32), 1 => Just(32768u32), 1 => Just(65536u32),
@@ -386,10 +386,10 @@ fn a_restarted_wal_is_read_and_recovered() {
         }
     }
     // A restart that is interrupted by its writer's crash.
-    assert!(pair.replica.restart_cut_short());
+    assert!(pair.replica.interrupt_restart());
     pair.check_live(true);
     pair.check_recovered();
-    assert!(!pair.replica.restart_cut_short(), "another has nothing to restart, and leaves it as it is");
+    assert!(!pair.replica.interrupt_restart(), "another has nothing to restart, and leaves it as it is");
     pair.sql(&insert(1, 10));
     assert_eq!(pair.replica.restarts, 4);
     pair.check_live(true);
@@ -413,8 +413,8 @@ fn stock_writers_and_checkpointers_are_kept_out() {
         let script = ["INSERT INTO t(n) VALUES (1)"];
         let output = Command::new(cli).arg(&pair.replica.path).args(script).output().unwrap();
         assert!(!output.status.success());
-        let complaint = String::from_utf8(output.stderr).unwrap();
-        assert!(complaint.contains("database is locked"), "{complaint}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(stderr.contains("database is locked"), "{stderr}");
     }
     drop(here);
     assert!(wal_path(&pair.replica.path).exists(), "no closing process removes the WAL");
@@ -468,7 +468,7 @@ fn several_regions_of_the_index() {
 
 /// Frames left by crashed writers: across a region boundary, and more of them than a hash table has slots.
 #[test]
-fn remains_are_swept() {
+fn leftover_frames_are_swept() {
     let mut pair = Pair::new(512);
     pair.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, n INTEGER, data BLOB)");
     pair.sql(&insert(10, 400));

@@ -45,7 +45,7 @@ fn app(path: &Path) -> Connection {
 }
 
 /// Returns the number of rows with this value and the result of an integrity check, as stock SQLite sees them.
-fn judge(path: &Path, n: i64) -> (i64, String) {
+fn check(path: &Path, n: i64) -> (i64, String) {
     let stock = Connection::open(path).unwrap();
     let rows = stock.query_row("SELECT count(*) FROM t WHERE n = ?", [n], |row| row.get(0)).unwrap();
     (rows, stock.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap())
@@ -54,7 +54,7 @@ fn judge(path: &Path, n: i64) -> (i64, String) {
 const ROWS: i64 = 200;
 
 #[test]
-fn the_next_writer_finds_the_log_in_order_and_who_began_before_begins_again() {
+fn the_next_writer_repairs_the_wal_and_older_transactions_must_retry() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let mut replica = Replica::open(&path, PageSize::DEFAULT);
@@ -73,13 +73,13 @@ fn the_next_writer_finds_the_log_in_order_and_who_began_before_begins_again() {
     for round in 0..3 {
         replica.checkpoint();
         let before = replica.header().max_frame;
-        assert!(replica.is_backfilled() && before.0 > 60 && replica.restart_cut_short());
+        assert!(replica.is_backfilled() && before.0 > 60 && replica.interrupt_restart());
         if round != 1 {
             writer.execute_batch("BEGIN").unwrap();
             let n: i64 = writer.query_row("SELECT max(n) FROM t", [], |row| row.get(0)).unwrap();
             assert_eq!(n, round);
             if round == 2 {
-                replica.tidy();
+                replica.repair_index();
             }
             let refused = writer.execute_batch(update).unwrap_err();
             let ffi::Error { extended_code, .. } = *refused.sqlite_error().unwrap();
@@ -90,8 +90,8 @@ fn the_next_writer_finds_the_log_in_order_and_who_began_before_begins_again() {
         // Write fewer frames than the previous WAL had, and then more.
         writer.execute_batch("UPDATE t SET n = n WHERE id = 1").unwrap();
         assert!(replica.header().max_frame < before);
-        assert_eq!(judge(&path, round), (ROWS, "ok".into()), "round {round}");
+        assert_eq!(check(&path, round), (ROWS, "ok".into()), "round {round}");
         writer.execute_batch(update).unwrap();
-        assert_eq!(judge(&path, round + 1), (ROWS, "ok".into()), "round {round}");
+        assert_eq!(check(&path, round + 1), (ROWS, "ok".into()), "round {round}");
     }
 }

@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// The requests that the fake node has received.
-static ASKED: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
+static REQUESTS: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
 /// Whether it refuses reservations.
 static REFUSES: Mutex<bool> = Mutex::new(false);
 
-fn asked() -> Vec<&'static str> {
-    std::mem::take(&mut *ASKED.lock().unwrap())
+fn requests() -> Vec<&'static str> {
+    std::mem::take(&mut *REQUESTS.lock().unwrap())
 }
 
 struct Node(DatabaseInfo);
@@ -28,12 +28,12 @@ impl Gate for Node {
     }
 
     fn acquire(&mut self, _: Duration) -> Result<Grant, Refusal> {
-        ASKED.lock().unwrap().push("acquire");
+        REQUESTS.lock().unwrap().push("acquire");
         Ok(Grant { token: 1, base: 1, pages: 1 })
     }
 
     fn reserve(&mut self, _: Duration) -> Option<Result<Grant, Refusal>> {
-        ASKED.lock().unwrap().push("reserve");
+        REQUESTS.lock().unwrap().push("reserve");
         let refuses = *REFUSES.lock().unwrap();
         let answer = if refuses {
             Err(Refusal::new(RefusalCode::Busy, "somebody else writes"))
@@ -52,7 +52,7 @@ impl Gate for Node {
     }
 
     fn release(&mut self, _: Grant, _: bool) {
-        ASKED.lock().unwrap().push("release");
+        REQUESTS.lock().unwrap().push("release");
     }
 }
 
@@ -79,19 +79,19 @@ const READ: &str = "PRAGMA user_version";
 const WRITE: &str = "PRAGMA user_version = 3";
 
 #[test]
-fn whoever_failed_has_its_turn_reserved_before_it_reads() {
+fn a_conflict_makes_later_transactions_reserve_before_reading() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let _replica = Replica::open(&path, PageSize::DEFAULT);
     answer(&path, Node);
     let (db, other) = (open(&path), open(&path));
-    let clash = || {
+    let conflict = || {
         run(&db, "BEGIN");
         run(&db, READ);
         run(&other, WRITE);
-        asked();
+        requests();
         assert_eq!(code(db.execute_batch(WRITE)), ffi::SQLITE_BUSY_SNAPSHOT);
-        assert_eq!(asked(), Vec::<&str>::new(), "it would be in vain, and keep others waiting");
+        assert_eq!(requests(), Vec::<&str>::new(), "it would be in vain, and keep others waiting");
         let why: String = db.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
         assert!(why.contains("another transaction has committed since this one began to read"), "{why}");
         run(&db, "ROLLBACK");
@@ -100,14 +100,14 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
         for sql in ["BEGIN", reads, writes, "COMMIT"] {
             run(&db, sql);
         }
-        asked()
+        requests()
     };
 
     // Without a conflict, nothing is reserved.
-    asked();
+    requests();
     assert_eq!(transaction(READ, WRITE), ["acquire", "release"]);
     assert_eq!(transaction(READ, READ), Vec::<&str>::new());
-    clash();
+    conflict();
     for _ in 0..20 {
         assert_eq!(transaction(READ, WRITE), ["reserve", "acquire", "release"]);
     }
@@ -116,7 +116,7 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
     assert_eq!(transaction(WRITE, READ), ["acquire", "release"]);
     run(&db, "BEGIN IMMEDIATE; COMMIT");
     run(&db, READ);
-    assert_eq!(asked(), ["acquire", "release"]);
+    assert_eq!(requests(), ["acquire", "release"]);
 
     // A thread doesn't wait for itself.
     run(&db, "BEGIN");
@@ -124,10 +124,10 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
     run(&other, "BEGIN");
     run(&other, READ);
     run(&other, "COMMIT");
-    assert_eq!(asked(), ["reserve"]);
+    assert_eq!(requests(), ["reserve"]);
     // Closing a connection inside a transaction releases its reservation.
     drop(db);
-    assert_eq!(asked(), ["release"]);
+    assert_eq!(requests(), ["release"]);
 
     // Read-only transactions end the prediction, and so does a reservation that times out.
     let db = open(&path);
@@ -135,7 +135,7 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
         run(db, "BEGIN");
         run(db, READ);
         run(db, "COMMIT");
-        asked()
+        requests()
     };
     let reserved = (0..20).take_while(|_| reads(&db) == ["reserve", "release"]).count();
     assert!((1..10).contains(&reserved), "{reserved}");
@@ -146,7 +146,7 @@ fn whoever_failed_has_its_turn_reserved_before_it_reads() {
     run(&other, WRITE);
     assert_eq!(code(db.execute_batch(WRITE)), ffi::SQLITE_BUSY_SNAPSHOT);
     run(&db, "ROLLBACK");
-    asked();
+    requests();
     *REFUSES.lock().unwrap() = true;
     db.busy_timeout(Duration::ZERO).unwrap();
     assert_eq!(reads(&db), ["reserve"]);

@@ -16,7 +16,7 @@ use std::time::Duration;
 struct Node {
     replica: Replica,
     version: u32,
-    asked: Vec<ReadGoal>,
+    requests: Vec<ReadGoal>,
     /// The number of transactions that arrive during each request.
     arriving: u32,
     refuses: bool,
@@ -45,7 +45,7 @@ impl Gate for FakeGate {
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
         assert!(wait > Duration::from_secs(1));
         let mut node = self.1.lock().unwrap();
-        node.asked.push(goal);
+        node.requests.push(goal);
         if node.refuses {
             return Err(Refusal::new(RefusalCode::Unavailable, "there is no leader"));
         }
@@ -81,7 +81,7 @@ fn open(path: &Path, parameters: &str) -> Connection {
     let db = db.unwrap();
     // The schema is read once, in a transaction of its own.
     db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
-    node().asked.clear();
+    node().requests.clear();
     db
 }
 
@@ -97,23 +97,23 @@ fn pragma(db: &Connection, pragma: &str) -> Result<String, String> {
     db.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get(0)).map_err(|error| error.to_string())
 }
 
-fn asked() -> Vec<ReadGoal> {
-    std::mem::take(&mut node().asked)
+fn requests() -> Vec<ReadGoal> {
+    std::mem::take(&mut node().requests)
 }
 
 #[test]
-fn each_level_asks_what_it_needs_and_finds_it() {
+fn each_level_requests_and_sees_the_right_state() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let replica = Replica::open(&path, PageSize::DEFAULT);
-    let node_state = Node { replica, version: 0, asked: vec![], arriving: 0, refuses: false };
+    let node_state = Node { replica, version: 0, requests: vec![], arriving: 0, refuses: false };
     NODE.set(Arc::new(Mutex::new(node_state))).ok().unwrap();
     node().append();
     answer(&path, |info| FakeGate(info, NODE.get().unwrap().clone()));
 
     let local = open(&path, "");
     assert_eq!((read(&local), pragma(&local, "quire_reads").unwrap()), (1, "local".into()));
-    assert_eq!(asked(), []);
+    assert_eq!(requests(), []);
 
     // The read sees whatever arrives during the request, and sends only one request.
     let db = open(&path, "&reads=linearizable");
@@ -125,7 +125,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
                 node().replica.checkpoint();
             }
             let found = read(&db);
-            assert_eq!((asked(), found), (vec![ReadGoal::Newest], node().version), "{arriving}, {round}");
+            assert_eq!((requests(), found), (vec![ReadGoal::Newest], node().version), "{arriving}, {round}");
         }
     }
     node().arriving = 1;
@@ -133,7 +133,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     let first = read(&db);
     assert_eq!([read(&db), read(&db)], [first; 2]);
     db.execute_batch("COMMIT").unwrap();
-    assert_eq!(asked(), [ReadGoal::Newest]);
+    assert_eq!(requests(), [ReadGoal::Newest]);
     node().arriving = 0;
 
     // A refusal ends the statement, and nothing else.
@@ -143,28 +143,28 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     assert_eq!(pragma(&db, "quire_barrier"), Err("there is no leader".into()));
     node().refuses = false;
     assert_eq!((read(&db), pragma(&db, "quire_barrier").unwrap()), (node().version, "1000".into()));
-    asked();
+    requests();
 
     // A token is confirmed once; `bounded` is reconfirmed when the last confirmation is too old.
     let db = open(&path, "&session=900");
     assert_eq!(pragma(&db, "quire_reads").unwrap(), "session");
     read(&db);
-    assert_eq!(asked(), [], "the schema's transaction has asked");
+    assert_eq!(requests(), [], "the schema's transaction has asked");
     pragma(&db, "quire_session = 1100").unwrap();
     assert_eq!(pragma(&db, "quire_index").unwrap(), "1100");
     read(&db);
-    assert_eq!(asked(), [ReadGoal::Index(1100)]);
+    assert_eq!(requests(), [ReadGoal::Index(1100)]);
     pragma(&db, "quire_reads = 'bounded:100s'").unwrap();
     for _ in 0..3 {
         read(&db);
     }
     assert_eq!(
-        asked(),
+        requests(),
         [ReadGoal::Index(1100), ReadGoal::Age(100_000), ReadGoal::Index(1100), ReadGoal::Index(1100)]
     );
     pragma(&db, "quire_reads = local").unwrap();
     read(&db);
-    assert_eq!(asked(), []);
+    assert_eq!(requests(), []);
 
     // Errors of invalid pragmas list the valid forms.
     for (text, why) in [
@@ -173,8 +173,8 @@ fn each_level_asks_what_it_needs_and_finds_it() {
         ("quire_leader = 3", "quire_leader takes no value"),
         ("quire_indx", "is no pragma of Quire's; there are quire_status, quire_leader, quire_index"),
     ] {
-        let said = pragma(&db, text).unwrap_err();
-        assert!(said.contains(why), "{text}: {said}");
+        let message = pragma(&db, text).unwrap_err();
+        assert!(message.contains(why), "{text}: {message}");
     }
     assert_eq!(pragma(&db, "quire_leader").unwrap(), "2 127.0.0.1:4001");
     assert_eq!(pragma(&db, "quire_checksum").unwrap(), "c0ffee");
@@ -189,8 +189,8 @@ fn each_level_asks_what_it_needs_and_finds_it() {
 
     // A writer that restarts the WAL takes another reader slot in its COMMIT. That doesn't count as a new read.
     node().replica.checkpoint();
-    asked();
+    requests();
     db.execute_batch("BEGIN IMMEDIATE; PRAGMA user_version = 12345; COMMIT").unwrap();
-    assert_eq!(asked(), [ReadGoal::Newest]);
+    assert_eq!(requests(), [ReadGoal::Newest]);
     assert_eq!(read(&local), 12345);
 }

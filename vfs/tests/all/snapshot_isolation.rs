@@ -19,7 +19,7 @@ const ROWS: i64 = 200;
 /// The minimum number of WAL restarts while the readers run.
 const RESTARTS: u32 = 6;
 /// How long a reader may take to find a generation. Other programs may keep the machine busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a read transaction finds: lowest and highest generation and number of rows; by the table in one
 /// statement, by an index in another.
@@ -123,7 +123,7 @@ impl Reader {
         Reader { name, child, lines, seen: 0, reads: 0 }
     }
 
-    fn note(&mut self, line: &str) {
+    fn record(&mut self, line: &str) {
         let found = generation(line);
         assert!(found >= self.seen, "{} went back from {} to {found}", self.name, self.seen);
         self.seen = found;
@@ -132,14 +132,14 @@ impl Reader {
 
     /// Consumes the available lines, and waits for one of at least this generation.
     fn catch_up(&mut self, generation: u32) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + READER_TIMEOUT;
         while let Ok(line) = self.lines.try_recv() {
-            self.note(&line);
+            self.record(&line);
         }
         while self.seen < generation {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
-                Ok(line) => self.note(&line),
+                Ok(line) => self.record(&line),
                 Err(RecvTimeoutError::Timeout) => panic!("{} is stuck at {}", self.name, self.seen),
                 Err(RecvTimeoutError::Disconnected) => panic!("{} ended: {:?}", self.name, self.child.wait()),
             }
@@ -154,7 +154,7 @@ impl Reader {
             lines.push(line);
         }
         let (last, lines) = lines.split_last().unwrap();
-        lines.iter().for_each(|line| self.note(line));
+        lines.iter().for_each(|line| self.record(line));
         assert!(status.success(), "{}: {status}", self.name);
         assert_eq!(last, "ok", "{}", self.name);
         assert_eq!(self.seen, generation, "{}", self.name);
@@ -192,7 +192,7 @@ impl Shell {
         Shell { child, stdin, stdout }
     }
 
-    fn ask(&mut self, sql: &str) -> String {
+    fn query(&mut self, sql: &str) -> String {
         self.stdin.write_all(sql.as_bytes()).unwrap();
         self.stdin.write_all(b"\n").unwrap();
         let mut line = String::new();
@@ -202,7 +202,7 @@ impl Shell {
 
     /// The snapshot's entire content, as one line.
     fn content(&mut self) -> String {
-        self.ask(
+        self.query(
             "SELECT group_concat(id || ':' || gen || ':' || hex(pad)) FROM (SELECT * FROM t ORDER BY id);",
         )
     }
@@ -241,7 +241,7 @@ fn bundled(db: &Path, stop: &Path) -> Reader {
     Reader::start(
         "the bundled SQLite",
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "readers_never_see_a_mix::bundled_reader", "--ignored", "--nocapture"])
+            .args(["--exact", "snapshot_isolation::bundled_reader", "--ignored", "--nocapture"])
             .env("READER_DATABASE", db)
             .env("READER_STOP", stop),
     )
@@ -254,9 +254,9 @@ fn looping_shell(cli: &Path, db: &Path, stop: &Path) -> JoinHandle<Vec<String>> 
         let mut lines = vec![];
         loop {
             let last = stop.exists();
-            let first = shell.ask(&format!("BEGIN; {READ}"));
-            let second = shell.ask(READ_INDEX);
-            assert_eq!(shell.ask("COMMIT; SELECT 'done';"), "done");
+            let first = shell.query(&format!("BEGIN; {READ}"));
+            let second = shell.query(READ_INDEX);
+            assert_eq!(shell.query("COMMIT; SELECT 'done';"), "done");
             lines.push(format!("{first} {second}"));
             if last {
                 shell.finish();
@@ -323,7 +323,7 @@ fn long_readers() {
     for _ in 0..7 {
         setup.next_generation();
         let mut shell = Shell::start(cli, &path);
-        let line = shell.ask(&format!("BEGIN; {READ}"));
+        let line = shell.query(&format!("BEGIN; {READ}"));
         let found = generation(&format!("{line} {line}"));
         assert!(found <= setup.generation);
         let content = shell.content();
@@ -337,12 +337,12 @@ fn long_readers() {
         assert!(!setup.replica.is_backfilled() && !setup.replica.try_restart());
     }
     for (mut shell, found, content) in readers {
-        let line = shell.ask(READ_INDEX);
+        let line = shell.query(READ_INDEX);
         assert_eq!(generation(&format!("{line} {line}")), found);
         assert!(shell.content() == content, "the snapshot of generation {found} changed");
-        assert_eq!(shell.ask("PRAGMA integrity_check;"), "ok");
+        assert_eq!(shell.query("PRAGMA integrity_check;"), "ok");
         // The same connection, in its next transaction, sees the newest.
-        let line = shell.ask(&format!("COMMIT; {READ}"));
+        let line = shell.query(&format!("COMMIT; {READ}"));
         assert_eq!(generation(&format!("{line} {line}")), setup.generation);
         shell.finish();
     }
@@ -350,7 +350,7 @@ fn long_readers() {
     // A snapshot of the newest frame lets all be copied, but blocks a restart: it still reads from the WAL.
     setup.next_generation();
     let mut shell = Shell::start(cli, &path);
-    let line = shell.ask(&format!("BEGIN; {READ}"));
+    let line = shell.query(&format!("BEGIN; {READ}"));
     let found = generation(&format!("{line} {line}"));
     assert_eq!(found, setup.generation);
     let content = shell.content();
@@ -362,7 +362,7 @@ fn long_readers() {
         assert!(!setup.replica.is_backfilled());
     }
     assert!(shell.content() == content, "the snapshot of generation {found} changed");
-    let line = shell.ask(&format!("COMMIT; {READ}"));
+    let line = shell.query(&format!("COMMIT; {READ}"));
     assert_eq!(generation(&format!("{line} {line}")), setup.generation);
     shell.finish();
     assert_eq!(setup.replica.restarts, 0);
@@ -371,7 +371,7 @@ fn long_readers() {
     setup.replica.checkpoint();
     assert!(setup.replica.is_backfilled());
     let mut shell = Shell::start(cli, &path);
-    let line = shell.ask(&format!("BEGIN; {READ}"));
+    let line = shell.query(&format!("BEGIN; {READ}"));
     let found = generation(&format!("{line} {line}"));
     assert_eq!(found, setup.generation);
     let content = shell.content();
@@ -383,7 +383,7 @@ fn long_readers() {
     assert_eq!(setup.replica.restarts, 1);
     assert!(setup.replica.header().max_frame > FrameNo(0));
     assert!(shell.content() == content, "the snapshot of the file changed");
-    let line = shell.ask(&format!("COMMIT; {READ_INDEX}"));
+    let line = shell.query(&format!("COMMIT; {READ_INDEX}"));
     assert_eq!(generation(&format!("{line} {line}")), setup.generation);
     shell.finish();
 
@@ -392,7 +392,7 @@ fn long_readers() {
     assert!(setup.replica.is_backfilled() && setup.replica.try_restart());
     setup.next_generation();
     let mut shell = Shell::start(cli, &path);
-    let line = shell.ask(READ);
+    let line = shell.query(READ);
     assert_eq!(generation(&format!("{line} {line}")), setup.generation);
     shell.finish();
 }
