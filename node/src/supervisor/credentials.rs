@@ -2,7 +2,7 @@
 
 use super::Supervisor;
 use super::kernel::SyscallReply;
-use super::question::Question;
+use super::notification::Notification;
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::{AccessFlags, access, geteuid};
@@ -98,36 +98,36 @@ impl Supervisor {
     /// Handles a change of `RLIMIT_NOFILE`; `new` and `old` are addresses in the program. A hard limit below the
     /// reserved descriptor range would keep databases from opening. So unless this process can raise it again, the hard
     /// limit is clamped to that range. The soft limit, which is the one in effect, is set as requested.
-    pub(super) fn set_limit(&self, question: &Question<'_>, new: u64, old: u64) -> SyscallReply {
-        let (thread, needed) = (question.thread(), u64::from(self.numbers.lowest().end));
+    pub(super) fn set_limit(&self, notification: &Notification<'_>, new: u64, old: u64) -> SyscallReply {
+        let (thread, needed) = (notification.thread(), u64::from(self.numbers.lowest().end));
         let mut limits = [[0; 8]; 2];
-        let read = question.read(new, limits.as_flattened_mut());
+        let read = notification.read(new, limits.as_flattened_mut());
         let [soft, hard] = limits.map(u64::from_ne_bytes);
         if read.is_err() || hard >= needed || soft > hard || can_raise_limits() {
-            return SyscallReply::GoOn;
+            return SyscallReply::Continue;
         }
         let Ok(before) = swap_limits(thread, Some(libc::rlimit { rlim_cur: soft, rlim_max: needed })) else {
-            return SyscallReply::GoOn;
+            return SyscallReply::Continue;
         };
         let before = [before.rlim_cur, before.rlim_max].map(u64::to_ne_bytes);
-        if old != 0 && question.write(old, before.as_flattened()).is_err() {
+        if old != 0 && notification.write(old, before.as_flattened()).is_err() {
             return SyscallReply::Fail(libc::EFAULT);
         }
         SyscallReply::Done(0)
     }
 
     /// Warns if a program switches to a user who can't reach the databases. It would find them missing.
-    pub(super) fn check_user(&self, question: &Question<'_>, user: u32) -> SyscallReply {
-        question.pass_on();
+    pub(super) fn check_user(&self, notification: &Notification<'_>, user: u32) -> SyscallReply {
+        notification.yield_listener();
         let databases = &self.settings.databases;
         let reach = || Ok(access(databases, AccessFlags::R_OK | AccessFlags::X_OK)?);
-        if user != u32::MAX && as_user_of(question.thread(), Some(user), reach).is_err() {
+        if user != u32::MAX && as_user_of(notification.thread(), Some(user), reach).is_err() {
             self.warn_once(&format!(
                 "the app switches to user {user}, who may not open {}, so its databases will seem to be missing. Start quire \
                  run as that user, or give it --socket-group with a group of that user and a --data-dir that the user can reach",
                 databases.display()
             ));
         }
-        SyscallReply::GoOn
+        SyscallReply::Continue
     }
 }

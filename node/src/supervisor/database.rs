@@ -17,9 +17,9 @@
 
 use super::kernel::SyscallReply;
 use super::locks::{ReadMarks, ReaderSlots, each};
+use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
-use super::question::Question;
 use crate::core::files::beside;
 use crate::core::lock::{lock, try_lock};
 use memmap2::{MmapOptions, MmapRaw};
@@ -161,9 +161,9 @@ impl SupervisedDb {
 
     /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
     /// it blocks.
-    fn state_for(&self, question: &Question<'_>) -> MutexGuard<'_, State> {
+    fn state_for(&self, notification: &Notification<'_>) -> MutexGuard<'_, State> {
         try_lock(&self.state).unwrap_or_else(|| {
-            question.pass_on();
+            notification.yield_listener();
             lock(&self.state)
         })
     }
@@ -190,7 +190,7 @@ impl SupervisedDb {
     /// Handles a lock call on the `-shm` file `open`.
     pub(super) fn lock_index(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         process: &Process,
         open: &OpenFile,
         request: &libc::flock,
@@ -206,12 +206,12 @@ impl SupervisedDb {
                 unlock_exclusive(open, slots);
                 lock(&open.locks).unlock_shared(slots);
                 if covers(WAL_WRITE_LOCK) {
-                    self.unlock_write(question, open);
+                    self.unlock_write(notification, open);
                 }
-                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::GoOn }
+                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::Continue }
             }
-            libc::F_RDLCK if slots != 0 => self.lock_shared(question, open, first as c_int, slots),
-            libc::F_WRLCK if is_write_lock => self.lock_write(question, process, open),
+            libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
+            libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
             libc::F_WRLCK if first < READER.into() && end > 0 || first <= MAPPED && MAPPED < end => {
                 SyscallReply::Fail(EAGAIN)
             }
@@ -224,16 +224,16 @@ impl SupervisedDb {
                 if locked != Some(Ok(())) {
                     return SyscallReply::Fail(EAGAIN);
                 }
-                locks.lock_exclusive(slots, question.interrupted());
+                locks.lock_exclusive(slots, notification.interrupted());
                 SyscallReply::Done(0)
             }
-            _ => SyscallReply::GoOn,
+            _ => SyscallReply::Continue,
         }
     }
 
     fn lock_shared(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         open: &OpenFile,
         first: c_int,
         slots: ReaderSlots,
@@ -247,18 +247,23 @@ impl SupervisedDb {
                 return SyscallReply::Fail(EAGAIN);
             }
             // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
-            question.pass_on();
+            notification.yield_listener();
             if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
             {
                 return SyscallReply::Fail(EAGAIN);
             }
         }
         lock(&open.locks).lock_shared(slots);
-        SyscallReply::GoOn
+        SyscallReply::Continue
     }
 
-    fn lock_write(&self, question: &Question<'_>, process: &Process, open: &OpenFile) -> SyscallReply {
-        question.pass_on();
+    fn lock_write(
+        &self,
+        notification: &Notification<'_>,
+        process: &Process,
+        open: &OpenFile,
+    ) -> SyscallReply {
+        notification.yield_listener();
         // A reader that found a torn header must retry. A writer whose WAL writes aren't intercepted must not proceed,
         // as its commit would bypass the node.
         let is_reading = lock(&open.locks).is_reading();
@@ -285,8 +290,10 @@ impl SupervisedDb {
         // or is gone, even if this process dies.
         if state.gate_given.is_none() || !process.has_gate(&open.database) {
             let newest = last_pid();
-            let given =
-                state.connection.gate_lock().map(|gate| process.give_gate(question, &open.database, gate));
+            let given = state
+                .connection
+                .gate_lock()
+                .map(|gate| process.give_gate(notification, &open.database, gate));
             if let Some(Err(error)) = &given
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
@@ -299,20 +306,20 @@ impl SupervisedDb {
         }
         // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
         // could be interrupted again.
-        if state.gate_given.is_none() && question.is_pending() {
+        if state.gate_given.is_none() && notification.is_pending() {
             state.release();
             return SyscallReply::Fail(EAGAIN);
         }
         let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
         let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
-        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, question.interrupted());
+        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, notification.interrupted());
         SyscallReply::Done(0)
     }
 
     /// Ends the transaction that holds WRITE through this index descriptor, if any.
-    pub(super) fn unlock_write(&self, question: &Question<'_>, open: &OpenFile) {
+    pub(super) fn unlock_write(&self, notification: &Notification<'_>, open: &OpenFile) {
         if lock(&open.locks).is_writing() {
-            let mut state = self.state_for(question);
+            let mut state = self.state_for(notification);
             if lock(&open.locks).unlock_write() {
                 state.release();
             }
@@ -340,20 +347,20 @@ impl SupervisedDb {
     /// file's new position, if the caller has to set it.
     pub(super) fn write_wal(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         from: u64,
         len: usize,
         offset: WriteOffset,
     ) -> io::Result<(SyscallReply, Option<u64>)> {
-        let state = &mut *self.state_for(question);
+        let state = &mut *self.state_for(notification);
         if self.is_extension_writing(state) {
-            return Ok((SyscallReply::GoOn, None));
+            return Ok((SyscallReply::Continue, None));
         }
         let (WriteOffset::Given(at) | WriteOffset::Position(at)) = offset;
         let range = at..at.saturating_add(len as u64);
         if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
             // The disk filled up during the last write. Let the kernel report that error for the remainder.
-            let is_rest = *reply == SyscallReply::GoOn && last.start < at && range.end == last.end;
+            let is_rest = *reply == SyscallReply::Continue && last.start < at && range.end == last.end;
             // Headers and pages alternate, so a second write of the same length is a restarted call whose position has
             // already advanced.
             let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
@@ -363,11 +370,11 @@ impl SupervisedDb {
         }
         let mut head = [0; HEADER_SIZE];
         let head_len = if len <= HEADER_SIZE { len } else { 0 };
-        question.read(from, &mut head[..head_len])?;
+        notification.read(from, &mut head[..head_len])?;
         let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
             Some(restarted) => restarted.progress,
             None => match state.connection.wal_passes(at, len, &head[..head_len]) {
-                Ok(None) => Ok(SyscallReply::GoOn),
+                Ok(None) => Ok(SyscallReply::Continue),
                 Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
                 Ok(Some(action)) => Err(action),
                 Err(_) => return Ok((SyscallReply::Fail(EIO), None)),
@@ -380,7 +387,7 @@ impl SupervisedDb {
                 state.last_write = Some(write);
                 reply
             }
-            Err(_) => state.carry_out(question, from, write)?,
+            Err(_) => state.carry_out(notification, from, write)?,
         };
         let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
         Ok((reply, moves.then_some(end)))
@@ -391,19 +398,19 @@ impl SupervisedDb {
         self.has_extension.load(Relaxed) && !state.connection.is_writing() && !state.is_revoked
     }
 
-    pub(super) fn truncate_wal(&self, question: &Question<'_>) -> SyscallReply {
-        let state = self.state_for(question);
+    pub(super) fn truncate_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        let state = self.state_for(notification);
         let is_allowed =
             self.is_extension_writing(&state) || state.connection.wal_truncate() == Verdict::Forward;
-        if is_allowed { SyscallReply::GoOn } else { SyscallReply::Fail(EIO) }
+        if is_allowed { SyscallReply::Continue } else { SyscallReply::Fail(EIO) }
     }
 
     /// A writer's sync succeeds without being run, as the Raft log makes commits durable.
-    pub(super) fn sync_wal(&self, question: &Question<'_>) -> SyscallReply {
-        if self.state_for(question).connection.is_writing() {
+    pub(super) fn sync_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        if self.state_for(notification).connection.is_writing() {
             SyscallReply::Done(0)
         } else {
-            SyscallReply::GoOn
+            SyscallReply::Continue
         }
     }
 
@@ -466,13 +473,13 @@ impl State {
     /// Performs a write on the program's behalf, and commits if it completes the transaction.
     fn carry_out(
         &mut self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         from: u64,
         mut write: WalWrite,
     ) -> io::Result<SyscallReply> {
-        question.pass_on();
+        notification.yield_listener();
         let mut data = vec![0; (write.range.end - write.range.start) as usize];
-        if let Err(error) = question.read(from, &mut data) {
+        if let Err(error) = notification.read(from, &mut data) {
             self.last_write = Some(write);
             return Err(error);
         }

@@ -4,10 +4,10 @@ use super::Supervisor;
 use super::database::WriteOffset;
 use super::filter::{LOCKS, ON_THIRD};
 use super::kernel::SyscallReply;
+use super::notification::Notification;
 use super::open::refuse_copy;
 use super::paths::{self, FileKind, Resolved};
 use super::process::{Held, Mappings, OpenFile, Process};
-use super::question::Question;
 use crate::core::files::beside;
 use nix::errno::Errno;
 use nix::libc;
@@ -25,51 +25,52 @@ const MAX_WRITE: u64 = 1 << 20;
 impl Supervisor {
     pub(super) fn on_descriptor(
         self: &Arc<Self>,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         call: libc::c_long,
     ) -> io::Result<SyscallReply> {
-        let (_, args) = question.call();
+        let (_, args) = notification.call();
         let number = args[if ON_THIRD.contains(&call) { 2 } else { 0 }] as u32;
-        let known = self.known(question.thread());
+        let known = self.known(notification.thread());
         let held = known.and_then(|process| Some((process.held(number)?, process)));
         let (process, open) = match (held, call) {
             (Some((Held::File(_), process)), libc::SYS_close) => {
-                close(question, &process, number);
-                return Ok(SyscallReply::GoOn);
+                close(notification, &process, number);
+                return Ok(SyscallReply::Continue);
             }
             (Some((Held::File(open), process)), _) => (process, open),
             (Some(_), libc::SYS_close) => return Ok(SyscallReply::Done(0)),
             // Forked children close descriptors of databases that they never use, so don't open a connection for that.
-            (Some(_), _) | (None, libc::SYS_close) => return Ok(SyscallReply::GoOn),
-            (None, _) => match self.inherited(question, number)? {
+            (Some(_), _) | (None, libc::SYS_close) => return Ok(SyscallReply::Continue),
+            (None, _) => match self.inherited(notification, number)? {
                 Some(found) => found,
-                None => return Ok(SyscallReply::GoOn),
+                None => return Ok(SyscallReply::Continue),
             },
         };
         let database = &open.database;
         let is_lock = call == libc::SYS_fcntl && LOCKS.contains(&(args[1] as i32));
         Ok(match (call, open.kind) {
             (_, FileKind::Index) if is_lock => {
-                database.lock_index(question, &process, &open, &read_lock(question, args[2])?)
+                database.lock_index(notification, &process, &open, &read_lock(notification, args[2])?)
             }
             // SQLite requests more than a shared lock to leave WAL mode, or to delete the WAL.
             (_, FileKind::Main)
-                if is_lock && i32::from(read_lock(question, args[2])?.l_type) == libc::F_WRLCK =>
+                if is_lock && i32::from(read_lock(notification, args[2])?.l_type) == libc::F_WRLCK =>
             {
                 SyscallReply::Fail(libc::EAGAIN)
             }
-            _ if is_lock => SyscallReply::GoOn,
-            (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(question),
-            (libc::SYS_fsync | libc::SYS_fdatasync, _) => SyscallReply::GoOn,
-            (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(question),
+            _ if is_lock => SyscallReply::Continue,
+            (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(notification),
+            (libc::SYS_fsync | libc::SYS_fdatasync, _) => SyscallReply::Continue,
+            (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(notification),
             (libc::SYS_pwrite64, FileKind::Wal) if args[2] <= MAX_WRITE => {
-                database.write_wal(question, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
+                database.write_wal(notification, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
             }
             (libc::SYS_write, FileKind::Wal) if args[2] <= MAX_WRITE => {
                 // The program and this process share the file's position.
                 let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
                 let offset = WriteOffset::Position(file.stream_position()?);
-                let (reply, position) = database.write_wal(question, args[1], args[2] as usize, offset)?;
+                let (reply, position) =
+                    database.write_wal(notification, args[1], args[2] as usize, offset)?;
                 if let Some(position) = position {
                     file.seek(SeekFrom::Start(position))?;
                 }
@@ -77,7 +78,7 @@ impl Supervisor {
             }
             (libc::SYS_write | libc::SYS_pwrite64 | libc::SYS_ftruncate | libc::SYS_fallocate, kind) => {
                 if kind == FileKind::Index {
-                    return Ok(SyscallReply::GoOn); // It grows.
+                    return Ok(SyscallReply::Continue); // It grows.
                 }
                 // Only the node writes the database file.
                 refuse_copy(&database.path(), &database.path());
@@ -89,34 +90,34 @@ impl Supervisor {
         })
     }
 
-    pub(super) fn close_range(&self, question: &Question<'_>) -> SyscallReply {
-        let (_, [first, last, flags, ..]) = question.call();
+    pub(super) fn close_range(&self, notification: &Notification<'_>) -> SyscallReply {
+        let (_, [first, last, flags, ..]) = notification.call();
         // With this flag, the descriptors are only marked close-on-exec.
         if flags & u64::from(libc::CLOSE_RANGE_CLOEXEC) == 0
-            && let Some(process) = self.known(question.thread())
+            && let Some(process) = self.known(notification.thread())
         {
             for number in process.held_from(first as u32, last as u32) {
-                close(question, &process, number);
+                close(notification, &process, number);
             }
         }
-        SyscallReply::GoOn
+        SyscallReply::Continue
     }
 
     /// Registers a database file that the calling process inherited through a fork. Returns `None` if the descriptor
     /// refers to another file.
     fn inherited(
         self: &Arc<Self>,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         number: u32,
     ) -> io::Result<Option<(Arc<Process>, Arc<OpenFile>)>> {
-        let thread = question.thread();
+        let thread = notification.thread();
         let Ok(link) = std::fs::read_link(format!("/proc/{thread}/fd/{number}")) else { return Ok(None) };
         let deleted = link.as_os_str().as_bytes().strip_suffix(b" (deleted)");
         let path = deleted.map_or(&*link, |path| Path::new(OsStr::from_bytes(path)));
         if Path::new(FileKind::split(path.as_os_str()).1).extension() != Some(OsStr::new(EXTENSION)) {
             return Ok(None);
         }
-        question.pass_on();
+        notification.yield_listener();
         let target = match paths::look(thread, libc::AT_FDCWD, path, &self.links) {
             // The file was deleted, so no node manages it any more.
             Ok(Resolved::Database(_)) if deleted.is_some() => return Err(Errno::EIO.into()),
@@ -124,8 +125,8 @@ impl Supervisor {
             Err(error) if paths::is_passing(error) => return Err(error.into()),
             Ok(_) | Err(_) => return Ok(None),
         };
-        let (process, kind) = (self.meet(question)?, target.kind);
-        let database = self.database(question, &process, target, false).map_err(io::Error::other)?;
+        let (process, kind) = (self.meet(notification)?, target.kind);
+        let database = self.database(notification, &process, target, false).map_err(io::Error::other)?;
         if Mappings::of(thread)?.has_extension() {
             database.allow_extension();
         }
@@ -137,18 +138,18 @@ impl Supervisor {
     }
 }
 
-fn close(question: &Question<'_>, process: &Process, number: u32) {
+fn close(notification: &Notification<'_>, process: &Process, number: u32) {
     // Closing an index releases all locks on it.
     if let Some(Held::File(open)) = process.held(number) {
-        open.database.unlock_write(question, &open);
+        open.database.unlock_write(notification, &open);
     }
     process.forget(number);
 }
 
 /// Reads a `struct flock` from the program's memory.
-fn read_lock(question: &Question<'_>, at: u64) -> io::Result<libc::flock> {
+fn read_lock(notification: &Notification<'_>, at: u64) -> io::Result<libc::flock> {
     let mut bytes = [0; size_of::<libc::flock>()];
-    question.read(at, &mut bytes)?;
+    notification.read(at, &mut bytes)?;
     // SAFETY: the struct consists of integers, and has this size.
     Ok(unsafe { std::mem::transmute::<[u8; size_of::<libc::flock>()], libc::flock>(bytes) })
 }

@@ -14,9 +14,9 @@
 use super::Supervisor;
 use super::credentials::as_user_of;
 use super::kernel::SyscallReply;
+use super::notification::Notification;
 use super::paths::{self, DirEntry, FileKind};
 use super::process::{self, read_mapped};
-use super::question::Question;
 use crate::core::header::has_sqlite_header;
 use nix::errno::Errno;
 use nix::libc;
@@ -89,12 +89,12 @@ impl Supervisor {
     /// file is replicated now. Fails if SQLite would write a database below the directory without replication.
     pub(super) fn replicate(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         entry: &DirEntry,
         (address, name): (u64, &Path),
         flags: i32,
     ) -> Result<bool, String> {
-        let (thread, (kind, main)) = (question.thread(), FileKind::split(&entry.name));
+        let (thread, (kind, main)) = (notification.thread(), FileKind::split(&entry.name));
         let Some(directory) = self.settings.directory.as_ref() else { return Ok(false) };
         let is_opened_as_by_sqlite =
             flags & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) == libc::O_RDWR;
@@ -138,29 +138,33 @@ impl Supervisor {
         ))
     }
 
-    pub(super) fn unlink(&self, question: &Question<'_>, path: PathArgument) -> io::Result<SyscallReply> {
-        self.change(question, [path], |[entry]| {
+    pub(super) fn unlink(
+        &self,
+        notification: &Notification<'_>,
+        path: PathArgument,
+    ) -> io::Result<SyscallReply> {
+        self.change(notification, [path], |[entry]| {
             Ok(unlinkat(&entry.directory, &*entry.name, UnlinkatFlags::NoRemoveDir)?)
         })
     }
 
     pub(super) fn rename(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         from: PathArgument,
         to: PathArgument,
         flags: u32,
     ) -> io::Result<SyscallReply> {
-        question.pass_on();
+        notification.yield_listener();
         // `mv` tries `RENAME_NOREPLACE` first. Fail early, so that nothing is imported for a rename that can't succeed.
-        let exists = || locate(question.thread(), to).is_some_and(|to| to.symlink_metadata().is_ok());
+        let exists = || locate(notification.thread(), to).is_some_and(|to| to.symlink_metadata().is_ok());
         if flags & libc::RENAME_NOREPLACE != 0
-            && locate(question.thread(), from).is_some_and(|from| from.is_file())
+            && locate(notification.thread(), from).is_some_and(|from| from.is_file())
             && exists()
         {
             return Ok(SyscallReply::Fail(libc::EEXIST));
         }
-        self.change(question, [from, to], |[from, to]| {
+        self.change(notification, [from, to], |[from, to]| {
             let (old, new) = (CString::new(from.name.as_bytes())?, CString::new(to.name.as_bytes())?);
             let (from, to) = (from.directory.as_raw_fd(), to.directory.as_raw_fd());
             // SAFETY: takes open descriptors, C strings and a number.
@@ -175,25 +179,25 @@ impl Supervisor {
     /// share its content with the original.
     pub(super) fn link(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         target: PathArgument,
         link: PathArgument,
     ) -> SyscallReply {
-        question.pass_on();
-        let thread = question.thread();
+        notification.yield_listener();
+        let thread = notification.thread();
         let (Some(directory), Some(target), Some(link)) =
             (&self.settings.directory, locate(thread, target), locate(thread, link))
         else {
-            return SyscallReply::GoOn;
+            return SyscallReply::Continue;
         };
         // A link to the app's own link is an alias, as it would be of an ordinary file.
-        let is_alias = target.is_symlink() && !HARD_LINKS.contains(&question.call().0.into());
+        let is_alias = target.is_symlink() && !HARD_LINKS.contains(&notification.call().0.into());
         if is_alias
             || !directory.is_database(&target)
             || !directory.covers(&link)
             || process::is_quire(thread)
         {
-            return SyscallReply::GoOn;
+            return SyscallReply::Continue;
         }
         report::tell(&format!(
             "can't create {}: it would be a second link to a replicated database, and no copy. Copy a database by SQLite's \
@@ -206,29 +210,29 @@ impl Supervisor {
     /// Runs a call on the program's behalf if it affects replicated databases, so that the cluster learns of it.
     fn change<const N: usize>(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         arguments: [PathArgument; N],
         operation: impl Fn(&[DirEntry; N]) -> io::Result<()> + Sync,
     ) -> io::Result<SyscallReply> {
-        question.pass_on();
-        let thread = question.thread();
+        notification.yield_listener();
+        let thread = notification.thread();
         let mut entries = Vec::new();
         for (directory, address) in arguments {
-            let Ok(path) = process::read_path(thread, address) else { return Ok(SyscallReply::GoOn) };
+            let Ok(path) = process::read_path(thread, address) else { return Ok(SyscallReply::Continue) };
             match paths::entry(thread, directory as i32, &path) {
                 Err(error) if paths::is_passing(error) => return Err(error.into()),
                 entry => entries.extend(entry.ok().flatten()),
             }
         }
-        question.check_pending()?;
+        notification.check_pending()?;
         // If a path doesn't resolve, let the kernel report the error.
         let (Ok(entries), Some(directory)) = (<[DirEntry; N]>::try_from(entries), &self.settings.directory)
         else {
-            return Ok(SyscallReply::GoOn);
+            return Ok(SyscallReply::Continue);
         };
         let paths = entries.each_ref().map(DirEntry::path);
         if !directory.is_affected_by(&paths) || process::is_quire(thread) {
-            return Ok(SyscallReply::GoOn);
+            return Ok(SyscallReply::Continue);
         }
         let mut run = || as_user_of(thread, None, || operation(&entries));
         match directory.change(&paths, self.settings.claim, &mut run) {

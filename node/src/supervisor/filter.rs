@@ -17,9 +17,9 @@ const ARCHITECTURE: u32 = 0xC000_00B7;
 /// The `fcntl(2)` commands that set locks, including open file description locks.
 pub(super) const LOCKS: [c_int; 4] = [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
 /// The `fcntl(2)` commands that duplicate a descriptor to a number that the filter wouldn't recognize.
-const COPIES: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
+const DUP_COMMANDS: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
 /// The ioctls that clone another file's content into a file (`ioctl_ficlonerange(2)`).
-const CLONES: [c_int; 2] = [0x4004_9409, 0x4020_940D];
+const CLONE_IOCTLS: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
 /// Calls that write to the descriptor in their first argument, sync it, duplicate it or close it.
 const ON_DESCRIPTOR: &[c_long] = &[
@@ -101,8 +101,8 @@ const NUMBER: u32 = 0;
 const ARCH: u32 = 4;
 
 /// Offset of the lower half of an argument, on a little-endian machine.
-const fn argument(place: u32) -> u32 {
-    16 + 8 * place
+const fn argument(index: u32) -> u32 {
+    16 + 8 * index
 }
 
 /// A condition on the argument with the given index.
@@ -114,34 +114,34 @@ enum Test<'a> {
     Within(u32, &'a ReservedFds),
 }
 
-/// Builds a BPF instruction. A jump skips `if_so` instructions if its condition holds, and `if_not` otherwise.
-fn instruction(code: u16, k: u32, if_so: usize, if_not: usize) -> sock_filter {
-    sock_filter { code, jt: if_so as u8, jf: if_not as u8, k }
+/// Builds a BPF instruction. A jump skips `if_true` instructions if its condition holds, and `if_false` otherwise.
+fn instruction(code: u16, k: u32, if_true: usize, if_false: usize) -> sock_filter {
+    sock_filter { code, jt: if_true as u8, jf: if_false as u8, k }
 }
 
 const ALLOW: sock_filter = sock_filter { code: RETURN, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW };
-const ASK: sock_filter = sock_filter { k: SECCOMP_RET_USER_NOTIF, ..ALLOW };
+const NOTIFY: sock_filter = sock_filter { k: SECCOMP_RET_USER_NOTIF, ..ALLOW };
 
 impl Test<'_> {
     /// Instructions that allow the call unless the condition holds.
     fn compile(self) -> Vec<sock_filter> {
-        let (place, jumps): (_, Vec<_>) = match self {
-            Test::AnyBit(place, bits) => (place, vec![instruction(ANY_BIT, bits, 1, 0)]),
-            Test::AtLeast(place, least) => (place, vec![instruction(AT_LEAST, least, 1, 0)]),
-            Test::OneOf(place, values) => {
+        let (index, jumps): (_, Vec<_>) = match self {
+            Test::AnyBit(index, bits) => (index, vec![instruction(ANY_BIT, bits, 1, 0)]),
+            Test::AtLeast(index, least) => (index, vec![instruction(AT_LEAST, least, 1, 0)]),
+            Test::OneOf(index, values) => {
                 let equal =
                     |(n, value): (usize, &c_int)| instruction(EQUAL, *value as u32, values.len() - n, 0);
-                (place, values.iter().enumerate().map(equal).collect())
+                (index, values.iter().enumerate().map(equal).collect())
             }
-            Test::Within(place, ReservedFds(ranges)) => {
+            Test::Within(index, ReservedFds(ranges)) => {
                 let within = |(n, range): (usize, &Range<u32>)| {
                     let left = 2 * (ranges.len() - n) - 1;
                     [instruction(AT_LEAST, range.start, 0, left), instruction(AT_LEAST, range.end, 0, left)]
                 };
-                (place, ranges.iter().enumerate().flat_map(within).collect())
+                (index, ranges.iter().enumerate().flat_map(within).collect())
             }
         };
-        [vec![instruction(LOAD, argument(place), 0, 0)], jumps, vec![ALLOW]].concat()
+        [vec![instruction(LOAD, argument(index), 0, 0)], jumps, vec![ALLOW]].concat()
     }
 }
 
@@ -157,8 +157,8 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         instruction(LOAD, NUMBER, 0, 0),
     ];
     // Intercepts these calls if all conditions hold. Each call has one rule.
-    let mut ask = |calls: &[c_long], tests: &[Test<'_>]| {
-        let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([ASK]).collect();
+    let mut intercept = |calls: &[c_long], tests: &[Test<'_>]| {
+        let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([NOTIFY]).collect();
         for (n, call) in calls.iter().enumerate() {
             let later = calls.len() - n - 1;
             program.push(instruction(EQUAL, *call as u32, later, if later == 0 { body.len() } else { 0 }));
@@ -166,32 +166,32 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         program.extend(body);
     };
     let reserved = Test::Within(0, numbers);
-    ask(ON_DESCRIPTOR, &[reserved]);
-    ask(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCKS[..], &COPIES].concat())]);
-    ask(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONES)]);
-    ask(&ON_THIRD, &[Test::Within(2, numbers)]);
-    ask(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
-    ask(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
-    ask(&[libc::SYS_openat2], &[]);
-    ask(&[libc::SYS_prlimit64], &[Test::OneOf(1, OPEN_FILES), Test::AnyBit(2, u32::MAX)]);
+    intercept(ON_DESCRIPTOR, &[reserved]);
+    intercept(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCKS[..], &DUP_COMMANDS].concat())]);
+    intercept(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONE_IOCTLS)]);
+    intercept(&ON_THIRD, &[Test::Within(2, numbers)]);
+    intercept(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
+    intercept(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
+    intercept(&[libc::SYS_openat2], &[]);
+    intercept(&[libc::SYS_prlimit64], &[Test::OneOf(1, OPEN_FILES), Test::AnyBit(2, u32::MAX)]);
     #[cfg(target_arch = "x86_64")]
     {
-        ask(&[libc::SYS_open], &[Test::AnyBit(1, WRITES)]);
-        ask(&[libc::SYS_creat], &[]);
-        ask(&[libc::SYS_setrlimit], &[Test::OneOf(0, OPEN_FILES)]);
+        intercept(&[libc::SYS_open], &[Test::AnyBit(1, WRITES)]);
+        intercept(&[libc::SYS_creat], &[]);
+        intercept(&[libc::SYS_setrlimit], &[Test::OneOf(0, OPEN_FILES)]);
         if extras.renames {
-            ask(&[libc::SYS_unlink, libc::SYS_rename, libc::SYS_link, libc::SYS_symlink], &[]);
+            intercept(&[libc::SYS_unlink, libc::SYS_rename, libc::SYS_link, libc::SYS_symlink], &[]);
         }
     }
     if extras.renames {
-        ask(&[libc::SYS_unlinkat], &[Test::OneOf(2, &[0])]);
-        ask(&[RENAMEAT, libc::SYS_renameat2, libc::SYS_linkat, libc::SYS_symlinkat], &[]);
+        intercept(&[libc::SYS_unlinkat], &[Test::OneOf(2, &[0])]);
+        intercept(&[RENAMEAT, libc::SYS_renameat2, libc::SYS_linkat, libc::SYS_symlinkat], &[]);
     }
     if extras.users {
-        ask(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);
+        intercept(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);
     }
     if extras.handlers {
-        ask(&[libc::SYS_rt_sigaction], &[Test::AnyBit(1, u32::MAX)]);
+        intercept(&[libc::SYS_rt_sigaction], &[Test::AnyBit(1, u32::MAX)]);
     }
     program.push(ALLOW);
     program
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     /// Interprets a filter as the kernel does, and returns whether it intercepts the call.
-    fn asks(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> bool {
+    fn intercepts(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> bool {
         let (mut at, mut value) = (0, 0);
         loop {
             let sock_filter { code, jt, jf, k } = program[at];
@@ -222,7 +222,7 @@ mod tests {
                     };
                     continue;
                 }
-                RETURN if k == ASK.k || k == ALLOW.k => return k == ASK.k,
+                RETURN if k == NOTIFY.k || k == ALLOW.k => return k == NOTIFY.k,
                 EQUAL => value == k,
                 AT_LEAST => value >= k,
                 ANY_BIT => value & k != 0,
@@ -243,34 +243,34 @@ mod tests {
     }
 
     #[test]
-    fn only_calls_that_may_concern_a_database_are_asked_about() {
+    fn only_calls_that_may_concern_a_database_are_intercepted() {
         let program = filter(&ReservedFds::below(u64::MAX).unwrap(), Extras::default());
-        let asks = |call, arguments| asks(&program, ARCHITECTURE, call, arguments);
+        let intercepts = |call, arguments| intercepts(&program, ARCHITECTURE, call, arguments);
         let (ours, lock) = (15_000, i64::from(libc::F_SETLK));
         let reserved = [14_336, 16_383, 30_720, 32_767, (1 << 22) - 1].map(|number| (number, true));
         let others = [0, 14_335, 16_384, 30_719, 1 << 22, -1].map(|number| (number, false));
         for (number, expected) in reserved.into_iter().chain(others) {
             for call in ON_DESCRIPTOR.iter().chain(&[libc::SYS_fcntl]) {
-                assert_eq!(asks(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
+                assert_eq!(intercepts(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
             }
             for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
-                assert!(!asks(call, [number, lock, 0, 0]), "call {call} on {number}");
+                assert!(!intercepts(call, [number, lock, 0, 0]), "call {call} on {number}");
             }
             for call in ON_THIRD {
-                assert_eq!(asks(call, [5, 0, number, 0]), expected, "call {call} on {number}");
-                assert!(!asks(call, [number, 0, 5, 0]), "call {call} on {number}");
+                assert_eq!(intercepts(call, [5, 0, number, 0]), expected, "call {call} on {number}");
+                assert!(!intercepts(call, [number, 0, 5, 0]), "call {call} on {number}");
             }
         }
         for (call, commands, expected) in [
             (libc::SYS_fcntl, &LOCKS[..], true),
-            (libc::SYS_fcntl, &COPIES, true),
+            (libc::SYS_fcntl, &DUP_COMMANDS, true),
             (libc::SYS_fcntl, &[libc::F_GETLK, libc::F_GETFL], false),
-            (libc::SYS_ioctl, &CLONES, true),
+            (libc::SYS_ioctl, &CLONE_IOCTLS, true),
             (libc::SYS_ioctl, &[libc::F_GETFL], false),
         ] {
             for command in commands {
-                assert_eq!(asks(call, [ours, (*command).into(), 0, 0]), expected, "{command}");
-                assert!(!asks(call, [50, (*command).into(), 0, 0]), "{command}");
+                assert_eq!(intercepts(call, [ours, (*command).into(), 0, 0]), expected, "{command}");
+                assert!(!intercepts(call, [50, (*command).into(), 0, 0]), "{command}");
             }
         }
         for (flags, expected) in [
@@ -279,21 +279,21 @@ mod tests {
             (libc::O_WRONLY | libc::O_APPEND, true),
             (libc::O_RDONLY | libc::O_CREAT, true),
         ] {
-            assert_eq!(asks(libc::SYS_openat, [-100, 0, flags.into(), 0]), expected, "{flags:#o}");
+            assert_eq!(intercepts(libc::SYS_openat, [-100, 0, flags.into(), 0]), expected, "{flags:#o}");
         }
-        assert!(!asks(libc::SYS_close_range, [3, 900, 0, 0]));
-        assert!(asks(libc::SYS_close_range, [3, 0xffff_ffff, 0, 0]));
+        assert!(!intercepts(libc::SYS_close_range, [3, 900, 0, 0]));
+        assert!(intercepts(libc::SYS_close_range, [3, 0xffff_ffff, 0, 0]));
         let limit = libc::RLIMIT_NOFILE as i64;
-        assert!(asks(libc::SYS_prlimit64, [0, limit, 0x1000, 0]));
-        assert!(!asks(libc::SYS_prlimit64, [0, limit, 0, 0x1000]));
-        assert!(!asks(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
+        assert!(intercepts(libc::SYS_prlimit64, [0, limit, 0x1000, 0]));
+        assert!(!intercepts(libc::SYS_prlimit64, [0, limit, 0, 0x1000]));
+        assert!(!intercepts(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
         // A 32-bit program on x86-64.
-        assert!(!self::asks(&program, 0x4000_0003, libc::SYS_pwrite64, [ours, 0, 0, 0]));
+        assert!(!self::intercepts(&program, 0x4000_0003, libc::SYS_pwrite64, [ours, 0, 0, 0]));
     }
 
     /// A signal can make any intercepted call fail, which used to break `unlink` of unrelated files.
     #[test]
-    fn deletions_users_and_handlers_are_asked_about_only_on_request() {
+    fn optional_calls_are_intercepted_only_on_request() {
         let numbers = ReservedFds::below(1024).unwrap();
         for is_wanted in [false, true] {
             let program =
@@ -305,9 +305,14 @@ mod tests {
                 libc::SYS_setresuid,
                 libc::SYS_rt_sigaction,
             ] {
-                assert_eq!(asks(&program, ARCHITECTURE, call, [0, 8, 0, 0]), is_wanted, "call {call}");
+                assert_eq!(intercepts(&program, ARCHITECTURE, call, [0, 8, 0, 0]), is_wanted, "call {call}");
             }
-            assert!(!asks(&program, ARCHITECTURE, libc::SYS_unlinkat, [0, 0, libc::AT_REMOVEDIR.into(), 0]));
+            assert!(!intercepts(
+                &program,
+                ARCHITECTURE,
+                libc::SYS_unlinkat,
+                [0, 0, libc::AT_REMOVEDIR.into(), 0]
+            ));
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
     let killable = if is_on_old_kernel() { 0 } else { libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV };
     let mut flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | killable;
-    let mut may_gain_rights = true;
+    let mut may_gain_privileges = true;
     loop {
         // SAFETY: `program` describes `filter`, which the kernel copies.
         let installed = unsafe {
@@ -48,7 +48,7 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
                 return Ok(Installed { listener, is_interruptible: killable == 0 || flags & killable == 0 });
             }
             // Without root, a filter requires `no_new_privs`.
-            Err(Errno::EACCES) if std::mem::take(&mut may_gain_rights) => {
+            Err(Errno::EACCES) if std::mem::take(&mut may_gain_privileges) => {
                 nix::sys::prctl::set_no_new_privs()?;
             }
             Err(Errno::EINVAL) if flags & killable != 0 => flags &= !killable,
@@ -60,7 +60,7 @@ pub(super) fn install(filter: &[sock_filter]) -> io::Result<Installed> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyscallReply {
     /// The kernel runs the call.
-    GoOn,
+    Continue,
     /// The call returns this value without running.
     Done(i64),
     /// The call fails with this errno without running.
@@ -73,48 +73,48 @@ pub(super) struct Listener {
     fd: OwnedFd,
     /// Whether to poll before receiving: older kernels don't wake a blocked receiver when the last filtered process
     /// exits.
-    polls: bool,
+    needs_poll: bool,
     /// The id of the last notification. The kernel numbers them consecutively.
-    last: AtomicU64,
+    last_id: AtomicU64,
     interrupted: AtomicU64,
 }
 
 impl Listener {
     pub(super) fn new(fd: OwnedFd) -> Listener {
         let mut listener =
-            Listener { fd, polls: false, last: AtomicU64::new(0), interrupted: AtomicU64::new(0) };
+            Listener { fd, needs_poll: false, last_id: AtomicU64::new(0), interrupted: AtomicU64::new(0) };
         let flag = SYNC_WAKE_UP as *mut c_void;
-        listener.polls =
-            is_on_old_kernel() || listener.ask(libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, flag).is_err();
+        listener.needs_poll =
+            is_on_old_kernel() || listener.ioctl(libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, flag).is_err();
         listener
     }
 
-    fn ask<T>(&self, request: libc::Ioctl, argument: *mut T) -> nix::Result<i32> {
+    fn ioctl<T>(&self, request: libc::Ioctl, argument: *mut T) -> nix::Result<i32> {
         // SAFETY: each caller passes a writable struct of the type that the request expects.
         Errno::result(unsafe { libc::ioctl(self.fd.as_raw_fd(), request, argument) })
     }
 
     /// Waits for the program's next call, or for its exit.
-    fn poll(&self, patience: PollTimeout) -> PollFlags {
+    fn poll(&self, timeout: PollTimeout) -> PollFlags {
         let mut polled = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
-        let _ = poll(&mut polled, patience);
+        let _ = poll(&mut polled, timeout);
         polled[0].revents().unwrap_or(PollFlags::empty())
     }
 
     /// The next notification; `None` once no process has the filter any more.
     pub(super) fn next(&self) -> Option<seccomp_notif> {
         loop {
-            if self.polls && self.poll(PollTimeout::NONE).contains(PollFlags::POLLHUP) {
+            if self.needs_poll && self.poll(PollTimeout::NONE).contains(PollFlags::POLLHUP) {
                 return None;
             }
             // SAFETY: the struct consists of integers, and the kernel requires it to be zeroed.
-            let mut notice: seccomp_notif = unsafe { std::mem::zeroed() };
-            match self.ask(libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notice) {
+            let mut notification: seccomp_notif = unsafe { std::mem::zeroed() };
+            match self.ioctl(libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notification) {
                 Ok(_) => {
-                    if self.last.swap(notice.id, Relaxed).wrapping_add(1) != notice.id {
+                    if self.last_id.swap(notification.id, Relaxed).wrapping_add(1) != notification.id {
                         self.interrupted.fetch_add(1, Relaxed);
                     }
-                    return Some(notice);
+                    return Some(notification);
                 }
                 // ENOENT: the calling thread was interrupted or killed meanwhile, or no process is left.
                 Err(error @ (Errno::EINTR | Errno::ENOENT)) => {
@@ -135,43 +135,53 @@ impl Listener {
 
     /// Whether the thread is still blocked in this call.
     pub(super) fn is_pending(&self, mut id: u64) -> bool {
-        let is_pending = self.ask(libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw mut id).is_ok();
+        let is_pending = self.ioctl(libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw mut id).is_ok();
         self.interrupted.fetch_add(u64::from(!is_pending), Relaxed);
         is_pending
     }
 
     /// Replies to a call. If a signal arrives at the same time, the thread may not get the reply.
-    pub(super) fn answer(&self, id: u64, reply: SyscallReply) {
+    pub(super) fn reply(&self, id: u64, reply: SyscallReply) {
         let (val, error, flags) = match reply {
-            SyscallReply::GoOn => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
+            SyscallReply::Continue => (0, 0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
             SyscallReply::Done(value) => (value, 0, 0),
             SyscallReply::Fail(errno) => (0, -errno, 0),
         };
-        let mut answer = seccomp_notif_resp { id, val, error, flags };
-        let is_late = self.ask(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut answer).is_err();
+        let mut response = seccomp_notif_resp { id, val, error, flags };
+        let is_late = self.ioctl(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response).is_err();
         self.interrupted.fetch_add(u64::from(is_late), Relaxed);
     }
 
     /// Installs a file in the calling process under `number`, replacing any descriptor with that number.
-    pub(super) fn put(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
-        self.add(id, file, number, libc::SECCOMP_ADDFD_FLAG_SETFD)
+    pub(super) fn add_fd(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+        self.add_fd_with_flags(id, file, number, libc::SECCOMP_ADDFD_FLAG_SETFD)
     }
 
     /// Like `add_fd`, and makes the call return `number`.
-    pub(super) fn answer_with(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+    pub(super) fn reply_with_fd(&self, id: u64, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
         let both = libc::SECCOMP_ADDFD_FLAG_SETFD | libc::SECCOMP_ADDFD_FLAG_SEND;
-        let done = if is_on_old_kernel() { Err(Errno::EINVAL) } else { self.add(id, file, number, both) };
+        let done = if is_on_old_kernel() {
+            Err(Errno::EINVAL)
+        } else {
+            self.add_fd_with_flags(id, file, number, both)
+        };
         match done {
             Err(Errno::EINVAL) => {
-                self.put(id, file, number)?;
-                self.answer(id, SyscallReply::Done(number.into()));
+                self.add_fd(id, file, number)?;
+                self.reply(id, SyscallReply::Done(number.into()));
                 Ok(())
             }
             done => done,
         }
     }
 
-    fn add(&self, id: u64, file: BorrowedFd<'_>, number: u32, flags: libc::c_ulong) -> nix::Result<()> {
+    fn add_fd_with_flags(
+        &self,
+        id: u64,
+        file: BorrowedFd<'_>,
+        number: u32,
+        flags: libc::c_ulong,
+    ) -> nix::Result<()> {
         let mut add = seccomp_notif_addfd {
             id,
             flags: flags as u32,
@@ -179,12 +189,12 @@ impl Listener {
             newfd: number,
             newfd_flags: libc::O_CLOEXEC as u32,
         };
-        self.ask(libc::SECCOMP_IOCTL_NOTIF_ADDFD, &raw mut add).map(drop)
+        self.ioctl(libc::SECCOMP_IOCTL_NOTIF_ADDFD, &raw mut add).map(drop)
     }
 
     /// Whether this kernel can add descriptors to a process.
-    pub(super) fn can_put(&self) -> bool {
+    pub(super) fn can_add_fd(&self) -> bool {
         // No notification has this id, so a kernel with the feature returns ENOENT.
-        self.put(u64::MAX, self.fd.as_fd(), 0) == Err(Errno::ENOENT)
+        self.add_fd(u64::MAX, self.fd.as_fd(), 0) == Err(Errno::ENOENT)
     }
 }

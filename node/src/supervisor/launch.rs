@@ -30,7 +30,7 @@ pub fn check() -> Result<(), String> {
     let tried = std::thread::spawn(|| {
         let all = [sock_filter { code: 0x06, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW }];
         let installed = install(&all)?;
-        match Listener::new(installed.listener).can_put() {
+        match Listener::new(installed.listener).can_add_fd() {
             true => Ok(()),
             false => Err(io::Error::from(Errno::EINVAL)),
         }

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `filter` | selects the calls to intercept |
 //! | `kernel` | receives notifications, and sends replies |
-//! | `question` | dispatches notifications to threads |
+//! | `notification` | dispatches notifications to threads |
 //! | `launch` | installs the filter before a program runs |
 //! | `paths` | resolves the program's paths to databases |
 //! | `process` | a process of the program: its memory, and what it has open |
@@ -44,10 +44,10 @@ mod filter;
 mod kernel;
 mod launch;
 mod locks;
+mod notification;
 mod open;
 mod paths;
 mod process;
-mod question;
 
 pub use credentials::loses_privileges;
 pub use directory::ManagedDirectory;
@@ -59,9 +59,9 @@ use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
 use nix::libc;
+use notification::{Dispatcher, Notification};
 use paths::Links;
 use process::Process;
-use question::{Question, Questions};
 use quire_vfs::shim::ffi::Api;
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -128,7 +128,7 @@ impl Launch {
             Ok(Some((installed, numbers))) => {
                 drop(socket);
                 let supervisor = Supervisor::new(numbers, settings);
-                Questions::new(installed, move |question| supervisor.answer(question)).serve();
+                Dispatcher::new(installed, move |notification| supervisor.answer(notification)).serve();
             }
             Ok(None) => {}
             Err(error) => failed(launch::explain(&error)),
@@ -144,8 +144,8 @@ impl Supervisor {
     }
 
     /// Handles a call. Returns `None` if the reply was already sent.
-    fn answer(self: &Arc<Self>, question: &Question<'_>) -> Option<SyscallReply> {
-        let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(question)));
+    fn answer(self: &Arc<Self>, notification: &Notification<'_>) -> Option<SyscallReply> {
+        let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(notification)));
         match handled.unwrap_or_else(|_| Err(Errno::EIO.into())) {
             Ok(reply) => reply,
             Err(error) => Some(SyscallReply::Fail(match error.raw_os_error() {
@@ -202,24 +202,25 @@ impl Supervisor {
 
     /// Returns the calling process, which is about to use a database. On first use, tethers it to this process and
     /// watches it until it exits.
-    fn meet(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Arc<Process>> {
-        question.pass_on();
-        if let Some(known) = self.known(question.thread()) {
-            if known.is_same(question.place()) {
+    fn meet(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Arc<Process>> {
+        notification.yield_listener();
+        if let Some(known) = self.known(notification.thread()) {
+            if known.is_same(notification.instruction_pointer()) {
                 return Ok(known);
             }
             self.forget(&known);
         }
-        let pid = process::process_of(question.thread())?;
+        let pid = process::process_of(notification.thread())?;
         let mut processes = lock(&self.processes);
         if let Some(known) = processes.get(&pid) {
             return Ok(known.clone()); // Another thread of it was faster.
         }
-        let process = Arc::new(Process::new(question, pid, self.numbers.clone())?);
+        let process = Arc::new(Process::new(notification, pid, self.numbers.clone())?);
         processes.insert(pid, process.clone());
-        let (supervisor, followed, questions) = (self.clone(), process.clone(), question.source().clone());
+        let (supervisor, followed, dispatcher) =
+            (self.clone(), process.clone(), notification.dispatcher().clone());
         std::thread::spawn(move || {
-            followed.wait(|| supervisor.release_lost_locks(&followed, questions.interrupted()));
+            followed.wait(|| supervisor.release_lost_locks(&followed, dispatcher.interrupted()));
             supervisor.forget(&followed);
         });
         Ok(process)
@@ -252,60 +253,60 @@ impl Supervisor {
         gone.end();
     }
 
-    fn handle(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Option<SyscallReply>> {
+    fn handle(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Option<SyscallReply>> {
         const HERE: u64 = libc::AT_FDCWD as u64;
-        let (number, [a, b, c, d, e, _]) = question.call();
+        let (number, [a, b, c, d, e, _]) = notification.call();
         let open =
-            |directory: u64, path, flags: u64| self.open(question, directory as i32, path, flags as i32);
+            |directory: u64, path, flags: u64| self.open(notification, directory as i32, path, flags as i32);
         Ok(Some(match number.into() {
             #[cfg(target_arch = "x86_64")]
             libc::SYS_open => return open(HERE, a, b),
             #[cfg(target_arch = "x86_64")]
             libc::SYS_creat => return open(HERE, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_unlink => self.unlink(question, (HERE, a))?,
+            libc::SYS_unlink => self.unlink(notification, (HERE, a))?,
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_rename => self.rename(question, (HERE, a), (HERE, b), 0)?,
+            libc::SYS_rename => self.rename(notification, (HERE, a), (HERE, b), 0)?,
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_setrlimit => self.set_limit(question, b, 0),
+            libc::SYS_setrlimit => self.set_limit(notification, b, 0),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_link | libc::SYS_symlink => self.link(question, (HERE, a), (HERE, b)),
-            libc::SYS_linkat => self.link(question, (a, b), (c, d)),
-            libc::SYS_symlinkat => self.link(question, (HERE, a), (b, c)),
+            libc::SYS_link | libc::SYS_symlink => self.link(notification, (HERE, a), (HERE, b)),
+            libc::SYS_linkat => self.link(notification, (a, b), (c, d)),
+            libc::SYS_symlinkat => self.link(notification, (HERE, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
                 // The first field of `struct open_how`. If it can't be read, the kernel reports the error.
                 let mut flags = [0; 8];
-                match question.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
+                match notification.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
                     Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {
                         return open(a, b, flags);
                     }
-                    _ => SyscallReply::GoOn,
+                    _ => SyscallReply::Continue,
                 }
             }
-            libc::SYS_unlinkat => self.unlink(question, (a, b))?,
-            filter::RENAMEAT => self.rename(question, (a, b), (c, d), 0)?,
-            libc::SYS_renameat2 => self.rename(question, (a, b), (c, d), e as u32)?,
-            libc::SYS_prlimit64 if a == 0 => self.set_limit(question, c, d),
-            libc::SYS_prlimit64 => SyscallReply::GoOn,
-            libc::SYS_setuid => self.check_user(question, a as u32),
-            libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(question, b as u32),
-            libc::SYS_rt_sigaction => add_restart_flag(question, b),
-            libc::SYS_close_range => self.close_range(question),
-            call => self.on_descriptor(question, call)?,
+            libc::SYS_unlinkat => self.unlink(notification, (a, b))?,
+            filter::RENAMEAT => self.rename(notification, (a, b), (c, d), 0)?,
+            libc::SYS_renameat2 => self.rename(notification, (a, b), (c, d), e as u32)?,
+            libc::SYS_prlimit64 if a == 0 => self.set_limit(notification, c, d),
+            libc::SYS_prlimit64 => SyscallReply::Continue,
+            libc::SYS_setuid => self.check_user(notification, a as u32),
+            libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(notification, b as u32),
+            libc::SYS_rt_sigaction => add_restart_flag(notification, b),
+            libc::SYS_close_range => self.close_range(notification),
+            call => self.on_descriptor(notification, call)?,
         }))
     }
 }
 
 /// Adds `SA_RESTART` to the `struct sigaction` at an address, which the C library has built for this call. If that
 /// fails, the handler is installed as it is.
-fn add_restart_flag(question: &Question<'_>, action: u64) -> SyscallReply {
+fn add_restart_flag(notification: &Notification<'_>, action: u64) -> SyscallReply {
     let mut fields = [[0; 8]; 2];
-    if question.read(action, fields.as_flattened_mut()).is_ok() {
+    if notification.read(action, fields.as_flattened_mut()).is_ok() {
         let [handler, flags] = fields.map(u64::from_ne_bytes);
         if handler > libc::SIG_IGN as u64 {
-            let _ = question.write(action + 8, &(flags | libc::SA_RESTART as u64).to_ne_bytes());
+            let _ = notification.write(action + 8, &(flags | libc::SA_RESTART as u64).to_ne_bytes());
         }
     }
-    SyscallReply::GoOn
+    SyscallReply::Continue
 }

@@ -8,9 +8,9 @@
 use super::credentials::as_user_of;
 use super::database::SupervisedDb;
 use super::kernel::SyscallReply;
+use super::notification::Notification;
 use super::paths::{self, DbFile, FileKind, Resolved};
 use super::process::{self, Held, Mappings, OpenFile, Process};
-use super::question::Question;
 use super::{CANT_OPEN, Supervisor};
 use crate::core::files::beside;
 use crate::core::lock::lock;
@@ -28,13 +28,13 @@ impl Supervisor {
     /// Handles an open of the path at `address`, relative to the descriptor `directory`.
     pub(super) fn open(
         self: &Arc<Self>,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         directory: i32,
         address: u64,
         flags: i32,
     ) -> io::Result<Option<SyscallReply>> {
-        question.pass_on();
-        let thread = question.thread();
+        notification.yield_listener();
+        let thread = notification.thread();
         let path = match process::read_path(thread, address) {
             Ok(path) => path,
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
@@ -42,15 +42,15 @@ impl Supervisor {
                     "can't read what a process of the app writes, so it can read databases, and not write them: {error}. \
                      Start it as the user of quire run; it must not have rights of its own"
                 ));
-                return Ok(Some(SyscallReply::GoOn));
+                return Ok(Some(SyscallReply::Continue));
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
-            Err(_) => return Ok(Some(SyscallReply::GoOn)), // The kernel says what is wrong with it.
+            Err(_) => return Ok(Some(SyscallReply::Continue)), // The kernel says what is wrong with it.
         };
-        question.check_pending()?;
+        notification.check_pending()?;
         let is_apart = ["/dev", "/proc", "/sys"].iter().any(|apart| path.starts_with(apart));
         if is_apart && !path.starts_with("/dev/shm") {
-            return Ok(Some(SyscallReply::GoOn));
+            return Ok(Some(SyscallReply::Continue));
         }
         let resolve = || paths::look(thread, directory, &path, &self.links);
         let (mut resolved, mut flags) = (resolve(), flags);
@@ -62,7 +62,7 @@ impl Supervisor {
             return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
         }
         if let Ok(Resolved::Other(entry)) = &resolved {
-            match self.replicate(question, entry, (address, &path), flags) {
+            match self.replicate(notification, entry, (address, &path), flags) {
                 Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
                 Ok(false) => {}
                 Err(why) => {
@@ -72,8 +72,10 @@ impl Supervisor {
             }
         }
         Ok(Some(match resolved {
-            Ok(Resolved::Database(_) | Resolved::Ordinary) if process::is_quire(thread) => SyscallReply::GoOn,
-            Ok(Resolved::Database(target)) => return self.open_database(question, &path, target, flags),
+            Ok(Resolved::Database(_) | Resolved::Ordinary) if process::is_quire(thread) => {
+                SyscallReply::Continue
+            }
+            Ok(Resolved::Database(target)) => return self.open_database(notification, &path, target, flags),
             Ok(Resolved::Ordinary) => {
                 report::tell(&report::replaced_link(&path));
                 SyscallReply::Fail(CANT_OPEN)
@@ -87,7 +89,7 @@ impl Supervisor {
                 let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
                 SyscallReply::Fail(if is_sqlite { CANT_OPEN } else { error as i32 })
             }
-            Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => SyscallReply::GoOn,
+            Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => SyscallReply::Continue,
         }))
     }
 
@@ -112,18 +114,18 @@ impl Supervisor {
 
     fn open_database(
         self: &Arc<Self>,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         path: &Path,
         target: DbFile,
         flags: i32,
     ) -> io::Result<Option<SyscallReply>> {
-        let (thread, main, kind) = (question.thread(), target.path(), target.kind);
+        let (thread, main, kind) = (notification.thread(), target.path(), target.kind);
         let mappings = Mappings::of(thread)?;
         // SQLite never opens a file write-only. A program that does is copying a file, even if it has the extension.
         let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
         let is_supervised = || self.known(thread).is_some_and(|process| process.database(&main).is_some());
         if !copies && mappings.has_opened(&main) && !is_supervised() {
-            return Ok(Some(SyscallReply::GoOn));
+            return Ok(Some(SyscallReply::Continue));
         }
         if mappings.has_sqlcipher() {
             self.warn_once(
@@ -144,8 +146,9 @@ impl Supervisor {
         if kind == FileKind::Journal || empties {
             return Ok(Some(SyscallReply::Fail(libc::EACCES)));
         }
-        let process = self.meet(question)?;
-        let database = match self.database(question, &process, target, creates && kind == FileKind::Main) {
+        let process = self.meet(notification)?;
+        let database = match self.database(notification, &process, target, creates && kind == FileKind::Main)
+        {
             Ok(database) => database,
             Err(why) => {
                 report::tell(&format!("can't open {}: {why}", main.display()));
@@ -168,14 +171,14 @@ impl Supervisor {
         };
         let awaits_wal = Mutex::new((kind == FileKind::Main).then(|| path.to_owned()));
         let held = Held::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
-        process.give(question, held, |number| question.answer_with(opened.as_fd(), number))?;
+        process.give(notification, held, |number| notification.reply_with_fd(opened.as_fd(), number))?;
         Ok(None)
     }
 
     /// Returns the process's connection to a database, and opens it if necessary.
     pub(super) fn database(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         process: &Process,
         target: DbFile,
         create: bool,
@@ -194,7 +197,7 @@ impl Supervisor {
         process.opened(&main, &database);
         // From here on, the supervisor opens all of the process's files of this database. If the extension has opened
         // some before, their writes aren't intercepted.
-        if Mappings::of(question.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
+        if Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
             database.refuse_writers();
         }
         Ok(database)

@@ -6,8 +6,8 @@ use super::credentials::with_descriptor_limit;
 use super::database::SupervisedDb;
 use super::filter::ReservedFds;
 use super::locks::IndexLocks;
+use super::notification::Notification;
 use super::paths::FileKind;
-use super::question::Question;
 use crate::core::lock::lock;
 use nix::errno::Errno;
 use nix::libc;
@@ -194,12 +194,16 @@ fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
 
 impl Process {
     /// Registers the calling process, and ties it to this one by a [`tether`].
-    pub(super) fn new(question: &Question<'_>, pid: u32, numbers: ReservedFds) -> io::Result<Process> {
-        let memory = File::open(format!("/proc/{}/mem", question.thread()))?;
+    pub(super) fn new(
+        notification: &Notification<'_>,
+        pid: u32,
+        numbers: ReservedFds,
+    ) -> io::Result<Process> {
+        let memory = File::open(format!("/proc/{}/mem", notification.thread()))?;
         let (ours, theirs) = UnixStream::pair()?;
         let (held, databases, opening) = Default::default();
         let process = Process { pid, numbers, memory, held, databases, opening, tether: ours };
-        process.give(question, Held::Tether, |number| question.put(theirs.as_fd(), number))?;
+        process.give(notification, Held::Tether, |number| notification.add_fd(theirs.as_fd(), number))?;
         // Do this last: from here on, dropping the `Process` kills the process.
         tether(pid, &theirs)?;
         Ok(process)
@@ -263,11 +267,11 @@ impl Process {
     /// Installs a copy of a database's gate lock in the process, replacing an earlier one if there is any.
     pub(super) fn give_gate(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         database: &Arc<SupervisedDb>,
         gate: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let (held, put) = (Held::Gate(Arc::downgrade(database)), |number| question.put(gate, number));
+        let (held, put) = (Held::Gate(Arc::downgrade(database)), |number| notification.add_fd(gate, number));
         let mut all = lock(&self.held);
         let gates = all.iter().filter_map(|(number, held)| match held {
             Held::Gate(of) => Some((*number, of)),
@@ -276,9 +280,9 @@ impl Process {
         let own = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
         let Some((number, _)) = own.or_else(|| gates.clone().find(|(_, of)| of.strong_count() == 0)) else {
             drop(all);
-            return self.give(question, held, put);
+            return self.give(notification, held, put);
         };
-        put_beyond_limit(question, number, put)?;
+        put_beyond_limit(notification, number, put)?;
         all.insert(number, held);
         Ok(())
     }
@@ -286,14 +290,14 @@ impl Process {
     /// Picks a free descriptor number, and calls `put` to install a file under it. Concurrent calls are serialized.
     pub(super) fn give(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         held: Held,
         put: impl Fn(u32) -> nix::Result<()>,
     ) -> io::Result<()> {
         let mut all = lock(&self.held);
         let is_free = |number: &u32| {
             !all.contains_key(number)
-                && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", question.thread())).is_err()
+                && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", notification.thread())).is_err()
         };
         // The program's own opens take the lowest free number, and could take the chosen one before `put` runs. So
         // search from the top of a range that the program hasn't reached, or else of the highest range.
@@ -301,7 +305,7 @@ impl Process {
         let unreached = ranges.clone().filter(|range| is_free(&range.start));
         let mut error = Errno::EMFILE;
         for number in unreached.chain(ranges.rev()).filter_map(|range| range.clone().rev().find(is_free)) {
-            match put_beyond_limit(question, number, &put) {
+            match put_beyond_limit(notification, number, &put) {
                 Ok(()) => {
                     all.insert(number, held);
                     return Ok(());
@@ -370,12 +374,14 @@ impl Process {
 /// Calls `put`, and temporarily raises the program's descriptor limit if `number` exceeds it. The kernel checks the
 /// limit only when a descriptor is created.
 fn put_beyond_limit(
-    question: &Question<'_>,
+    notification: &Notification<'_>,
     number: u32,
     put: impl Fn(u32) -> nix::Result<()>,
 ) -> nix::Result<()> {
     match put(number) {
-        Err(Errno::EBADF) => with_descriptor_limit(question.thread(), u64::from(number) + 1, || put(number)),
+        Err(Errno::EBADF) => {
+            with_descriptor_limit(notification.thread(), u64::from(number) + 1, || put(number))
+        }
         done => done,
     }
 }

@@ -1,7 +1,7 @@
 //! Receives seccomp notifications, and dispatches them to threads.
 //!
 //! Only one thread listens at a time, as the kernel wakes all listeners. It handles quick calls itself and then listens
-//! again, which costs two context switches. Before it blocks, it lets another thread listen ([`Question::pass_on`]), so
+//! again, which costs two context switches. Before it blocks, it lets another thread listen ([`Notification::yield_listener`]), so
 //! that no call of the program waits for another one.
 
 use super::kernel::{Installed, Listener, SyscallReply};
@@ -16,64 +16,65 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 /// The maximum number of idle threads. More are started while others wait for a quorum, and exit afterwards.
-const MOST_IDLE: usize = 8;
+const MAX_IDLE_THREADS: usize = 8;
 
 /// A call's number and its arguments.
 pub(super) type Syscall = (i32, [u64; 6]);
 
 /// Which threads are listening or idle.
 #[derive(Default)]
-struct Turn {
-    is_taken: bool,
+struct ListenerState {
+    has_listener: bool,
     idle: usize,
     /// All supervised processes have exited.
-    is_over: bool,
+    is_finished: bool,
 }
 
 /// Returns the reply to a call, or `None` if the reply was already sent.
-type Answer = dyn Fn(&Question<'_>) -> Option<SyscallReply> + Send + Sync;
+type Handler = dyn Fn(&Notification<'_>) -> Option<SyscallReply> + Send + Sync;
 
 /// Dispatches the notifications of one program.
-pub(super) struct Questions {
+pub(super) struct Dispatcher {
     listener: Listener,
-    answer: Box<Answer>,
-    turn: Mutex<Turn>,
-    is_free: Condvar,
+    handler: Box<Handler>,
+    state: Mutex<ListenerState>,
+    listener_released: Condvar,
     is_interruptible: bool,
     /// The threads whose call is being handled, on kernels that can interrupt such a call.
-    asking: Mutex<HashSet<u32>>,
-    answered: Condvar,
+    in_progress: Mutex<HashSet<u32>>,
+    completed: Condvar,
 }
 
-impl Questions {
+impl Dispatcher {
     pub(super) fn new(
         installed: Installed,
-        answer: impl Fn(&Question<'_>) -> Option<SyscallReply> + Send + Sync + 'static,
-    ) -> Arc<Questions> {
-        Arc::new(Questions {
+        handler: impl Fn(&Notification<'_>) -> Option<SyscallReply> + Send + Sync + 'static,
+    ) -> Arc<Dispatcher> {
+        Arc::new(Dispatcher {
             listener: Listener::new(installed.listener),
-            answer: Box::new(answer),
-            turn: Mutex::default(),
-            is_free: Condvar::new(),
+            handler: Box::new(handler),
+            state: Mutex::default(),
+            listener_released: Condvar::new(),
             is_interruptible: installed.is_interruptible,
-            asking: Mutex::default(),
-            answered: Condvar::new(),
+            in_progress: Mutex::default(),
+            completed: Condvar::new(),
         })
     }
 
     /// Handles notifications until all processes have exited, or enough other threads are idle.
     pub(super) fn serve(self: &Arc<Self>) {
-        while self.take_turn() {
-            let Some(notice) = self.listener.next() else {
-                lock(&self.turn).is_over = true;
-                return self.is_free.notify_all();
+        while self.become_listener() {
+            let Some(raw) = self.listener.next() else {
+                lock(&self.state).is_finished = true;
+                return self.listener_released.notify_all();
             };
             let interrupted = self.listener.interrupted();
-            let question = Question { questions: self, notice, interrupted, listens: Cell::new(true) };
-            if question.begin()
-                && let Some(reply) = (self.answer)(&question)
+            let notification =
+                Notification { dispatcher: self, raw, interrupted, is_listener: Cell::new(true) };
+            if notification.begin()
+                && let Some(reply) = (self.handler)(&notification)
             {
-                self.listener.answer(notice.id, reply);
+                self.listener.reply(raw.id, reply);
             }
         }
     }
@@ -83,78 +84,78 @@ impl Questions {
         self.listener.interrupted()
     }
 
-    fn take_turn(&self) -> bool {
-        let mut turn = lock(&self.turn);
-        if turn.is_taken && turn.idle >= MOST_IDLE {
+    fn become_listener(&self) -> bool {
+        let mut state = lock(&self.state);
+        if state.has_listener && state.idle >= MAX_IDLE_THREADS {
             return false;
         }
-        turn.idle += 1;
-        while turn.is_taken && !turn.is_over {
-            turn = self.is_free.wait(turn).unwrap_or_else(PoisonError::into_inner);
+        state.idle += 1;
+        while state.has_listener && !state.is_finished {
+            state = self.listener_released.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        turn.idle -= 1;
-        turn.is_taken = true;
-        !turn.is_over
+        state.idle -= 1;
+        state.has_listener = true;
+        !state.is_finished
     }
 }
 
 /// An intercepted system call.
-pub(super) struct Question<'a> {
-    questions: &'a Arc<Questions>,
-    notice: seccomp_notif,
+pub(super) struct Notification<'a> {
+    dispatcher: &'a Arc<Dispatcher>,
+    raw: seccomp_notif,
     interrupted: u64,
-    listens: Cell<bool>,
+    is_listener: Cell<bool>,
 }
 
-impl Question<'_> {
+impl Notification<'_> {
     pub(super) fn thread(&self) -> u32 {
-        self.notice.pid
+        self.raw.pid
     }
 
     pub(super) fn call(&self) -> Syscall {
-        (self.notice.data.nr, self.notice.data.args)
+        (self.raw.data.nr, self.raw.data.args)
     }
 
     /// The address from which the program made the call.
-    pub(super) fn place(&self) -> u64 {
-        self.notice.data.instruction_pointer
+    pub(super) fn instruction_pointer(&self) -> u64 {
+        self.raw.data.instruction_pointer
     }
 
     /// Lets another thread listen, because this one may block.
-    pub(super) fn pass_on(&self) {
-        if !self.listens.get() {
+    pub(super) fn yield_listener(&self) {
+        if !self.is_listener.get() {
             return;
         }
-        let mut turn = lock(&self.questions.turn);
-        if turn.idle == 0 {
-            let questions = self.questions.clone();
-            if std::thread::Builder::new().spawn(move || questions.serve()).is_err() {
+        let mut state = lock(&self.dispatcher.state);
+        if state.idle == 0 {
+            let dispatcher = self.dispatcher.clone();
+            if std::thread::Builder::new().spawn(move || dispatcher.serve()).is_err() {
                 return; // Others wait then.
             }
         }
-        turn.is_taken = false;
-        self.listens.set(false);
-        self.questions.is_free.notify_one();
+        state.has_listener = false;
+        self.is_listener.set(false);
+        self.dispatcher.listener_released.notify_one();
     }
 
     /// The dispatcher that received this call.
-    pub(super) fn source(&self) -> &Arc<Questions> {
-        self.questions
+    pub(super) fn dispatcher(&self) -> &Arc<Dispatcher> {
+        self.dispatcher
     }
 
-    /// [`Questions::interrupted`] when this call was received.
+    /// [`Dispatcher::interrupted`] when this call was received.
     pub(super) fn interrupted(&self) -> u64 {
         self.interrupted
     }
 
     /// Whether the thread is still blocked in this call.
     pub(super) fn is_pending(&self) -> bool {
-        self.questions.listener.is_pending(self.notice.id)
+        self.dispatcher.listener.is_pending(self.raw.id)
     }
 
     /// Fails if a signal has interrupted the call, as its arguments may then point to other data.
     pub(super) fn check_pending(&self) -> io::Result<()> {
-        if !self.questions.is_interruptible || self.is_pending() { Ok(()) } else { Err(Errno::EINTR.into()) }
+        if !self.dispatcher.is_interruptible || self.is_pending() { Ok(()) } else { Err(Errno::EINTR.into()) }
     }
 
     /// Fills `out` from the memory of the calling process.
@@ -176,41 +177,41 @@ impl Question<'_> {
     }
 
     /// Installs a file in the calling process under `number`, replacing any descriptor with that number.
-    pub(super) fn put(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
-        self.questions.listener.put(self.notice.id, file, number)
+    pub(super) fn add_fd(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+        self.dispatcher.listener.add_fd(self.raw.id, file, number)
     }
 
     /// Like `add_fd`, and makes the call return `number`.
-    pub(super) fn answer_with(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
-        self.questions.listener.answer_with(self.notice.id, file, number)
+    pub(super) fn reply_with_fd(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+        self.dispatcher.listener.reply_with_fd(self.raw.id, file, number)
     }
 
     /// Waits until the same thread's previous, interrupted call has been handled, so that its calls take effect in
     /// order. Returns false if this call was interrupted too.
     fn begin(&self) -> bool {
-        if !self.questions.is_interruptible {
+        if !self.dispatcher.is_interruptible {
             return true;
         }
-        let mut asking = lock(&self.questions.asking);
-        while !asking.insert(self.notice.pid) {
-            self.pass_on();
-            asking = self.questions.answered.wait(asking).unwrap_or_else(PoisonError::into_inner);
+        let mut in_progress = lock(&self.dispatcher.in_progress);
+        while !in_progress.insert(self.raw.pid) {
+            self.yield_listener();
+            in_progress = self.dispatcher.completed.wait(in_progress).unwrap_or_else(PoisonError::into_inner);
         }
         self.is_pending()
     }
 }
 
-impl Drop for Question<'_> {
+impl Drop for Notification<'_> {
     fn drop(&mut self) {
-        if self.questions.is_interruptible {
-            lock(&self.questions.asking).remove(&self.notice.pid);
-            self.questions.answered.notify_all();
+        if self.dispatcher.is_interruptible {
+            lock(&self.dispatcher.in_progress).remove(&self.raw.pid);
+            self.dispatcher.completed.notify_all();
         }
         if std::thread::panicking() {
-            self.pass_on();
-        } else if self.listens.get() {
+            self.yield_listener();
+        } else if self.is_listener.get() {
             // No wakeup is needed: this thread is about to listen again.
-            lock(&self.questions.turn).is_taken = false;
+            lock(&self.dispatcher.state).has_listener = false;
         }
     }
 }
