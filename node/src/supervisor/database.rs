@@ -16,7 +16,7 @@
 //! call. The second time, it gets the same reply and has no further effect.
 
 use super::kernel::SyscallReply;
-use super::locks::{ReadMarks, ReaderSlots, each};
+use super::locks::{ReadMarks, ReaderSlots, iter_slots};
 use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
@@ -47,17 +47,17 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
-const FIRST_LOCK: i64 = 120;
+const SHM_LOCK_BASE: i64 = 120;
 /// The lock that follows the eight others, held by every process that maps the index (`UNIX_SHM_DMS`).
-const MAPPED: i64 = 8;
+const DMS_LOCK: i64 = 8;
 /// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
-const TURN_TIMEOUT: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
 /// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
-const ROOM: Duration = Duration::from_secs(5);
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reader slot that is reported to the shim, whichever one the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
 
@@ -78,7 +78,7 @@ struct State {
     /// The wal-index header before the transaction's commit is published, once that is decided.
     unpublished: Option<[u32; 12]>,
     /// The system's newest pid when the program got its copy of the gate lock. A change means that it may have forked.
-    gate_given: Option<u32>,
+    gate_lock_installed_at: Option<u32>,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
     /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
@@ -118,7 +118,7 @@ impl SupervisedDb {
         let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
         let gate = open_gate(&request, pid, claim)?;
         let open = |kind: FileKind| {
-            let path = beside(&path, kind.ending());
+            let path = beside(&path, kind.suffix());
             let opened = File::options().read(true).write(true).open(&path);
             opened.map_err(|error| format!("{}: {error}", path.display()))
         };
@@ -136,7 +136,7 @@ impl SupervisedDb {
             wal: PlainFile::new(wal),
             last_write: None,
             unpublished: None,
-            gate_given: None,
+            gate_lock_installed_at: None,
             refused: None,
             is_revoked: false,
             index,
@@ -169,15 +169,15 @@ impl SupervisedDb {
     }
 
     /// Locks the state once no other connection of the process is writing. Returns `None` on timeout.
-    fn turn(&self) -> Option<MutexGuard<'_, State>> {
+    fn wait_for_writer(&self) -> Option<MutexGuard<'_, State>> {
         let began = Instant::now();
         loop {
             match try_lock(&self.state) {
                 Some(state) if !state.connection.is_writing() => return Some(state),
-                _ if began.elapsed() >= TURN_TIMEOUT => return None,
+                _ if began.elapsed() >= WRITER_WAIT_TIMEOUT => return None,
                 other => drop(other),
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(WRITER_POLL_INTERVAL);
         }
     }
 
@@ -195,10 +195,10 @@ impl SupervisedDb {
         open: &OpenFile,
         request: &libc::flock,
     ) -> SyscallReply {
-        let first = request.l_start.saturating_sub(FIRST_LOCK);
+        let first = request.l_start.saturating_sub(SHM_LOCK_BASE);
         let end = if request.l_len == 0 { i64::MAX } else { first.saturating_add(request.l_len) };
         let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
-        let slots = each(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
+        let slots = iter_slots(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
         let slots = slots.fold(0, |all: ReaderSlots, slot| all | 1 << slot);
         let is_write_lock = first == i64::from(WAL_WRITE_LOCK) && request.l_len == 1;
         match c_int::from(request.l_type) {
@@ -212,7 +212,7 @@ impl SupervisedDb {
             }
             libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
             libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
-            libc::F_WRLCK if first < READER.into() && end > 0 || first <= MAPPED && MAPPED < end => {
+            libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_WRLCK if slots != 0 => {
@@ -243,7 +243,7 @@ impl SupervisedDb {
             // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
             // useless if another connection of the process is reading: the WAL couldn't restart.
             let is_alone = !lock(&open.locks).is_reading();
-            if first > READER && is_alone && state.connection.lacks_room(ROOM) {
+            if first > READER && is_alone && state.connection.lacks_room(BACKPRESSURE_TIMEOUT) {
                 return SyscallReply::Fail(EAGAIN);
             }
             // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
@@ -272,7 +272,7 @@ impl SupervisedDb {
         }
         // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
         let is_held = lock(&open.locks).is_writing();
-        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.turn() }) else {
+        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.wait_for_writer() }) else {
             return SyscallReply::Fail(EAGAIN);
         };
         if !lock(&open.locks).unlock_write() && state.connection.is_writing() {
@@ -288,13 +288,13 @@ impl SupervisedDb {
         }
         // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
         // or is gone, even if this process dies.
-        if state.gate_given.is_none() || !process.has_gate(&open.database) {
+        if state.gate_lock_installed_at.is_none() || !process.has_gate(&open.database) {
             let newest = last_pid();
-            let given = state
+            let installed = state
                 .connection
                 .gate_lock()
-                .map(|gate| process.give_gate(notification, &open.database, gate));
-            if let Some(Err(error)) = &given
+                .map(|gate| process.install_gate_lock(notification, &open.database, gate));
+            if let Some(Err(error)) = &installed
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
                 report::tell(&format!(
@@ -302,11 +302,11 @@ impl SupervisedDb {
                     self.path().display()
                 ));
             }
-            state.gate_given = matches!(given, Some(Ok(()))).then_some(newest);
+            state.gate_lock_installed_at = matches!(installed, Some(Ok(()))).then_some(newest);
         }
         // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
         // could be interrupted again.
-        if state.gate_given.is_none() && notification.is_pending() {
+        if state.gate_lock_installed_at.is_none() && notification.is_pending() {
             state.release();
             return SyscallReply::Fail(EAGAIN);
         }
@@ -387,7 +387,7 @@ impl SupervisedDb {
                 state.last_write = Some(write);
                 reply
             }
-            Err(_) => state.carry_out(notification, from, write)?,
+            Err(_) => state.perform_write(notification, from, write)?,
         };
         let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
         Ok((reply, moves.then_some(end)))
@@ -442,7 +442,7 @@ impl State {
         }
         // A child that was forked since has a copy of the gate file, and would keep its lock if the program and
         // this process were killed.
-        if self.gate_given.take_if(|newest| *newest != last_pid()).is_some() {
+        if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }
         // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
@@ -471,7 +471,7 @@ impl State {
     }
 
     /// Performs a write on the program's behalf, and commits if it completes the transaction.
-    fn carry_out(
+    fn perform_write(
         &mut self,
         notification: &Notification<'_>,
         from: u64,
@@ -517,8 +517,8 @@ fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
 }
 
 fn unlock_slots(open: &OpenFile, slots: ReaderSlots) {
-    for (file, slot) in each(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
+    for (file, slot) in iter_slots(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
         // Unlocking can't fail.
-        let _ = set_lock(file, libc::F_UNLCK, FIRST_LOCK + i64::from(READER) + slot as i64, 1);
+        let _ = set_lock(file, libc::F_UNLCK, SHM_LOCK_BASE + i64::from(READER) + slot as i64, 1);
     }
 }

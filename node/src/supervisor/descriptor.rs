@@ -2,12 +2,12 @@
 
 use super::Supervisor;
 use super::database::WriteOffset;
-use super::filter::{LOCKS, ON_THIRD};
+use super::filter::{LOCK_COMMANDS, ON_THIRD_ARGUMENT};
 use super::kernel::SyscallReply;
 use super::notification::Notification;
-use super::open::refuse_copy;
+use super::open::log_refused_copy;
 use super::paths::{self, FileKind, Resolved};
-use super::process::{Held, Mappings, OpenFile, Process};
+use super::process::{Mappings, OpenFile, Process, TrackedFd};
 use crate::core::files::beside;
 use nix::errno::Errno;
 use nix::libc;
@@ -29,15 +29,15 @@ impl Supervisor {
         call: libc::c_long,
     ) -> io::Result<SyscallReply> {
         let (_, args) = notification.call();
-        let number = args[if ON_THIRD.contains(&call) { 2 } else { 0 }] as u32;
-        let known = self.known(notification.thread());
-        let held = known.and_then(|process| Some((process.held(number)?, process)));
-        let (process, open) = match (held, call) {
-            (Some((Held::File(_), process)), libc::SYS_close) => {
+        let number = args[if ON_THIRD_ARGUMENT.contains(&call) { 2 } else { 0 }] as u32;
+        let known = self.find_process(notification.thread());
+        let tracked = known.and_then(|process| Some((process.tracked(number)?, process)));
+        let (process, open) = match (tracked, call) {
+            (Some((TrackedFd::File(_), process)), libc::SYS_close) => {
                 close(notification, &process, number);
                 return Ok(SyscallReply::Continue);
             }
-            (Some((Held::File(open), process)), _) => (process, open),
+            (Some((TrackedFd::File(open), process)), _) => (process, open),
             (Some(_), libc::SYS_close) => return Ok(SyscallReply::Done(0)),
             // Forked children close descriptors of databases that they never use, so don't open a connection for that.
             (Some(_), _) | (None, libc::SYS_close) => return Ok(SyscallReply::Continue),
@@ -47,7 +47,7 @@ impl Supervisor {
             },
         };
         let database = &open.database;
-        let is_lock = call == libc::SYS_fcntl && LOCKS.contains(&(args[1] as i32));
+        let is_lock = call == libc::SYS_fcntl && LOCK_COMMANDS.contains(&(args[1] as i32));
         Ok(match (call, open.kind) {
             (_, FileKind::Index) if is_lock => {
                 database.lock_index(notification, &process, &open, &read_lock(notification, args[2])?)
@@ -81,7 +81,7 @@ impl Supervisor {
                     return Ok(SyscallReply::Continue); // It grows.
                 }
                 // Only the node writes the database file.
-                refuse_copy(&database.path(), &database.path());
+                log_refused_copy(&database.path(), &database.path());
                 SyscallReply::Fail(libc::EIO)
             }
             // SQLite uses none of the others, and their effect would go unnoticed. A program that copies a file
@@ -94,9 +94,9 @@ impl Supervisor {
         let (_, [first, last, flags, ..]) = notification.call();
         // With this flag, the descriptors are only marked close-on-exec.
         if flags & u64::from(libc::CLOSE_RANGE_CLOEXEC) == 0
-            && let Some(process) = self.known(notification.thread())
+            && let Some(process) = self.find_process(notification.thread())
         {
-            for number in process.held_from(first as u32, last as u32) {
+            for number in process.tracked_in_range(first as u32, last as u32) {
                 close(notification, &process, number);
             }
         }
@@ -118,29 +118,29 @@ impl Supervisor {
             return Ok(None);
         }
         notification.yield_listener();
-        let target = match paths::look(thread, libc::AT_FDCWD, path, &self.links) {
+        let target = match paths::resolve(thread, libc::AT_FDCWD, path, &self.links) {
             // The file was deleted, so no node manages it any more.
             Ok(Resolved::Database(_)) if deleted.is_some() => return Err(Errno::EIO.into()),
             Ok(Resolved::Database(target)) => target,
-            Err(error) if paths::is_passing(error) => return Err(error.into()),
+            Err(error) if paths::is_transient(error) => return Err(error.into()),
             Ok(_) | Err(_) => return Ok(None),
         };
-        let (process, kind) = (self.meet(notification)?, target.kind);
+        let (process, kind) = (self.register_process(notification)?, target.kind);
         let database = self.database(notification, &process, target, false).map_err(io::Error::other)?;
         if Mappings::of(thread)?.has_extension() {
             database.allow_extension();
         }
-        let index = || File::options().read(true).write(true).open(beside(&database.path(), kind.ending()));
+        let index = || File::options().read(true).write(true).open(beside(&database.path(), kind.suffix()));
         let own = (kind == FileKind::Index).then(index).transpose()?;
         let open = Arc::new(OpenFile::new(kind, database, own));
-        process.hold(number, Held::File(open.clone()));
+        process.track(number, TrackedFd::File(open.clone()));
         Ok(Some((process, open)))
     }
 }
 
 fn close(notification: &Notification<'_>, process: &Process, number: u32) {
     // Closing an index releases all locks on it.
-    if let Some(Held::File(open)) = process.held(number) {
+    if let Some(TrackedFd::File(open)) = process.tracked(number) {
         open.database.unlock_write(notification, &open);
     }
     process.forget(number);

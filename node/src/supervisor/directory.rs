@@ -220,7 +220,7 @@ impl Supervisor {
         for (directory, address) in arguments {
             let Ok(path) = process::read_path(thread, address) else { return Ok(SyscallReply::Continue) };
             match paths::entry(thread, directory as i32, &path) {
-                Err(error) if paths::is_passing(error) => return Err(error.into()),
+                Err(error) if paths::is_transient(error) => return Err(error.into()),
                 entry => entries.extend(entry.ok().flatten()),
             }
         }

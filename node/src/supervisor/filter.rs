@@ -15,7 +15,8 @@ const ARCHITECTURE: u32 = 0xC000_003E;
 const ARCHITECTURE: u32 = 0xC000_00B7;
 
 /// The `fcntl(2)` commands that set locks, including open file description locks.
-pub(super) const LOCKS: [c_int; 4] = [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
+pub(super) const LOCK_COMMANDS: [c_int; 4] =
+    [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
 /// The `fcntl(2)` commands that duplicate a descriptor to a number that the filter wouldn't recognize.
 const DUP_COMMANDS: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
 /// The ioctls that clone another file's content into a file (`ioctl_ficlonerange(2)`).
@@ -40,7 +41,7 @@ const ON_DESCRIPTOR: &[c_long] = &[
     libc::SYS_dup2,
 ];
 /// Calls that write to the descriptor in their third argument.
-pub(super) const ON_THIRD: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
+pub(super) const ON_THIRD_ARGUMENT: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
 
 /// The end of the lowest range, if the program's limit isn't lower. The kernel sizes a process's descriptor
 /// table by its highest number, and copies it at each fork.
@@ -167,9 +168,9 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
     };
     let reserved = Test::Within(0, numbers);
     intercept(ON_DESCRIPTOR, &[reserved]);
-    intercept(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCKS[..], &DUP_COMMANDS].concat())]);
+    intercept(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())]);
     intercept(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONE_IOCTLS)]);
-    intercept(&ON_THIRD, &[Test::Within(2, numbers)]);
+    intercept(&ON_THIRD_ARGUMENT, &[Test::Within(2, numbers)]);
     intercept(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
     intercept(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
     intercept(&[libc::SYS_openat2], &[]);
@@ -256,13 +257,13 @@ mod tests {
             for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
                 assert!(!intercepts(call, [number, lock, 0, 0]), "call {call} on {number}");
             }
-            for call in ON_THIRD {
+            for call in ON_THIRD_ARGUMENT {
                 assert_eq!(intercepts(call, [5, 0, number, 0]), expected, "call {call} on {number}");
                 assert!(!intercepts(call, [number, 0, 5, 0]), "call {call} on {number}");
             }
         }
         for (call, commands, expected) in [
-            (libc::SYS_fcntl, &LOCKS[..], true),
+            (libc::SYS_fcntl, &LOCK_COMMANDS[..], true),
             (libc::SYS_fcntl, &DUP_COMMANDS, true),
             (libc::SYS_fcntl, &[libc::F_GETLK, libc::F_GETFL], false),
             (libc::SYS_ioctl, &CLONE_IOCTLS, true),

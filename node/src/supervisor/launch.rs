@@ -72,16 +72,19 @@ pub(super) fn explain(error: &io::Error) -> String {
 /// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
 /// file for each of their connections.
 fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
-    static GIVEN: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
-    *GIVEN.get_or_init(|| {
-        let given = getrlimit(Resource::RLIMIT_NOFILE);
+    static ORIGINAL: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
+    *ORIGINAL.get_or_init(|| {
+        let original = getrlimit(Resource::RLIMIT_NOFILE);
         limits::open_files();
-        given
+        original
     })
 }
 
 /// Passes one end of a socket pair to a command that will call [`submit`]. Returns the other end.
-pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io::Result<UnixStream> {
+pub(super) fn prepare_command(
+    command: &mut Command,
+    settings: &SupervisorSettings,
+) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
     let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
@@ -104,7 +107,7 @@ pub fn submit() -> io::Result<bool> {
     let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
     let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
     let extras = Extras { renames, handlers, users: nix::unistd::geteuid().is_root() };
-    // SAFETY: `offer` left this socket open for this process, and nothing else uses it.
+    // SAFETY: `prepare_command` left this socket open for this process, and nothing else uses it.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
     let submitted = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
@@ -130,11 +133,11 @@ fn numbers(limit: u32) -> io::Result<ReservedFds> {
 /// exited first.
 pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, ReservedFds)>> {
     let mut bytes = [0; 12];
-    let mut room = cmsg_space!(RawFd);
+    let mut control = cmsg_space!(RawFd);
     let (len, listener) = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
         let message =
-            recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut room), MsgFlags::MSG_CMSG_CLOEXEC)?;
+            recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
         let mut rights = message.cmsgs()?.filter_map(|part| match part {
             ControlMessageOwned::ScmRights(descriptors) => descriptors.first().copied(),
             _ => None,

@@ -23,7 +23,7 @@ const GRACE_TICKS: u8 = 5;
 pub(super) type ReaderSlots = u8;
 
 /// Iterates over the slots in a set.
-pub(super) fn each(slots: ReaderSlots) -> impl Iterator<Item = usize> {
+pub(super) fn iter_slots(slots: ReaderSlots) -> impl Iterator<Item = usize> {
     (0..READ_MARK_COUNT).filter(move |slot| slots & 1 << slot != 0)
 }
 
@@ -95,12 +95,14 @@ impl IndexLocks {
     }
 
     pub(super) fn lock_exclusive(&mut self, slots: ReaderSlots, interrupted: u64) {
-        each(slots).for_each(|slot| self.exclusive[slot] = Some(Age { interrupted, ticks: 0 }));
+        iter_slots(slots).for_each(|slot| self.exclusive[slot] = Some(Age { interrupted, ticks: 0 }));
     }
 
     /// Returns those of the slots that were locked exclusively.
     pub(super) fn unlock_exclusive(&mut self, slots: ReaderSlots) -> ReaderSlots {
-        each(slots).filter(|slot| self.exclusive[*slot].take().is_some()).fold(0, |all, slot| all | 1 << slot)
+        iter_slots(slots)
+            .filter(|slot| self.exclusive[*slot].take().is_some())
+            .fold(0, |all, slot| all | 1 << slot)
     }
 
     pub(super) fn unlock_shared(&mut self, slots: ReaderSlots) {
@@ -113,8 +115,8 @@ impl IndexLocks {
     /// A writer reads the newest state, so it has slot 0 or a slot with the highest mark (`walTryBeginRead`).
     pub(super) fn lock_write(&mut self, index: ReadMarks, interrupted: u64) {
         let marked = self.shared & !1;
-        let highest = each(marked).map(|slot| index.marks[slot]).max();
-        let newest = each(marked).filter(|slot| Some(index.marks[*slot]) == highest);
+        let highest = iter_slots(marked).map(|slot| index.marks[slot]).max();
+        let newest = iter_slots(marked).filter(|slot| Some(index.marks[*slot]) == highest);
         let slots =
             newest.fold(self.shared & ReaderSlots::from(index.is_backfilled), |all, slot| all | 1 << slot);
         self.write = Some(WriteLock { slots, age: Age { interrupted, ticks: 0 } });

@@ -72,10 +72,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The size of the thread cache at which exited threads are evicted.
-const MOST_THREADS: usize = 4096;
+const MAX_CACHED_THREADS: usize = 4096;
 /// How long a cached thread-to-process mapping is trusted without a check. The kernel doesn't reuse thread ids that
 /// quickly.
-const RECENT: Duration = Duration::from_millis(1);
+const THREAD_CACHE_TTL: Duration = Duration::from_millis(1);
 /// The maximum number of distinct warnings to print.
 const MAX_WARNINGS: usize = 64;
 /// The error for a database that can't be opened. After any other one, SQLite opens the file read-only instead,
@@ -117,7 +117,7 @@ pub struct Launch(UnixStream, SupervisorSettings);
 impl Launch {
     /// Prepares the command, which calls [`submit`] before it execs the program.
     pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
-        Ok(Launch(launch::offer(command, &settings)?, settings))
+        Ok(Launch(launch::prepare_command(command, &settings)?, settings))
     }
 
     /// Waits for the program in the background, and then handles its calls until its last process has exited. If that
@@ -128,7 +128,7 @@ impl Launch {
             Ok(Some((installed, numbers))) => {
                 drop(socket);
                 let supervisor = Supervisor::new(numbers, settings);
-                Dispatcher::new(installed, move |notification| supervisor.answer(notification)).serve();
+                Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
             }
             Ok(None) => {}
             Err(error) => failed(launch::explain(&error)),
@@ -144,7 +144,7 @@ impl Supervisor {
     }
 
     /// Handles a call. Returns `None` if the reply was already sent.
-    fn answer(self: &Arc<Self>, notification: &Notification<'_>) -> Option<SyscallReply> {
+    fn reply_to(self: &Arc<Self>, notification: &Notification<'_>) -> Option<SyscallReply> {
         let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(notification)));
         match handled.unwrap_or_else(|_| Err(Errno::EIO.into())) {
             Ok(reply) => reply,
@@ -177,15 +177,15 @@ impl Supervisor {
     }
 
     /// The process of a thread, if it has a database open.
-    fn known(&self, thread: u32) -> Option<Arc<Process>> {
+    fn find_process(&self, thread: u32) -> Option<Arc<Process>> {
         let known = lock(&self.threads).get(&thread).copied();
-        if let Some((pid, looked)) = known
+        if let Some((pid, cached_at)) = known
             && let Some(process) = lock(&self.processes).get(&pid).cloned()
         {
-            if looked.elapsed() < RECENT {
+            if cached_at.elapsed() < THREAD_CACHE_TTL {
                 return Some(process);
             }
-            if process.has(thread) {
+            if process.has_thread(thread) {
                 lock(&self.threads).insert(thread, (pid, Instant::now()));
                 return Some(process);
             }
@@ -193,7 +193,7 @@ impl Supervisor {
         let pid = process::process_of(thread).ok()?;
         let process = lock(&self.processes).get(&pid).cloned()?;
         let mut threads = lock(&self.threads);
-        if threads.len() >= MOST_THREADS {
+        if threads.len() >= MAX_CACHED_THREADS {
             threads.retain(|thread, _| Path::new(&format!("/proc/{thread}")).exists());
         }
         threads.insert(thread, (pid, Instant::now()));
@@ -202,10 +202,10 @@ impl Supervisor {
 
     /// Returns the calling process, which is about to use a database. On first use, tethers it to this process and
     /// watches it until it exits.
-    fn meet(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Arc<Process>> {
+    fn register_process(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Arc<Process>> {
         notification.yield_listener();
-        if let Some(known) = self.known(notification.thread()) {
-            if known.is_same(notification.instruction_pointer()) {
+        if let Some(known) = self.find_process(notification.thread()) {
+            if known.runs_same_program(notification.instruction_pointer()) {
                 return Ok(known);
             }
             self.forget(&known);
@@ -217,11 +217,11 @@ impl Supervisor {
         }
         let process = Arc::new(Process::new(notification, pid, self.numbers.clone())?);
         processes.insert(pid, process.clone());
-        let (supervisor, followed, dispatcher) =
+        let (supervisor, watched, dispatcher) =
             (self.clone(), process.clone(), notification.dispatcher().clone());
         std::thread::spawn(move || {
-            followed.wait(|| supervisor.release_lost_locks(&followed, dispatcher.interrupted()));
-            supervisor.forget(&followed);
+            watched.wait(|| supervisor.release_lost_locks(&watched, dispatcher.interrupted()));
+            supervisor.forget(&watched);
         });
         Ok(process)
     }
@@ -254,25 +254,25 @@ impl Supervisor {
     }
 
     fn handle(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Option<SyscallReply>> {
-        const HERE: u64 = libc::AT_FDCWD as u64;
+        const CWD: u64 = libc::AT_FDCWD as u64;
         let (number, [a, b, c, d, e, _]) = notification.call();
         let open =
             |directory: u64, path, flags: u64| self.open(notification, directory as i32, path, flags as i32);
         Ok(Some(match number.into() {
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_open => return open(HERE, a, b),
+            libc::SYS_open => return open(CWD, a, b),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_creat => return open(HERE, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
+            libc::SYS_creat => return open(CWD, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_unlink => self.unlink(notification, (HERE, a))?,
+            libc::SYS_unlink => self.unlink(notification, (CWD, a))?,
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_rename => self.rename(notification, (HERE, a), (HERE, b), 0)?,
+            libc::SYS_rename => self.rename(notification, (CWD, a), (CWD, b), 0)?,
             #[cfg(target_arch = "x86_64")]
             libc::SYS_setrlimit => self.set_limit(notification, b, 0),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_link | libc::SYS_symlink => self.link(notification, (HERE, a), (HERE, b)),
+            libc::SYS_link | libc::SYS_symlink => self.link(notification, (CWD, a), (CWD, b)),
             libc::SYS_linkat => self.link(notification, (a, b), (c, d)),
-            libc::SYS_symlinkat => self.link(notification, (HERE, a), (b, c)),
+            libc::SYS_symlinkat => self.link(notification, (CWD, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
                 // The first field of `struct open_how`. If it can't be read, the kernel reports the error.

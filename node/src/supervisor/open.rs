@@ -10,7 +10,7 @@ use super::database::SupervisedDb;
 use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::paths::{self, DbFile, FileKind, Resolved};
-use super::process::{self, Held, Mappings, OpenFile, Process};
+use super::process::{self, Mappings, OpenFile, Process, TrackedFd};
 use super::{CANT_OPEN, Supervisor};
 use crate::core::files::beside;
 use crate::core::lock::lock;
@@ -48,13 +48,13 @@ impl Supervisor {
             Err(_) => return Ok(Some(SyscallReply::Continue)), // The kernel says what is wrong with it.
         };
         notification.check_pending()?;
-        let is_apart = ["/dev", "/proc", "/sys"].iter().any(|apart| path.starts_with(apart));
-        if is_apart && !path.starts_with("/dev/shm") {
+        let is_pseudo_fs = ["/dev", "/proc", "/sys"].iter().any(|prefix| path.starts_with(prefix));
+        if is_pseudo_fs && !path.starts_with("/dev/shm") {
             return Ok(Some(SyscallReply::Continue));
         }
-        let resolve = || paths::look(thread, directory, &path, &self.links);
+        let resolve = || paths::resolve(thread, directory, &path, &self.links);
         let (mut resolved, mut flags) = (resolve(), flags);
-        if !self.fits_main_file(thread, &path, &resolved) {
+        if !self.matches_main_file(thread, &path, &resolved) {
             let shown = path.display();
             report::tell(&format!(
                 "can't open {shown}: its database was renamed or deleted while it was open; close it first"
@@ -72,16 +72,16 @@ impl Supervisor {
             }
         }
         Ok(Some(match resolved {
-            Ok(Resolved::Database(_) | Resolved::Ordinary) if process::is_quire(thread) => {
+            Ok(Resolved::Database(_) | Resolved::MissingLink) if process::is_quire(thread) => {
                 SyscallReply::Continue
             }
             Ok(Resolved::Database(target)) => return self.open_database(notification, &path, target, flags),
-            Ok(Resolved::Ordinary) => {
+            Ok(Resolved::MissingLink) => {
                 report::tell(&report::replaced_link(&path));
                 SyscallReply::Fail(CANT_OPEN)
             }
             // If the kernel opened it, writes to it would bypass the node.
-            Err(error) if paths::is_passing(error) => {
+            Err(error) if paths::is_transient(error) => {
                 if let Errno::EMFILE | Errno::ENFILE = error {
                     self.warn_of_limit(error);
                 }
@@ -96,10 +96,12 @@ impl Supervisor {
     /// Returns false if `path` is a WAL that may belong to a different database than the connection's main file. SQLite
     /// opens the WAL at its first read, by the name that it used for the main file. If the connection created the
     /// database, that name has since become a link, whose target may have changed.
-    fn fits_main_file(&self, thread: u32, path: &Path, resolved: &nix::Result<Resolved>) -> bool {
+    fn matches_main_file(&self, thread: u32, path: &Path, resolved: &nix::Result<Resolved>) -> bool {
         let (FileKind::Wal, main) = FileKind::split(path.as_os_str()) else { return true };
-        let awaiting =
-            self.known(thread).map(|process| process.awaiting_wal(Path::new(main))).unwrap_or_default();
+        let awaiting = self
+            .find_process(thread)
+            .map(|process| process.awaiting_wal(Path::new(main)))
+            .unwrap_or_default();
         let fits = |open: &Arc<OpenFile>| match resolved {
             Ok(Resolved::Database(target)) => target.path() == open.database.path(),
             Ok(_) => false,
@@ -123,7 +125,8 @@ impl Supervisor {
         let mappings = Mappings::of(thread)?;
         // SQLite never opens a file write-only. A program that does is copying a file, even if it has the extension.
         let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
-        let is_supervised = || self.known(thread).is_some_and(|process| process.database(&main).is_some());
+        let is_supervised =
+            || self.find_process(thread).is_some_and(|process| process.database(&main).is_some());
         if !copies && mappings.has_opened(&main) && !is_supervised() {
             return Ok(Some(SyscallReply::Continue));
         }
@@ -133,20 +136,20 @@ impl Supervisor {
                  one with a key. Encrypt the node's disk instead",
             );
         }
-        let file = beside(&main, kind.ending());
+        let file = beside(&main, kind.suffix());
         let creates = flags & libc::O_CREAT != 0;
         if flags & libc::O_EXCL != 0 && creates && file.is_file() {
             return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
         }
         // Replicated databases have no journal, and programs may not truncate their files.
-        let empties = flags & libc::O_TRUNC != 0;
-        if kind == FileKind::Main && empties {
-            refuse_copy(path, &main);
+        let truncates = flags & libc::O_TRUNC != 0;
+        if kind == FileKind::Main && truncates {
+            log_refused_copy(path, &main);
         }
-        if kind == FileKind::Journal || empties {
+        if kind == FileKind::Journal || truncates {
             return Ok(Some(SyscallReply::Fail(libc::EACCES)));
         }
-        let process = self.meet(notification)?;
+        let process = self.register_process(notification)?;
         let database = match self.database(notification, &process, target, creates && kind == FileKind::Main)
         {
             Ok(database) => database,
@@ -170,8 +173,10 @@ impl Supervisor {
             FileKind::Main | FileKind::Journal => None,
         };
         let awaits_wal = Mutex::new((kind == FileKind::Main).then(|| path.to_owned()));
-        let held = Held::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
-        process.give(notification, held, |number| notification.reply_with_fd(opened.as_fd(), number))?;
+        let tracked =
+            TrackedFd::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
+        process
+            .install_fd(notification, tracked, |number| notification.reply_with_fd(opened.as_fd(), number))?;
         Ok(None)
     }
 
@@ -188,13 +193,13 @@ impl Supervisor {
         if let Some(open) = is_open() {
             return Ok(open);
         }
-        let _turn = lock(&process.opening);
+        let _guard = lock(&process.opening);
         if let Some(open) = is_open() {
             return Ok(open);
         }
         let user = (process.pid, self.settings.claim);
         let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
-        process.opened(&main, &database);
+        process.register_database(&main, &database);
         // From here on, the supervisor opens all of the process's files of this database. If the extension has opened
         // some before, their writes aren't intercepted.
         if Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
@@ -205,7 +210,7 @@ impl Supervisor {
 }
 
 /// Logs that a file can't be copied over a database, and what to do instead.
-pub(super) fn refuse_copy(path: &Path, main: &Path) {
+pub(super) fn log_refused_copy(path: &Path, main: &Path) {
     report::tell(&format!(
         "no program can copy a file to {}, which is a replicated database: `quire restore FILE --db {}` does that",
         path.display(),

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 /// The maximum number of symlinks to follow, as they may form a loop.
 const MAX_LINKS: usize = 40;
 /// How often to retry a path resolution that fails because of concurrent renames.
-const MOST_RENAMES: usize = 1000;
+const MAX_RESOLVE_ATTEMPTS: usize = 1000;
 
 /// One of a database's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,13 +32,13 @@ pub(super) enum FileKind {
 impl FileKind {
     /// Splits a file name into its kind and the name of its main file.
     pub(super) fn split(name: &OsStr) -> (FileKind, &OsStr) {
-        let split = |kind: FileKind| Some((kind, name.as_bytes().strip_suffix(kind.ending().as_bytes())?));
+        let split = |kind: FileKind| Some((kind, name.as_bytes().strip_suffix(kind.suffix().as_bytes())?));
         let found = [FileKind::Wal, FileKind::Index, FileKind::Journal].into_iter().find_map(split);
         found.map_or((FileKind::Main, name), |(kind, main)| (kind, OsStr::from_bytes(main)))
     }
 
     /// The suffix of its name.
-    pub(super) const fn ending(self) -> &'static str {
+    pub(super) const fn suffix(self) -> &'static str {
         match self {
             FileKind::Main => "",
             FileKind::Wal => "-wal",
@@ -68,7 +68,7 @@ pub(super) struct DbFile {
 pub(super) enum Resolved {
     Database(DbFile),
     /// A regular file, or nothing, is where the link to a replicated database should be.
-    Ordinary,
+    MissingLink,
     /// Another file, which may be missing.
     Other(DirEntry),
     /// A path without a file name, such as `..`.
@@ -81,11 +81,11 @@ pub(super) struct Links(Vec<(u64, u64, OsString)>);
 
 impl Links {
     pub(super) fn new(links: &[PathBuf]) -> Links {
-        let place = |link: &PathBuf| {
+        let identify = |link: &PathBuf| {
             let directory = link.parent()?.metadata().ok()?;
             Some((directory.dev(), directory.ino(), link.file_name()?.to_owned()))
         };
-        Links(links.iter().filter_map(place).collect())
+        Links(links.iter().filter_map(identify).collect())
     }
 
     fn has(&self, entry: &DirEntry) -> bool {
@@ -97,32 +97,32 @@ impl Links {
 }
 
 /// Flags for opening a directory only to resolve names in it.
-const PLACE: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+const DIRECTORY_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
-fn open_place(path: &str) -> nix::Result<OwnedFd> {
-    nix::fcntl::open(path, PLACE, Mode::empty())
+fn open_directory(path: &str) -> nix::Result<OwnedFd> {
+    nix::fcntl::open(path, DIRECTORY_FLAGS, Mode::empty())
 }
 
 /// Opens a directory below the root of a thread.
-fn open_inside(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
-    let root = open_place(&format!("/proc/{thread}/root"))?;
-    let how = OpenHow::new().flags(PLACE).resolve(ResolveFlag::RESOLVE_IN_ROOT);
+fn open_in_root(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
+    let root = open_directory(&format!("/proc/{thread}/root"))?;
+    let how = OpenHow::new().flags(DIRECTORY_FLAGS).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     // During any concurrent rename, the kernel may fail a `..` lookup with EAGAIN.
-    let tried = (0..MOST_RENAMES)
+    let tried = (0..MAX_RESOLVE_ATTEMPTS)
         .map(|_| openat2(&root, path, how))
         .find(|tried| !matches!(tried, Err(Errno::EAGAIN)));
     tried.unwrap_or(Err(Errno::EAGAIN))
 }
 
 /// Opens the parent directory of a path, without following the last component. `base` anchors a relative path.
-fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
+fn open_parent(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else { return Ok(None) };
     let directory = if let Ok(inside) = parent.strip_prefix("/") {
-        open_inside(thread, if inside.as_os_str().is_empty() { Path::new(".") } else { inside })?
+        open_in_root(thread, if inside.as_os_str().is_empty() { Path::new(".") } else { inside })?
     } else if parent.as_os_str().is_empty() {
         base
     } else {
-        openat(&base, parent, PLACE, Mode::empty())?
+        openat(&base, parent, DIRECTORY_FLAGS, Mode::empty())?
     };
     Ok(Some(DirEntry { directory, name: name.to_owned() }))
 }
@@ -131,7 +131,7 @@ fn enter(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry
 fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (mut base, mut path) = (base, path.to_owned());
     for _ in 0..MAX_LINKS {
-        let Some(entry) = enter(thread, base, &path)? else { return Ok(None) };
+        let Some(entry) = open_parent(thread, base, &path)? else { return Ok(None) };
         match readlinkat(&entry.directory, &*entry.name) {
             Ok(target) => (base, path) = (entry.directory, target.into()),
             Err(_) => return Ok(Some(entry)),
@@ -143,35 +143,35 @@ fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntr
 /// Opens the directory that a thread's `dirfd` argument refers to.
 fn base(thread: u32, directory: i32) -> nix::Result<OwnedFd> {
     match directory {
-        libc::AT_FDCWD => open_place(&format!("/proc/{thread}/cwd")),
-        number => open_place(&format!("/proc/{thread}/fd/{number}")),
+        libc::AT_FDCWD => open_directory(&format!("/proc/{thread}/cwd")),
+        number => open_directory(&format!("/proc/{thread}/fd/{number}")),
     }
 }
 
 /// Whether a resolution error is transient, such as running out of descriptors. The path's target is unknown then.
-pub(super) fn is_passing(error: Errno) -> bool {
+pub(super) fn is_transient(error: Errno) -> bool {
     matches!(error, Errno::EAGAIN | Errno::EINTR | Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM)
 }
 
 /// The directory entry that a path of a thread names, which may be a link.
 pub(super) fn entry(thread: u32, directory: i32, path: &Path) -> nix::Result<Option<DirEntry>> {
-    enter(thread, base(thread, if path.is_absolute() { libc::AT_FDCWD } else { directory })?, path)
+    open_parent(thread, base(thread, if path.is_absolute() { libc::AT_FDCWD } else { directory })?, path)
 }
 
 /// Resolves a path of a thread, relative to the directory of this descriptor.
-pub(super) fn look(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
+pub(super) fn resolve(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
     let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Directory) };
     Ok(match target(thread, &entry)? {
         Some(target) => Resolved::Database(target),
-        None if links.has(&entry) => Resolved::Ordinary,
+        None if links.has(&entry) => Resolved::MissingLink,
         None => Resolved::Other(entry),
     })
 }
 
 fn target(thread: u32, entry: &DirEntry) -> nix::Result<Option<DbFile>> {
     let (kind, name) = FileKind::split(&entry.name);
-    let directory = || openat(&entry.directory, ".", PLACE, Mode::empty());
+    let directory = || openat(&entry.directory, ".", DIRECTORY_FLAGS, Mode::empty());
     if is_replicated(&entry.directory, name) {
         return Ok(Some(DbFile { main: DirEntry { directory: directory()?, name: name.to_owned() }, kind }));
     }
@@ -226,9 +226,9 @@ mod tests {
         symlink("../node/db/shop.db", app.join("data.sqlite")).unwrap();
         symlink(&app, root.join("moved")).unwrap();
         let links = Links::new(&[app.join("data.sqlite"), app.join("lost.db")]);
-        let found = |path: &Path| match look(std::process::id(), libc::AT_FDCWD, path, &links) {
+        let found = |path: &Path| match resolve(std::process::id(), libc::AT_FDCWD, path, &links) {
             Ok(Resolved::Database(target)) => Some((target.path(), target.kind)),
-            Ok(Resolved::Ordinary) => Some((PathBuf::new(), FileKind::Main)),
+            Ok(Resolved::MissingLink) => Some((PathBuf::new(), FileKind::Main)),
             Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => None,
         };
         let shop = node.join("shop.db");
@@ -260,15 +260,15 @@ mod tests {
         std::fs::write(root.join("a"), "").unwrap();
         let path = root.join("../").join(root.file_name().unwrap()).join("shop.db");
         std::thread::scope(|scope| {
-            let looks = scope.spawn(|| {
-                let found = || look(std::process::id(), libc::AT_FDCWD, &path, &Links::new(&[]));
+            let resolver = scope.spawn(|| {
+                let found = || resolve(std::process::id(), libc::AT_FDCWD, &path, &Links::new(&[]));
                 (0..5_000).all(|_| matches!(found(), Ok(Resolved::Database(_))))
             });
-            while !looks.is_finished() {
+            while !resolver.is_finished() {
                 std::fs::rename(root.join("a"), root.join("b")).unwrap();
                 std::fs::rename(root.join("b"), root.join("a")).unwrap();
             }
-            assert!(looks.join().unwrap());
+            assert!(resolver.join().unwrap());
         });
     }
 }

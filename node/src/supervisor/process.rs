@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 /// Interval of the watchdog for lost unlocks, in milliseconds.
-const TICK_MS: u8 = 200;
+const WATCHDOG_INTERVAL_MS: u8 = 200;
 /// The longest path that a system call takes.
 const MAX_PATH: usize = 4096;
 /// File names of the extension and of this program.
@@ -54,7 +54,7 @@ impl OpenFile {
 
 /// What a descriptor of the program refers to.
 #[derive(Clone)]
-pub(super) enum Held {
+pub(super) enum TrackedFd {
     File(Arc<OpenFile>),
     /// The gate lock of a database, which the program must not close. After the database is closed, the next gate lock
     /// reuses the number.
@@ -68,7 +68,7 @@ pub(super) struct Process {
     numbers: ReservedFds,
     /// Its `/proc/PID/mem`. Reads fail once the process has exec'd another program.
     memory: File,
-    held: Mutex<HashMap<u32, Held>>,
+    tracked: Mutex<HashMap<u32, TrackedFd>>,
     /// Databases by device and inode of the main file.
     databases: Mutex<HashMap<(u64, u64), Weak<SupervisedDb>>>,
     /// Held while a database is opened, which may take long.
@@ -78,8 +78,8 @@ pub(super) struct Process {
 
 /// Reads memory of a thread's process, up to the end of `out` or of what is mapped.
 fn read(thread: u32, at: u64, out: &mut [u8]) -> io::Result<usize> {
-    let there = [RemoteIoVec { base: at as usize, len: out.len() }];
-    Ok(process_vm_readv(Pid::from_raw(thread as i32), &mut [IoSliceMut::new(out)], &there)?)
+    let remote = [RemoteIoVec { base: at as usize, len: out.len() }];
+    Ok(process_vm_readv(Pid::from_raw(thread as i32), &mut [IoSliceMut::new(out)], &remote)?)
 }
 
 /// Fills `out` from memory of a thread's process.
@@ -92,8 +92,8 @@ pub(super) fn read_all(thread: u32, at: u64, out: &mut [u8]) -> io::Result<()> {
 
 /// Writes to memory of a thread's process.
 pub(super) fn write_all(thread: u32, at: u64, bytes: &[u8]) -> io::Result<()> {
-    let there = [RemoteIoVec { base: at as usize, len: bytes.len() }];
-    match process_vm_writev(Pid::from_raw(thread as i32), &[IoSlice::new(bytes)], &there)? {
+    let remote = [RemoteIoVec { base: at as usize, len: bytes.len() }];
+    match process_vm_writev(Pid::from_raw(thread as i32), &[IoSlice::new(bytes)], &remote)? {
         n if n == bytes.len() => Ok(()),
         _ => Err(Errno::EFAULT.into()),
     }
@@ -201,113 +201,116 @@ impl Process {
     ) -> io::Result<Process> {
         let memory = File::open(format!("/proc/{}/mem", notification.thread()))?;
         let (ours, theirs) = UnixStream::pair()?;
-        let (held, databases, opening) = Default::default();
-        let process = Process { pid, numbers, memory, held, databases, opening, tether: ours };
-        process.give(notification, Held::Tether, |number| notification.add_fd(theirs.as_fd(), number))?;
+        let (tracked, databases, opening) = Default::default();
+        let process = Process { pid, numbers, memory, tracked, databases, opening, tether: ours };
+        process.install_fd(notification, TrackedFd::Tether, |number| {
+            notification.add_fd(theirs.as_fd(), number)
+        })?;
         // Do this last: from here on, dropping the `Process` kills the process.
         tether(pid, &theirs)?;
         Ok(process)
     }
 
     /// Whether a known thread still belongs to this process, as numbers are reused.
-    pub(super) fn has(&self, thread: u32) -> bool {
+    pub(super) fn has_thread(&self, thread: u32) -> bool {
         // SAFETY: takes only integers, and signal 0 only checks that the thread exists.
-        let told = unsafe { libc::syscall(libc::SYS_tgkill, self.pid, thread, 0) };
-        Errno::result(told) != Err(Errno::ESRCH)
+        let result = unsafe { libc::syscall(libc::SYS_tgkill, self.pid, thread, 0) };
+        Errno::result(result) != Err(Errno::ESRCH)
     }
 
     /// Whether it still runs the same program. `at` is an address in that program.
-    pub(super) fn is_same(&self, at: u64) -> bool {
+    pub(super) fn runs_same_program(&self, at: u64) -> bool {
         self.memory.read_at(&mut [0], at).is_ok_and(|n| n == 1)
     }
 
     /// What the descriptor `number` refers to, if it is tracked.
-    pub(super) fn held(&self, number: u32) -> Option<Held> {
-        lock(&self.held).get(&number).cloned()
+    pub(super) fn tracked(&self, number: u32) -> Option<TrackedFd> {
+        lock(&self.tracked).get(&number).cloned()
     }
 
     /// The tracked descriptors from `first` to `last`.
-    pub(super) fn held_from(&self, first: u32, last: u32) -> Vec<u32> {
-        lock(&self.held).keys().copied().filter(|number| (first..=last).contains(number)).collect()
+    pub(super) fn tracked_in_range(&self, first: u32, last: u32) -> Vec<u32> {
+        lock(&self.tracked).keys().copied().filter(|number| (first..=last).contains(number)).collect()
     }
 
-    pub(super) fn hold(&self, number: u32, held: Held) {
-        lock(&self.held).insert(number, held);
+    pub(super) fn track(&self, number: u32, tracked: TrackedFd) {
+        lock(&self.tracked).insert(number, tracked);
     }
 
     pub(super) fn forget(&self, number: u32) {
-        lock(&self.held).remove(&number);
+        lock(&self.tracked).remove(&number);
     }
 
     /// Whether the process has an intercepted descriptor of this database's WAL.
     pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
-        let is_one = |held: &Held| match held {
-            Held::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
-            Held::Gate(_) | Held::Tether => false,
+        let is_one = |tracked: &TrackedFd| match tracked {
+            TrackedFd::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
+            TrackedFd::Gate(_) | TrackedFd::Tether => false,
         };
-        lock(&self.held).values().any(is_one)
+        lock(&self.tracked).values().any(is_one)
     }
 
     /// Its main files that were opened by this name, and have no WAL yet.
     pub(super) fn awaiting_wal(&self, name: &Path) -> Vec<Arc<OpenFile>> {
-        let awaiting = |held: &Held| match held {
-            Held::File(open) if lock(&open.awaits_wal).as_deref() == Some(name) => Some(open.clone()),
+        let awaiting = |tracked: &TrackedFd| match tracked {
+            TrackedFd::File(open) if lock(&open.awaits_wal).as_deref() == Some(name) => Some(open.clone()),
             _ => None,
         };
-        lock(&self.held).values().filter_map(awaiting).collect()
+        lock(&self.tracked).values().filter_map(awaiting).collect()
     }
 
     /// Whether it has a copy of a database's gate lock.
     pub(super) fn has_gate(&self, database: &Arc<SupervisedDb>) -> bool {
-        lock(&self.held)
+        lock(&self.tracked)
             .values()
-            .any(|held| matches!(held, Held::Gate(of) if of.as_ptr() == Arc::as_ptr(database)))
+            .any(|tracked| matches!(tracked, TrackedFd::Gate(of) if of.as_ptr() == Arc::as_ptr(database)))
     }
 
     /// Installs a copy of a database's gate lock in the process, replacing an earlier one if there is any.
-    pub(super) fn give_gate(
+    pub(super) fn install_gate_lock(
         &self,
         notification: &Notification<'_>,
         database: &Arc<SupervisedDb>,
         gate: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let (held, put) = (Held::Gate(Arc::downgrade(database)), |number| notification.add_fd(gate, number));
-        let mut all = lock(&self.held);
-        let gates = all.iter().filter_map(|(number, held)| match held {
-            Held::Gate(of) => Some((*number, of)),
-            Held::File(_) | Held::Tether => None,
+        let (tracked, add_fd) =
+            (TrackedFd::Gate(Arc::downgrade(database)), |number| notification.add_fd(gate, number));
+        let mut all = lock(&self.tracked);
+        let gates = all.iter().filter_map(|(number, tracked)| match tracked {
+            TrackedFd::Gate(of) => Some((*number, of)),
+            TrackedFd::File(_) | TrackedFd::Tether => None,
         });
         let own = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
         let Some((number, _)) = own.or_else(|| gates.clone().find(|(_, of)| of.strong_count() == 0)) else {
             drop(all);
-            return self.give(notification, held, put);
+            return self.install_fd(notification, tracked, add_fd);
         };
-        put_beyond_limit(notification, number, put)?;
-        all.insert(number, held);
+        add_fd_beyond_limit(notification, number, add_fd)?;
+        all.insert(number, tracked);
         Ok(())
     }
 
-    /// Picks a free descriptor number, and calls `put` to install a file under it. Concurrent calls are serialized.
-    pub(super) fn give(
+    /// Picks a free descriptor number, and calls `add_fd` to install a file under it. Concurrent calls are serialized.
+    pub(super) fn install_fd(
         &self,
         notification: &Notification<'_>,
-        held: Held,
-        put: impl Fn(u32) -> nix::Result<()>,
+        tracked: TrackedFd,
+        add_fd: impl Fn(u32) -> nix::Result<()>,
     ) -> io::Result<()> {
-        let mut all = lock(&self.held);
+        let mut all = lock(&self.tracked);
         let is_free = |number: &u32| {
             !all.contains_key(number)
                 && std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", notification.thread())).is_err()
         };
-        // The program's own opens take the lowest free number, and could take the chosen one before `put` runs. So
+        // The program's own opens take the lowest free number, and could take the chosen one before `add_fd` runs. So
         // search from the top of a range that the program hasn't reached, or else of the highest range.
         let ranges = self.numbers.ranges().iter();
         let unreached = ranges.clone().filter(|range| is_free(&range.start));
         let mut error = Errno::EMFILE;
         for number in unreached.chain(ranges.rev()).filter_map(|range| range.clone().rev().find(is_free)) {
-            match put_beyond_limit(notification, number, &put) {
+            match add_fd_beyond_limit(notification, number, &add_fd) {
                 Ok(()) => {
-                    all.insert(number, held);
+                    all.insert(number, tracked);
                     return Ok(());
                 }
                 // The program has lowered its hard limit.
@@ -329,7 +332,7 @@ impl Process {
         databases.get(&(found.dev(), found.ino()))?.upgrade()
     }
 
-    pub(super) fn opened(&self, main: &Path, database: &Arc<SupervisedDb>) {
+    pub(super) fn register_database(&self, main: &Path, database: &Arc<SupervisedDb>) {
         if let Ok(found) = main.metadata() {
             lock(&self.databases).insert((found.dev(), found.ino()), Arc::downgrade(database));
         }
@@ -337,11 +340,11 @@ impl Process {
 
     /// The wal-index descriptors through which the process holds locks that block others.
     pub(super) fn blocking(&self) -> Vec<Arc<OpenFile>> {
-        let blocking = |held: &Held| match held {
-            Held::File(open) if lock(&open.locks).blocks_others() => Some(open.clone()),
+        let blocking = |tracked: &TrackedFd| match tracked {
+            TrackedFd::File(open) if lock(&open.locks).blocks_others() => Some(open.clone()),
             _ => None,
         };
-        lock(&self.held).values().filter_map(blocking).collect()
+        lock(&self.tracked).values().filter_map(blocking).collect()
     }
 
     /// Waits until the process has exited, or has exec'd another program. Calls `tick` regularly meanwhile.
@@ -354,7 +357,8 @@ impl Process {
         // The tether also signals the exit, unless a forked child holds a copy.
         let mut polled = vec![PollFd::new(self.tether.as_fd(), PollFlags::empty())];
         polled.extend(end.as_ref().map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN)));
-        while matches!(poll(&mut polled, PollTimeout::from(TICK_MS)), Ok(0) | Err(Errno::EINTR)) {
+        while matches!(poll(&mut polled, PollTimeout::from(WATCHDOG_INTERVAL_MS)), Ok(0) | Err(Errno::EINTR))
+        {
             tick();
         }
     }
@@ -362,25 +366,25 @@ impl Process {
     /// Releases locks of a process that has ended, as a forked child may still have the files open.
     pub(super) fn end(&self) {
         // Release the lock first: a call that holds a database's state may be waiting for it.
-        let all = std::mem::take(&mut *lock(&self.held));
-        for held in all.into_values() {
-            if let Held::File(open) = held {
+        let all = std::mem::take(&mut *lock(&self.tracked));
+        for tracked in all.into_values() {
+            if let TrackedFd::File(open) = tracked {
                 open.database.end();
             }
         }
     }
 }
 
-/// Calls `put`, and temporarily raises the program's descriptor limit if `number` exceeds it. The kernel checks the
+/// Calls `add_fd`, and temporarily raises the program's descriptor limit if `number` exceeds it. The kernel checks the
 /// limit only when a descriptor is created.
-fn put_beyond_limit(
+fn add_fd_beyond_limit(
     notification: &Notification<'_>,
     number: u32,
-    put: impl Fn(u32) -> nix::Result<()>,
+    add_fd: impl Fn(u32) -> nix::Result<()>,
 ) -> nix::Result<()> {
-    match put(number) {
+    match add_fd(number) {
         Err(Errno::EBADF) => {
-            with_descriptor_limit(notification.thread(), u64::from(number) + 1, || put(number))
+            with_descriptor_limit(notification.thread(), u64::from(number) + 1, || add_fd(number))
         }
         done => done,
     }
