@@ -34,19 +34,19 @@ use crate::timing::Timing;
 use crate::{NodeId, RaftStatus, ServerState};
 
 /// The longest delay between two ticks, and the tick interval of a node that can't campaign.
-const IDLE: Duration = Duration::from_secs(1);
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// A gap this long between ticks means that the process was stalled.
-const PAUSED: Duration = Duration::from_secs(3);
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// The delay between election attempts of a sole voter.
-const ALONE: Duration = Duration::from_millis(500);
+const SINGLE_VOTER_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval between probes of the leader's port.
-const PROBE_PAUSE: Duration = Duration::from_millis(50);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for the voters to sync a vote. An election slot is this plus two round trips.
-const ELECTION: Duration = Duration::from_millis(150);
+const VOTE_SYNC_TIME: Duration = Duration::from_millis(150);
 /// The backoff stops doubling after this many attempts.
-const MAX_GROWTH: u32 = 4;
+const MAX_BACKOFF_EXPONENT: u32 = 4;
 /// An id that no node has.
-const NOBODY: NodeId = 0;
+const NO_NODE: NodeId = 0;
 
 /// The election timer of one node.
 pub(crate) struct Elections {
@@ -81,7 +81,7 @@ struct Heard {
 
 impl Heard {
     fn was_paused(&self) -> bool {
-        self.looked.elapsed() > PAUSED
+        self.looked.elapsed() > STALL_THRESHOLD
     }
 }
 
@@ -201,7 +201,7 @@ impl Elections {
         let Ok(vote) = look(&self.core, |state| *state.vote_ref()).await else { return };
         if vote.is_committed() && vote.leader_id().term == term {
             // Fails only if the core has stopped.
-            let _ = self.core.handle_transfer_leader(TransferLeaderRequest::new(vote, NOBODY, None)).await;
+            let _ = self.core.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await;
         }
     }
 
@@ -216,7 +216,7 @@ impl Elections {
                 return;
             }
             let pause = self.look(&now, &mut turns).await;
-            let pause = pause.min(IDLE);
+            let pause = pause.min(MAX_TICK_INTERVAL);
             let changed = status.wait_for(|s| key(s) != key(&now) || s.running.is_err());
             tokio::select! {
                 changed = changed => if changed.is_err() {
@@ -247,24 +247,24 @@ impl Elections {
             return self.timing.heartbeat;
         }
         if !self.stands.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
-            return IDLE;
+            return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {
             let _ = self.core.trigger().elect(true).await;
-            return ALONE;
+            return SINGLE_VOTER_RETRY_DELAY;
         }
         if self.is_led(status) {
             *turns = Turns::default();
             return self.watch_leader(status).await;
         }
         if !self.history.may_stand() {
-            return IDLE;
+            return MAX_TICK_INTERVAL;
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
             && self.last_heard().gone != Some(status.term);
         // A leader that is merely silent may come back.
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
-        let slot = ELECTION + 2 * self.timing.round_trip();
+        let slot = VOTE_SYNC_TIME + 2 * self.timing.round_trip();
         let due = turns.due(Instant::now(), status, grace, slot);
         let due = due.saturating_sub(slot * turns.skipped(status, self.last_heard().lost_turns));
         if !due.is_zero() {
@@ -292,9 +292,9 @@ impl Elections {
             return late - silence;
         }
         // No message has arrived since this node started, so the leader's address is unknown.
-        let Some(from) = from else { return PROBE_PAUSE };
-        if !probe::refuses(from, PROBE_PAUSE + 2 * self.timing.round_trip()).await {
-            return PROBE_PAUSE;
+        let Some(from) = from else { return PROBE_INTERVAL };
+        if !probe::refuses(from, PROBE_INTERVAL + 2 * self.timing.round_trip()).await {
+            return PROBE_INTERVAL;
         }
         let mut heard = self.last_heard();
         // Unless a message has arrived during the probe.
@@ -341,7 +341,7 @@ impl Turns {
 
     /// Records a campaign, and returns the backoff until the next one.
     fn has_stood(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
-        let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_GROWTH)) + part_of(slot);
+        let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + part_of(slot);
         self.attempts += 1;
         self.due = Some((status.term, now + pause));
         pause

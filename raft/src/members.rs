@@ -6,7 +6,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::machine::look;
-use crate::raft::{PING, stopped, timed};
+use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
 use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
 
 impl Raft {
@@ -74,7 +74,7 @@ impl Raft {
             let memberships = [state.membership_state.effective(), state.membership_state.committed()];
             memberships.iter().any(|m| m.membership().get_node(&id).is_some())
         });
-        timed(PING, "membership", found).await?.map_err(stopped)
+        timed(CORE_CALL_TIMEOUT, "membership", found).await?.map_err(stopped)
     }
 
     /// The time since the last message of the leader that this node knows; `None` if it knows none.
@@ -83,7 +83,7 @@ impl Raft {
             let vote = state.vote_ref();
             vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
         });
-        timed(PING, "state", found).await.ok()?.ok()?
+        timed(CORE_CALL_TIMEOUT, "state", found).await.ok()?.ok()?
     }
 
     /// The last entry that this node knows to be committed.

@@ -13,7 +13,7 @@ use crate::types::{C, Command, HandedOver, Proposer, position};
 use crate::{LogPosition, ProposeError, Raft, ServerState};
 
 /// The interval between attempts to propose while the leader has no lease.
-const LEASE_POLL: Duration = Duration::from_millis(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type WriteResult = Result<openraft::raft::ClientWriteResponse<C>, ClientWriteError<C>>;
 
@@ -28,9 +28,9 @@ impl Raft {
         if size > limit {
             return Err(ProposeError::TooLarge { size, limit });
         }
-        let patience = inner.config.limits.propose_timeout;
+        let timeout = inner.config.limits.propose_timeout;
         let cost = size.clamp(1, inner.config.limits.inflight_bytes) as u32;
-        let room = tokio::time::timeout(patience, inner.room.clone().acquire_many_owned(cost)).await;
+        let room = tokio::time::timeout(timeout, inner.room.clone().acquire_many_owned(cost)).await;
         let room =
             room.map_err(|_| ProposeError::Overloaded)?.map_err(|e| ProposeError::Stopped(e.to_string()))?;
         let bytes = LogStore::record_bytes(size);
@@ -44,7 +44,7 @@ impl Raft {
             if start.elapsed() >= inner.timing.election() {
                 return Err(ProposeError::NotLeader { leader: None });
             }
-            tokio::time::sleep(LEASE_POLL).await;
+            tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
         loop {
             let (responder, answer) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
@@ -53,7 +53,7 @@ impl Raft {
             let sent = inner.core.write(command).responder(responder).await;
             sent.map_err(|e| ProposeError::Stopped(e.to_string()))?;
             let mut pending = Pending { answer: Some(answer), room: flight.take() };
-            let answered = tokio::time::timeout(patience.saturating_sub(start.elapsed()), pending.answer());
+            let answered = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.answer());
             let answered = tokio::select! {
                 biased;
                 Ok(at) = handed_over => {
@@ -75,11 +75,11 @@ impl Raft {
                         return Err(ProposeError::NotLeader { leader: self.leader_of(f) });
                     }
                     flight = pending.room.take();
-                    tokio::time::sleep(LEASE_POLL).await;
+                    tokio::time::sleep(LEASE_POLL_INTERVAL).await;
                 }
                 Ok(Some(Err(e))) => return Err(unknown(e.to_string())),
                 Ok(None) => return Err(unknown(self.why_stopped().await)),
-                Err(_) => return Err(unknown(format!("no commit within {patience:?}"))),
+                Err(_) => return Err(unknown(format!("no commit within {timeout:?}"))),
             }
         }
     }
@@ -90,10 +90,10 @@ impl Raft {
     /// but only after a timeout sized for the longest supported round trip.
     fn has_lost_quorum(&self) -> bool {
         let status = self.inner.status.borrow();
-        let patience = self.inner.timing.patience();
+        let timeout = self.inner.timing.patience();
         status.state == ServerState::Leader
             && status.voters.len() > 1
-            && status.quorum_acked.is_some_and(|at| at.elapsed() > patience)
+            && status.quorum_acked.is_some_and(|at| at.elapsed() > timeout)
     }
 }
 

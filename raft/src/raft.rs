@@ -37,13 +37,13 @@ use crate::{
 };
 
 /// How long a membership change, a leadership transfer or a purge may take.
-const ADMIN: Duration = Duration::from_secs(30);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the core may take to respond to a call.
-pub(crate) const PING: Duration = Duration::from_secs(5);
+pub(crate) const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A learner within this many entries of the leader counts as caught up.
-const CAUGHT_UP: u64 = 128;
+const MAX_CAUGHT_UP_LAG: u64 = 128;
 /// How long the core and the log may each take to stop at shutdown.
-const CLOSE: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest address of a member, in bytes.
 const MAX_ADDRESS: usize = 512;
 /// The maximum number of members.
@@ -103,7 +103,7 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         snapshot_policy: SnapshotPolicy::Never,
         // Purging is the caller's decision alone, see `Raft::purge`.
         max_in_snapshot_log_to_keep: u64::MAX,
-        replication_lag_threshold: CAUGHT_UP,
+        replication_lag_threshold: MAX_CAUGHT_UP_LAG,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again. It may have lost unsynced entries that its followers
         // have, and would use their indexes a second time in the same term.
@@ -153,7 +153,7 @@ impl Raft {
         match Self::start_on(config, timing, log.clone(), applied, machine, handler).await {
             Ok(raft) => Ok(raft),
             Err(e) => {
-                log.close(CLOSE).await;
+                log.close(CLOSE_TIMEOUT).await;
                 Err(e)
             }
         }
@@ -191,7 +191,7 @@ impl Raft {
         let factory = Factory {
             links: links.clone(),
             window: limits.append_window_bytes,
-            stall: endpoint::idle_timeout(&config).max(Duration::from_secs(5)),
+            stall_timeout: endpoint::idle_timeout(&config).max(Duration::from_secs(5)),
             machine: target.clone(),
             majority: majority.clone(),
             history: history.clone(),
@@ -247,7 +247,7 @@ impl Raft {
         let known = log.last().map(|p| p.index);
         let mut first = status.clone();
         let report = first.wait_for(|s| s.last_log_index >= known && s.term >= known_term);
-        if !matches!(tokio::time::timeout(PING, report).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(CORE_CALL_TIMEOUT, report).await, Ok(Ok(_))) {
             endpoint.close().await;
             links.clear();
             return Err(StartError::Raft("the core doesn't report".into()));
@@ -321,7 +321,7 @@ impl Raft {
         if members.len() > MAX_MEMBERS {
             return Err(RaftError::Refused(format!("more than {MAX_MEMBERS} members")));
         }
-        match timed(ADMIN, "initialize", self.inner.core.initialize(members)).await? {
+        match timed(ADMIN_TIMEOUT, "initialize", self.inner.core.initialize(members)).await? {
             Ok(()) => Ok(()),
             Err(openraft::errors::RaftError::APIError(e)) => Err(RaftError::Refused(e.to_string())),
             Err(openraft::errors::RaftError::Fatal(e)) => Err(stopped(e)),
@@ -349,7 +349,7 @@ impl Raft {
         // dummy leader's vote. It is stored first, but with term 0 it leaves the node uninitialized after a crash.
         let vote = Vote::new_committed(0, NodeId::MAX);
         self.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
-        timed(ADMIN, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
+        timed(ADMIN_TIMEOUT, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
     }
 
     /// The log index of this node's last recovery, or 0 if there was none.
@@ -376,7 +376,7 @@ impl Raft {
                 Some(_) => self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]))).await?,
                 None => {
                     let added = self.inner.core.add_learner(id, peer, false);
-                    self.changed(timed(ADMIN, "add a learner", added).await?)?;
+                    self.changed(timed(ADMIN_TIMEOUT, "add a learner", added).await?)?;
                 }
             }
         }
@@ -442,7 +442,7 @@ impl Raft {
         let groups = look(&self.inner.core, |state| {
             state.membership_state.effective().membership().get_joint_config().clone()
         });
-        let groups = timed(PING, "membership", groups).await?.map_err(stopped)?;
+        let groups = timed(CORE_CALL_TIMEOUT, "membership", groups).await?.map_err(stopped)?;
         let Ok([old, new]) = <[_; 2]>::try_from(groups) else { return Ok(None) };
         let voters = if new.contains(&self.node_id()) { new } else { old };
         self.change_and(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
@@ -462,7 +462,9 @@ impl Raft {
         if to == self.node_id() {
             return Ok(());
         }
-        timed(ADMIN, "transfer", self.inner.core.trigger().transfer_leader(to)).await?.map_err(stopped)?;
+        timed(ADMIN_TIMEOUT, "transfer", self.inner.core.trigger().transfer_leader(to))
+            .await?
+            .map_err(stopped)?;
         let limit = self.inner.timing.patience() * 2;
         self.wait_status(limit, "leader transfer", |s| s.leader.is_some_and(|l| l != s.node_id))
             .await
@@ -531,7 +533,7 @@ impl Raft {
     /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't answer.
     pub async fn leader_contact(&self) -> Option<Duration> {
         let modified = look(&self.inner.core, |state| state.vote_last_modified());
-        let modified = timed(PING, "leader contact", modified).await.ok()?.ok()??;
+        let modified = timed(CORE_CALL_TIMEOUT, "leader contact", modified).await.ok()?.ok()??;
         Some(openraft::Instant::elapsed(&modified))
     }
 
@@ -570,9 +572,9 @@ impl Raft {
         }
         self.inner.history.keep_boundaries(&self.inner.history.boundaries()).await;
         let trigger = self.inner.core.trigger();
-        timed(ADMIN, "purge", trigger.snapshot()).await?.map_err(stopped)?;
-        self.wait_status(ADMIN, "purge", |s| s.snapshot_index >= Some(upto)).await?;
-        timed(ADMIN, "purge", trigger.purge_log(upto)).await?.map_err(stopped)
+        timed(ADMIN_TIMEOUT, "purge", trigger.snapshot()).await?.map_err(stopped)?;
+        self.wait_status(ADMIN_TIMEOUT, "purge", |s| s.snapshot_index >= Some(upto)).await?;
+        timed(ADMIN_TIMEOUT, "purge", trigger.purge_log(upto)).await?.map_err(stopped)
     }
 
     /// Reads entries of `from..end`: up to a few megabytes, and at least one. The caller must know that they are
@@ -700,7 +702,7 @@ impl Raft {
 
     /// Checks that the core responds. A hung or panicked core doesn't, whatever its status says.
     pub async fn ping(&self) -> RaftResult<()> {
-        timed(PING, "ping", look(&self.inner.core, |_| ())).await?.map_err(stopped)
+        timed(CORE_CALL_TIMEOUT, "ping", look(&self.inner.core, |_| ())).await?.map_err(stopped)
     }
 
     /// Resolves when the core has stopped, by shutdown or by a failure; returns the reason. The process
@@ -741,12 +743,12 @@ impl Raft {
         // the core's end.
         let core = self.inner.core.clone();
         let stopping = tokio::spawn(async move { core.shutdown().await });
-        if tokio::time::timeout(CLOSE, stopping).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_err() {
             tracing::error!("raft core didn't stop in time");
         }
         self.inner.endpoint.close().await;
         self.inner.links.clear();
-        if !self.inner.log.close(CLOSE).await {
+        if !self.inner.log.close(CLOSE_TIMEOUT).await {
             tracing::error!("log writer didn't stop in time");
         }
         tracing::info!(node = self.node_id(), "raft stopped");
@@ -759,7 +761,7 @@ impl Raft {
     /// With `retain`, a voter that is removed stays as a learner.
     async fn change_and(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let changing = self.inner.core.change_membership(change, retain);
-        self.changed(timed(ADMIN, "change of membership", changing).await?)
+        self.changed(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
     }
 
     fn changed<T>(
@@ -802,7 +804,7 @@ impl Raft {
         }
         let near = |s: &RaftStatus| {
             let last = s.last_log_index.unwrap_or(0);
-            s.replication.get(&id).is_some_and(|m| *m > 0 && last.saturating_sub(*m) <= CAUGHT_UP)
+            s.replication.get(&id).is_some_and(|m| *m > 0 && last.saturating_sub(*m) <= MAX_CAUGHT_UP_LAG)
         };
         let waited = self.wait_status(limit, "", |s| near(s) || s.state != ServerState::Leader).await;
         let now = self.status();
@@ -868,7 +870,7 @@ impl Raft {
         let metrics = self.inner.core.metrics().borrow_watched().running_state.clone();
         match metrics {
             Err(e) => e.to_string(),
-            Ok(()) => match tokio::time::timeout(PING, look(&self.inner.core, |_| ())).await {
+            Ok(()) => match tokio::time::timeout(CORE_CALL_TIMEOUT, look(&self.inner.core, |_| ())).await {
                 Ok(Err(e)) => e.to_string(),
                 _ => "the raft core dropped the request".into(),
             },

@@ -27,12 +27,12 @@ use crate::lead::{Lead, is_majority};
 use crate::net::client::{self, Follows};
 use crate::net::link::Lane;
 use crate::raft::{RaftResult, stopped, timed};
-use crate::timing::NEAR;
+use crate::timing::NEAR_RTT;
 use crate::types::LogId;
 use crate::{NodeId, Peer, Raft, RaftError};
 
 /// The delay before retrying a voter that didn't respond.
-const PAUSE: Duration = Duration::from_millis(50);
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The highest index that this process has announced as committed, to other nodes or to the state machine.
 #[derive(Debug, Default)]
@@ -56,12 +56,12 @@ impl Raft {
         let Some((lead, committed)) = self.lead() else { return Err(self.not_leader()) };
         let Some(committed) = committed else { return self.first_barrier(deadline).await };
         // The longest wait for a leader without a quorum.
-        let patience = deadline.min(self.inner.timing.patience());
-        match tokio::time::timeout(patience, self.is_followed(lead)).await {
+        let timeout = deadline.min(self.inner.timing.patience());
+        match tokio::time::timeout(timeout, self.is_followed(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),
             Err(_) => {
-                Err(RaftError::NoQuorum(format!("no majority has answered the leader within {patience:?}")))
+                Err(RaftError::NoQuorum(format!("no majority has answered the leader within {timeout:?}")))
             }
         }
     }
@@ -96,7 +96,7 @@ impl Raft {
             loop {
                 match client::ask_follower(&link, vote, limit).await {
                     Some(follows) => return (*id, follows),
-                    None => tokio::time::sleep(PAUSE).await,
+                    None => tokio::time::sleep(CONFIRM_RETRY_DELAY).await,
                 }
             }
         };
@@ -112,7 +112,7 @@ impl Raft {
             let answer = tokio::select! {
                 biased;
                 answer = answers.next() => answer,
-                () = tokio::time::sleep(NEAR), if !rest.is_empty() => {
+                () = tokio::time::sleep(NEAR_RTT), if !rest.is_empty() => {
                     answers.extend(rest.drain(..).map(&ask));
                     continue;
                 }

@@ -36,10 +36,10 @@ use crate::types::{Entry, Membership, StoredMembership, Vote, log_id, position};
 use crate::{AppliedState, LogError, LogPosition, NodeId, Peer, StartError, encode, history, inspect};
 
 const FILE_NAME: &str = "recovered";
-const MAX_FILE: u64 = 1 << 20;
-const CLOSE: Duration = Duration::from_secs(60);
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of entries read at once.
-const READ: usize = 4 << 20;
+const READ_BYTES: usize = 4 << 20;
 
 /// A node can't be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -130,8 +130,8 @@ impl Recovery {
         let options = LogOptions {
             owner: segment::Owner { cluster: cluster_id, node: node_id },
             segment_bytes: segment_bytes.clamp(64 << 10, 1 << 30),
-            cache_bytes: READ,
-            read_bytes: READ,
+            cache_bytes: READ_BYTES,
+            read_bytes: READ_BYTES,
             wait_for_room: false,
         };
         let path = dir.to_owned();
@@ -140,7 +140,7 @@ impl Recovery {
         match plan(dir, log.clone(), node_id, applied).await {
             Ok(plan) => Ok(Recovery { log, dir: dir.to_owned(), plan }),
             Err(e) => {
-                log.close(CLOSE).await;
+                log.close(CLOSE_TIMEOUT).await;
                 Err(e)
             }
         }
@@ -153,14 +153,14 @@ impl Recovery {
 
     /// Closes the log without changing it.
     pub async fn cancel(self) {
-        self.log.close(CLOSE).await;
+        self.log.close(CLOSE_TIMEOUT).await;
     }
 
     /// Makes the node the only voter of its cluster. Returns the position of the new membership entry.
     pub async fn run(self) -> Result<LogPosition, RecoverError> {
         let log = self.log.clone();
         let done = self.write().await;
-        if !log.close(CLOSE).await && done.is_ok() {
+        if !log.close(CLOSE_TIMEOUT).await && done.is_ok() {
             return Err(StartError::Raft("the log writer didn't end in time".into()).into());
         }
         done
@@ -316,9 +316,9 @@ fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
     let bytes = match std::fs::metadata(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(source) => return Err(LogError::Io { path, source }),
-        Ok(m) if m.len() > MAX_FILE => {
+        Ok(m) if m.len() > MAX_FILE_BYTES => {
             let reason = format!("{} bytes are too many", m.len());
-            return Err(LogError::Damaged { path, offset: MAX_FILE, reason });
+            return Err(LogError::Damaged { path, offset: MAX_FILE_BYTES, reason });
         }
         Ok(_) => std::fs::read(&path),
     };

@@ -128,7 +128,7 @@ impl RaftStatus {
 
 /// The minimum interval between status updates. The core's metrics change several times per commit, and waking all
 /// watchers each time would cost more than the commit.
-const PACE: Duration = Duration::from_millis(10);
+const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Keeps `tx` up to date until the core ends, and logs changes of the leader and the membership.
 pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sender<RaftStatus>>) {
@@ -151,7 +151,7 @@ pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sende
         if changed(&mut metrics).await.is_err() {
             break;
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
     // The core has stopped, though its last metrics may report it as running.
     tx.send_modify(|s| {

@@ -20,11 +20,11 @@ use std::time::Duration;
 use crate::{NodeId, RaftConfig};
 
 /// The shortest election timeout, in round trips. A lost packet delays a heartbeat by about two and a half.
-const ROUND_TRIPS: u32 = 3;
+const ELECTION_ROUND_TRIPS: u32 = 3;
 /// The longest supported round trip, unless the heartbeat interval is longer.
-const FARTHEST: Duration = Duration::from_millis(500);
+const DEFAULT_MAX_RTT: Duration = Duration::from_millis(500);
 /// Nodes with a shorter round trip count as near.
-pub(crate) const NEAR: Duration = Duration::from_millis(5);
+pub(crate) const NEAR_RTT: Duration = Duration::from_millis(5);
 
 /// The timeouts that openraft's core is configured with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,9 +79,9 @@ impl Timing {
         self.measured().round_trips.clone()
     }
 
-    /// Whether a round trip to one of these voters takes [`NEAR`] or longer.
+    /// Whether a round trip to one of these voters takes [`NEAR_RTT`] or longer.
     pub(crate) fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        self.measured().round_trips.iter().any(|(id, round_trip)| is_meant(*id) && *round_trip >= NEAR)
+        self.measured().round_trips.iter().any(|(id, round_trip)| is_meant(*id) && *round_trip >= NEAR_RTT)
     }
 
     /// The longest round trip to a voter.
@@ -91,7 +91,7 @@ impl Timing {
 
     /// The shortest election timeout.
     pub(crate) fn election(&self) -> Duration {
-        if self.adapts { self.election.max(self.farthest_served() * ROUND_TRIPS) } else { self.election }
+        if self.adapts { self.election.max(self.capped_rtt() * ELECTION_ROUND_TRIPS) } else { self.election }
     }
 
     /// How long a leader or member may be silent before it is considered down.
@@ -99,19 +99,19 @@ impl Timing {
         if self.adapts { self.patience.max(2 * self.election()) } else { self.patience }
     }
 
-    fn farthest_served(&self) -> Duration {
-        self.round_trip().min(self.reach())
+    fn capped_rtt(&self) -> Duration {
+        self.round_trip().min(self.max_rtt())
     }
 
     /// The longest round trip that this node's settings support.
-    fn reach(&self) -> Duration {
-        FARTHEST.max(self.heartbeat)
+    fn max_rtt(&self) -> Duration {
+        DEFAULT_MAX_RTT.max(self.heartbeat)
     }
 
     /// The timeouts for openraft's core, sized for the longest supported round trip.
     pub(crate) fn core(&self) -> CoreTimes {
-        let heartbeat = 2 * self.reach();
-        let election_min = self.election.max(self.reach() * ROUND_TRIPS);
+        let heartbeat = 2 * self.max_rtt();
+        let election_min = self.election.max(self.max_rtt() * ELECTION_ROUND_TRIPS);
         CoreTimes { heartbeat, election_min, election_max: self.patience.max(2 * election_min) }
     }
 
@@ -119,16 +119,16 @@ impl Timing {
     pub(crate) fn too_far(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;
-        let (ms, wanted) = (longest.as_millis(), (*longest * ROUND_TRIPS).as_millis());
-        if *longest > self.reach() {
-            let reach = self.reach().as_millis();
+        let (ms, wanted) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
+        if *longest > self.max_rtt() {
+            let max_rtt = self.max_rtt().as_millis();
             return Some(format!(
-                "a round trip to node {id} takes {ms} ms, and at most {reach} ms are served: start all nodes with \
+                "a round trip to node {id} takes {ms} ms, and at most {max_rtt} ms are served: start all nodes with \
                  --heartbeat-ms {ms} --election-timeout-ms {}, or more",
                 wanted.max(3 * ms)
             ));
         }
-        (!self.adapts && *longest * ROUND_TRIPS > self.election).then(|| {
+        (!self.adapts && *longest * ELECTION_ROUND_TRIPS > self.election).then(|| {
             format!(
                 "a round trip to node {id} takes {ms} ms, too long for --election-timeout-ms {}: leave that flag out, \
                  or give it at least {wanted}",

@@ -30,9 +30,9 @@ use super::segment;
 use super::state::Segment;
 
 /// Spares kept at most; further retired segments are removed.
-const KEEP: usize = 4;
+const MAX_SPARES: usize = 4;
 /// The interval between attempts to prepare a spare on a full disk, or to retire a segment.
-const RETRY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
+const RETRY_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// How long the writer waits for a spare that is being prepared.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -80,7 +80,7 @@ enum Next {
     Again,
     /// Waits until it is woken.
     Wake,
-    /// Waits until it is woken, or for [`RETRY`].
+    /// Waits until it is woken, or for [`RETRY_INTERVAL`].
     Retry,
     End,
 }
@@ -115,7 +115,7 @@ impl Pool {
             let number = name.strip_suffix(".free").and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
             state.next_name = state.next_name.max(number + 1);
             let file = disk.open(&name)?;
-            if file.len()? == segment_bytes && state.spares.len() < KEEP {
+            if file.len()? == segment_bytes && state.spares.len() < MAX_SPARES {
                 state.spares.push(Spare { name, file, bytes: segment_bytes });
             } else {
                 disk.remove(&name)?;
@@ -235,7 +235,7 @@ impl Pool {
                 return Ok(None);
             }
             // Woken early by a retired segment or by close.
-            drop(self.wake.wait_timeout(s, RETRY).unwrap_or_else(|e| e.into_inner()));
+            drop(self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()));
         }
     }
 
@@ -310,7 +310,7 @@ impl Pool {
                 }
                 Next::Wake => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
                 // Woken early by a retired segment or by close.
-                Next::Retry => self.wake.wait_timeout(s, RETRY).unwrap_or_else(|e| e.into_inner()).0,
+                Next::Retry => self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()).0,
             };
             s.stuck = false;
         }
@@ -322,7 +322,7 @@ impl Pool {
             && let Some(mut segment) = s.retired.pop_front()
         {
             s.recycling = true;
-            let keep = s.spares.len() < KEEP && !s.oversized;
+            let keep = s.spares.len() < MAX_SPARES && !s.oversized;
             drop(s);
             let result = self.recycle(&mut segment, keep);
             s = self.lock();

@@ -89,11 +89,11 @@ async fn all(log: &mut LogStore) -> Vec<Entry> {
 }
 
 /// The timeout for every wait. It is generous, as the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until `met` is true.
 async fn until(what: &str, met: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !met() {
         assert!(Instant::now() < deadline, "never happened: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -101,7 +101,7 @@ async fn until(what: &str, met: impl Fn() -> bool) {
 }
 
 async fn close(log: LogStore) {
-    assert!(log.close(PATIENCE).await);
+    assert!(log.close(TEST_TIMEOUT).await);
 }
 
 // ---- openraft's suite ----
@@ -585,7 +585,7 @@ proptest! {
                     break;
                 }
             }
-            let _ = log.close(PATIENCE).await;
+            let _ = log.close(TEST_TIMEOUT).await;
             let mut rng = Rng::new(seed);
             let crashed = disk.crash(|| rng.below(4) < u64::from(keep));
             for round in 0..2 {
@@ -660,7 +660,7 @@ fn every_prefix_of_an_unsynced_write_opens() {
         disk.fail_syncs_after(0);
         let batch: Vec<_> = (1..8).map(|i| command(1, i, 700)).collect();
         assert!(append(&mut log, batch).await.is_err());
-        let _ = log.close(PATIENCE).await;
+        let _ = log.close(TEST_TIMEOUT).await;
         for sectors in 0..16 {
             let mut left = sectors;
             let crashed = disk.crash(|| {

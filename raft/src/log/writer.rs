@@ -13,7 +13,7 @@
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
 //! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
-//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`TAIL`]). A leader
+//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]). A leader
 //! rarely gets there, as proposals are refused earlier ([`Shared::room_for`]). A follower can't refuse its leader: the
 //! others form a majority without it, and it catches up later. If the log is closed first, or may not wait, the append
 //! fails with [`std::io::ErrorKind::StorageFull`].
@@ -41,15 +41,15 @@ use crate::{LogPosition, encode};
 /// The size at which a batch is written, so that no single sync takes too long.
 const BATCH_BYTES: usize = 8 << 20;
 /// Bytes of the buffer kept between batches.
-const KEEP_BUFFER: usize = 1 << 20;
+const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 /// Writes are padded with zeros to a file system block boundary. To modify part of an uncached block, the kernel would
 /// first read it from disk, delaying the commit.
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 /// Idle time after which a mark record protects the last entries.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// Bytes at the end of each segment that are kept for two purge records.
-pub(super) const TAIL: u64 = 2 * record::size(0) as u64;
+pub(super) const PURGE_RESERVE_BYTES: u64 = 2 * record::size(0) as u64;
 
 /// Reports an operation's result to the caller.
 pub(crate) type Ack = oneshot::Sender<io::Result<()>>;
@@ -69,7 +69,7 @@ pub(crate) enum Op {
     /// A no-op that lets a test wait for all earlier operations.
     #[cfg(test)]
     Probe(Ack),
-    /// Does what the writer does after [`IDLE`], at once; for tests.
+    /// Does what the writer does after [`IDLE_MARK_DELAY`], at once; for tests.
     #[cfg(test)]
     Rest(Ack),
 }
@@ -150,7 +150,7 @@ impl Writer {
         self.begin();
         loop {
             let backlog = self.backlog.pop_front();
-            let first = match backlog.map_or_else(|| self.queue.recv_timeout(IDLE), Ok) {
+            let first = match backlog.map_or_else(|| self.queue.recv_timeout(IDLE_MARK_DELAY), Ok) {
                 Ok(op) => op,
                 Err(RecvTimeoutError::Timeout) if !self.unmarked => match self.queue.recv() {
                     Ok(op) => op,
@@ -306,7 +306,7 @@ impl Writer {
     }
 
     fn mark(&mut self) -> io::Result<()> {
-        let fits = self.synced + record::size(0) as u64 + TAIL <= self.active.bytes;
+        let fits = self.synced + record::size(0) as u64 + PURGE_RESERVE_BYTES <= self.active.bytes;
         if !fits && !self.shared.pool.ready() {
             // The mark can wait: it must not make the log fail on a full disk.
             return Ok(());
@@ -320,7 +320,7 @@ impl Writer {
     fn put(&mut self, kind: Kind, position: LogPosition, payload: &[u8]) -> io::Result<()> {
         let size = record::size(payload.len()) as u64;
         let len = u32::try_from(payload.len()).map_err(|_| io::Error::other("entry too long"))?;
-        let tail = if kind == Kind::Purge { 0 } else { TAIL };
+        let tail = if kind == Kind::Purge { 0 } else { PURGE_RESERVE_BYTES };
         if self.synced + self.buf.len() as u64 + size + tail > self.active.bytes {
             // Entries that are about to be truncated must not be purged.
             let keep_from = if kind == Kind::Base { position.index } else { u64::MAX };
@@ -346,7 +346,7 @@ impl Writer {
     fn flush(&mut self) -> io::Result<()> {
         if !self.buf.is_empty() {
             let end = self.synced + self.buf.len() as u64;
-            let filled = end.next_multiple_of(BLOCK).min(self.active.bytes);
+            let filled = end.next_multiple_of(BLOCK_BYTES).min(self.active.bytes);
             self.buf.resize((filled - self.synced) as usize, 0);
             let began = Instant::now();
             self.active.file.write_at(&self.buf, self.synced)?;
@@ -356,7 +356,7 @@ impl Writer {
             self.synced = end;
             self.active.set_end(self.synced);
             self.buf.clear();
-            self.buf.shrink_to(KEEP_BUFFER);
+            self.buf.shrink_to(RETAINED_BUFFER_BYTES);
         }
         if self.moves.is_empty() {
             return Ok(());
@@ -385,7 +385,7 @@ impl Writer {
         // A purge in this batch may free a segment.
         self.retire();
         let spare = loop {
-            match self.shared.pool.take(DATA_START + size + TAIL)? {
+            match self.shared.pool.take(DATA_START + size + PURGE_RESERVE_BYTES)? {
                 Some(spare) => break spare,
                 None => self.purge_meanwhile(keep_from)?,
             }

@@ -5,9 +5,9 @@
 //!
 //! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
-//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every [`BATCH`], and
+//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every [`BATCH_INTERVAL`], and
 //!   syncs its log once for all entries in it. If another member falls silent, one commit waits for that batch.
-//! - Every member learns of commits every [`BATCH`], and applies them together. openraft sends a request without entries
+//! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request without entries
 //!   for each commit; most of these are merged with the next append.
 //!
 //! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and this module sends
@@ -35,11 +35,11 @@ use crate::read::Told;
 use crate::types::{C, LogId, Vote, log_id};
 
 /// The interval between appends to a spare member, and between commit updates to any member.
-const BATCH: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a commit notice waits to be merged with the next append.
-const NEWS: Duration = Duration::from_millis(3);
+const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(3);
 /// The same for a notice that tells the member nothing new.
-const OLD_NEWS: Duration = Duration::from_millis(20);
+const REDUNDANT_NOTICE_DELAY: Duration = Duration::from_millis(20);
 
 /// The member that a stream replicates to.
 #[derive(Clone)]
@@ -60,20 +60,21 @@ pub(crate) struct Outlet {
     pub(crate) window: usize,
 }
 
-/// Sends `input`, and returns the responses. After `stall` without progress, the stream ends with the error `stalled`.
+/// Sends `input`, and returns the responses. After `stall_timeout` without progress, the stream ends with the error `stalled`.
 pub(crate) fn exchange<S>(
     member: Member,
     input: S,
     outlet: Outlet,
     answers: FrameReader,
-    (stall, stalled): (Duration, Error),
+    (stall_timeout, stalled): (Duration, Error),
 ) -> impl Stream<Item = Result<StreamAppendResult<C>, Error>>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
     let flight = Arc::new(Flight::new(outlet.window));
     let requests = Box::pin(write_requests(input, outlet, member.clone(), flight.clone()));
-    let pipe = Pipe { member, answers, flight, requests: Some(requests), stall, next: None, ended: false };
+    let pipe =
+        Pipe { member, answers, flight, requests: Some(requests), stall_timeout, next: None, ended: false };
     stream::unfold((pipe, stalled), |(mut pipe, stalled)| async move {
         let item = pipe.next(&stalled).await?;
         Some((item, (pipe, stalled)))
@@ -156,8 +157,9 @@ impl Sent {
     /// Removes the new commit position from an append if the member was notified within the batch interval. Returns the
     /// withheld position.
     fn withhold(&self, req: &mut AppendEntriesRequest<C>, now: Instant) -> Option<LogId> {
-        let is_early =
-            !req.entries.is_empty() && req.leader_commit > self.committed && now < self.told_at + BATCH;
+        let is_early = !req.entries.is_empty()
+            && req.leader_commit > self.committed
+            && now < self.told_at + BATCH_INTERVAL;
         is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
@@ -197,7 +199,7 @@ where
         // The next append carries a withheld commit position. This deadline applies if none follows.
         let overdue = async {
             let (sent, upto) = sent.as_ref().zip(withheld)?;
-            tokio::time::sleep_until((sent.told_at + BATCH + NEWS).into()).await;
+            tokio::time::sleep_until((sent.told_at + BATCH_INTERVAL + COMMIT_NOTICE_DELAY).into()).await;
             sent.news(upto)
         };
         let (mut req, mut asked) = tokio::select! {
@@ -217,8 +219,8 @@ where
         };
         if req.entries.is_empty() && matches!(asked, Asked::This) {
             let next = match sent.as_ref().is_some_and(|sent| sent.knows(&req)) {
-                true => tokio::time::timeout(OLD_NEWS, input.next()).await.ok(),
-                false => hurry.unless(tokio::time::timeout(NEWS, input.next())).await,
+                true => tokio::time::timeout(REDUNDANT_NOTICE_DELAY, input.next()).await.ok(),
+                false => hurry.unless(tokio::time::timeout(COMMIT_NOTICE_DELAY, input.next())).await,
             };
             if let Some(Some(next)) = next {
                 debug_assert!(next.leader_commit >= req.leader_commit);
@@ -249,7 +251,7 @@ where
         }
         tracing::trace!(target: "quire_commit", "append sent");
         if !req.entries.is_empty() && majority.can_spare(id, last.as_ref()) {
-            hurry.unless(tokio::time::timeout(BATCH, std::future::pending::<()>())).await;
+            hurry.unless(tokio::time::timeout(BATCH_INTERVAL, std::future::pending::<()>())).await;
         }
     }
     send.finish().map_err(network)
@@ -262,7 +264,7 @@ struct Pipe {
     flight: Arc<Flight>,
     /// `None` once all requests are written.
     requests: Option<BoxFuture<'static, Result<(), Error>>>,
-    stall: Duration,
+    stall_timeout: Duration,
     /// A second response to return, for a merged request.
     next: Option<StreamAppendResult<C>>,
     ended: bool,
@@ -290,11 +292,11 @@ impl Pipe {
                     self.requests.as_ref()?;
                     None
                 } else {
-                    Some(s.progress + self.stall)
+                    Some(s.progress + self.stall_timeout)
                 }
             };
             // With nothing in flight, there is no timeout.
-            let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall);
+            let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall_timeout);
             tokio::select! {
                 biased;
                 answer = self.answers.next(CALL_BYTES) => match self.answer(answer) {
@@ -310,7 +312,7 @@ impl Pipe {
                 }
                 () = tokio::time::sleep_until(wake.into()) => {
                     let s = self.flight.state();
-                    if !s.requests.is_empty() && s.progress.elapsed() >= self.stall {
+                    if !s.requests.is_empty() && s.progress.elapsed() >= self.stall_timeout {
                         return Some(Err(stalled.clone()));
                     }
                 }
@@ -381,9 +383,9 @@ mod tests {
             let mut req = request(5, entries, 5);
             (sent.withhold(&mut req, sent.told_at + later), req.leader_commit)
         };
-        assert_eq!(withhold(6..7, BATCH / 2), (at(5), at(4)));
-        assert_eq!(withhold(6..7, BATCH), (None, at(5)));
-        assert_eq!(withhold(0..0, BATCH / 2), (None, at(5)), "a request that is only news");
+        assert_eq!(withhold(6..7, BATCH_INTERVAL / 2), (at(5), at(4)));
+        assert_eq!(withhold(6..7, BATCH_INTERVAL), (None, at(5)));
+        assert_eq!(withhold(0..0, BATCH_INTERVAL / 2), (None, at(5)), "a request that is only news");
         assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).told_at, sent.told_at);
     }
 

@@ -15,7 +15,7 @@ use crate::RequestError;
 /// Longest frame of a bulk stream, in bytes.
 pub const BULK_FRAME_BYTES: usize = 4 << 20;
 /// How long to wait for the peer to send or accept a frame.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A stream of frames between two nodes. Every wait has a deadline: a peer that neither sends nor accepts anything for
 /// 30 seconds counts as lost.
@@ -40,9 +40,9 @@ impl Bulk {
     }
 
     pub(crate) async fn open(link: &Arc<Link>) -> Result<Self, RequestError> {
-        let opened = tokio::time::timeout(STALL, link.open(StreamKind::Bulk)).await;
+        let opened = tokio::time::timeout(STALL_TIMEOUT, link.open(StreamKind::Bulk)).await;
         let (send, recv) =
-            opened.map_err(|_| RequestError::TimedOut(STALL))?.map_err(RequestError::Unreachable)?;
+            opened.map_err(|_| RequestError::TimedOut(STALL_TIMEOUT))?.map_err(RequestError::Unreachable)?;
         Ok(Bulk { send, recv })
     }
 
@@ -52,14 +52,14 @@ impl Bulk {
         if size > BULK_FRAME_BYTES {
             return Err(RequestError::TooLarge { size, limit: BULK_FRAME_BYTES });
         }
-        let written = tokio::time::timeout(STALL, frame::write(&mut self.send, frame)).await;
-        written.map_err(|_| RequestError::TimedOut(STALL))?.map_err(lost)
+        let written = tokio::time::timeout(STALL_TIMEOUT, frame::write(&mut self.send, frame)).await;
+        written.map_err(|_| RequestError::TimedOut(STALL_TIMEOUT))?.map_err(lost)
     }
 
     /// The next frame; `None` when the peer has finished. May be cancelled and called again.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, RequestError> {
-        let next = tokio::time::timeout(STALL, self.recv.next(BULK_FRAME_BYTES)).await;
-        next.map_err(|_| RequestError::TimedOut(STALL))?.map_err(lost)
+        let next = tokio::time::timeout(STALL_TIMEOUT, self.recv.next(BULK_FRAME_BYTES)).await;
+        next.map_err(|_| RequestError::TimedOut(STALL_TIMEOUT))?.map_err(lost)
     }
 
     /// Signals the end of the stream.

@@ -28,13 +28,13 @@ use crate::{NodeId, Peer, RequestError, StateMachine};
 pub(super) type Error = RPCError<C>;
 
 /// The delay after a stream could not be opened.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const STREAM_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates clients for openraft.
 pub(crate) struct Factory {
     pub(crate) links: Arc<Links>,
     pub(crate) window: usize,
-    pub(crate) stall: Duration,
+    pub(crate) stall_timeout: Duration,
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) majority: Arc<Majority>,
     pub(crate) history: Arc<History>,
@@ -52,7 +52,7 @@ pub(crate) struct Client {
     offers: Arc<Offers>,
     told: Arc<Told>,
     window: usize,
-    stall: Duration,
+    stall_timeout: Duration,
     machine: Arc<dyn StateMachine>,
     majority: Arc<Majority>,
     history: Arc<History>,
@@ -71,7 +71,7 @@ impl Factory {
             offers: self.links.offers.clone(),
             told: self.links.told.clone(),
             window: self.window,
-            stall: self.stall,
+            stall_timeout: self.stall_timeout,
             machine: self.machine.clone(),
             majority: self.majority.clone(),
             history: self.history.clone(),
@@ -112,17 +112,17 @@ impl Client {
         &self,
         call: Call,
         action: RPCTypes,
-        limit: Duration,
+        timeout: Duration,
         decode: fn(bytes::Bytes) -> Result<Option<T>, Malformed>,
     ) -> Result<T, Error> {
         let exchange = self.control.exchange(StreamKind::Call, codec::call(&call).into(), CALL_BYTES);
-        let answer = match tokio::time::timeout(limit, exchange).await {
+        let answer = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(RequestError::Unreachable(e))) => return Err(unreachable(e)),
             Ok(Err(e)) => return Err(network(e)),
             Err(_) => {
                 self.control.unanswered();
-                return Err(self.timeout(action, limit));
+                return Err(self.timeout(action, timeout));
             }
         };
         decode(answer).map_err(network)?.ok_or_else(stopped)
@@ -131,11 +131,11 @@ impl Client {
     async fn append(
         &self,
         req: AppendEntriesRequest<C>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<StreamAppendResult<C>, Error> {
         self.told.tell(req.leader_commit.as_ref());
         let result =
-            self.call(Call::Append(req), RPCTypes::AppendEntries, limit, codec::read_append_result).await?;
+            self.call(Call::Append(req), RPCTypes::AppendEntries, timeout, codec::read_append_result).await?;
         // A heartbeat names an entry that the member has acknowledged.
         if matches!(result, Err(StreamAppendError::Conflict(_))) {
             self.majority.rolled_back(self.target);
@@ -145,11 +145,11 @@ impl Client {
 
     /// Asks for a vote or a pre-vote. openraft has an election timer of its own, so this is where a node that must
     /// not lead is held back.
-    async fn request_vote(&self, call: Call, limit: Duration) -> Result<VoteResponse<C>, Error> {
+    async fn request_vote(&self, call: Call, timeout: Duration) -> Result<VoteResponse<C>, Error> {
         if !self.history.may_stand() {
             return Err(unreachable("this node must not lead"));
         }
-        self.call(call, RPCTypes::Vote, limit, codec::read_vote_answer).await
+        self.call(call, RPCTypes::Vote, timeout, codec::read_vote_answer).await
     }
 }
 
@@ -179,17 +179,17 @@ impl RaftNetworkV2<C> for Client {
         Box::pin(async move {
             let Some(data) = self.data.clone() else {
                 let this: &Self = self;
-                let limit = option.soft_ttl();
-                let answers = input.then(move |req| this.append(req, limit));
+                let timeout = option.soft_ttl();
+                let answers = input.then(move |req| this.append(req, timeout));
                 return Ok(Box::pin(answers) as BoxStream<'s, _>);
             };
-            let opened = tokio::time::timeout(self.stall, data.open_appends(&self.machine)).await;
-            let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall))?;
+            let opened = tokio::time::timeout(self.stall_timeout, data.open_appends(&self.machine)).await;
+            let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall_timeout))?;
             let (send, answers, packer) = match opened {
                 Ok(stream) => stream,
                 Err(e) => {
                     // The core retries immediately, so delay the error.
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(STREAM_RETRY_DELAY).await;
                     return Err(unreachable(e));
                 }
             };
@@ -198,7 +198,7 @@ impl RaftNetworkV2<C> for Client {
             let outlet = Outlet { send, packer, told: self.told.clone(), window: self.window };
             let (hurry, majority) = (self.hurry.clone(), self.majority.clone());
             let member = Member { id: self.target, link: data, hurry, majority };
-            let stalled = (self.stall, self.timeout(RPCTypes::AppendEntries, self.stall));
+            let stalled = (self.stall_timeout, self.timeout(RPCTypes::AppendEntries, self.stall_timeout));
             Ok(Box::pin(appends::exchange(member, input, outlet, answers, stalled)) as BoxStream<'s, _>)
         })
     }
@@ -216,8 +216,8 @@ impl RaftNetworkV2<C> for Client {
         req: TransferLeaderRequest<C>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<C>, Error> {
-        let limit = option.soft_ttl();
-        self.call(Call::Transfer(req), RPCTypes::TransferLeader, limit, codec::read_transfer_answer).await
+        let timeout = option.soft_ttl();
+        self.call(Call::Transfer(req), RPCTypes::TransferLeader, timeout, codec::read_transfer_answer).await
     }
 
     async fn full_snapshot(
@@ -243,12 +243,12 @@ pub(crate) enum Follows {
 }
 
 /// Checks once whether a voter follows the leader with this vote, using an empty heartbeat.
-pub(crate) async fn ask_follower(control: &Arc<Link>, vote: Vote, limit: Duration) -> Option<Follows> {
+pub(crate) async fn ask_follower(control: &Arc<Link>, vote: Vote, timeout: Duration) -> Option<Follows> {
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let exchange =
         control.exchange(StreamKind::Call, codec::call(&Call::Append(heartbeat)).into(), CALL_BYTES);
-    let answer = tokio::time::timeout(limit, exchange).await.ok()?.ok()?;
+    let answer = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
     match codec::read_append_result(answer).ok()?? {
         Ok(_) | Err(StreamAppendError::Conflict(_)) => Some(Follows::This),
         Err(StreamAppendError::HigherVote(_)) => Some(Follows::Another),

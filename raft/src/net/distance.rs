@@ -14,11 +14,11 @@ use crate::RaftStatus;
 use crate::timing::Timing;
 
 /// The interval between samples.
-const PAUSE: Duration = Duration::from_secs(2);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for a connection to a voter.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// This many consecutive samples must agree before a change is logged: a busy machine occasionally responds late.
-const AGREE: u32 = 3;
+const SAMPLES_BEFORE_REPORT: u32 = 3;
 
 /// Measures until the core stops.
 pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: watch::Receiver<RaftStatus>) {
@@ -31,13 +31,13 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
         let others = now.peers.iter().filter(|(id, _)| **id != now.node_id && now.voters.contains(id));
         let measured = join_all(others.map(async |(id, peer)| {
             let link = links.to(Some(*id), &peer.raft_addr, Lane::Control);
-            let connection = tokio::time::timeout(CONNECT, link.connection()).await;
+            let connection = tokio::time::timeout(CONNECT_TIMEOUT, link.connection()).await;
             (*id, connection.ok().and_then(Result::ok).map(|connection| connection.rtt()))
         }));
         timing.measure(measured.await.into_iter());
         let too_far = timing.too_far();
         differing = if too_far.is_some() == is_reported { 0 } else { differing + 1 };
-        if differing == AGREE {
+        if differing == SAMPLES_BEFORE_REPORT {
             match &too_far {
                 Some(why) => tracing::warn!("the nodes are too far apart: {why}"),
                 None => tracing::info!("the nodes are no longer too far apart"),
@@ -45,7 +45,9 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
             (is_reported, differing) = (!is_reported, 0);
         }
         let changed = status.wait_for(|s| s.voters != now.voters || s.running.is_err());
-        if let Ok(Err(_)) = tokio::time::timeout(PAUSE, changed).await.map(|changed| changed.map(drop)) {
+        if let Ok(Err(_)) =
+            tokio::time::timeout(MEASURE_INTERVAL, changed).await.map(|changed| changed.map(drop))
+        {
             return;
         }
     }

@@ -27,7 +27,7 @@ use super::tls::{self, Tls};
 use crate::{ClusterKey, RaftConfig, StartError};
 
 /// Streams that one peer may have open on one connection.
-const STREAMS: u32 = 256;
+const MAX_STREAMS: u32 = 256;
 
 /// How long a silent connection lives.
 pub(crate) fn idle_timeout(config: &RaftConfig) -> Duration {
@@ -44,7 +44,7 @@ const INITIAL_WINDOW: u64 = 256 << 10;
 /// The socket buffer size to request, in each direction.
 const SOCKET_BUFFER: libc::c_int = 4 << 20;
 /// How long to retry binding an address that a previous process still holds.
-const BIND_PATIENCE: Duration = Duration::from_secs(5);
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The endpoint, until it is closed. All handles to the socket are behind this, so that closing frees the address.
 pub(crate) struct Endpoint {
@@ -133,12 +133,12 @@ fn enlarge_buffers(socket: &UdpSocket) {
 
 async fn bind_socket(addr: SocketAddr) -> std::io::Result<UdpSocket> {
     let start = Instant::now();
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match UdpSocket::bind(addr) {
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && start.elapsed() < BIND_PATIENCE => {
-                if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!("{addr} (UDP) is taken; waiting up to {BIND_PATIENCE:?} until it is free");
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && start.elapsed() < BIND_TIMEOUT => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::warn!("{addr} (UDP) is taken; waiting up to {BIND_TIMEOUT:?} until it is free");
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -201,7 +201,7 @@ fn transport(config: &RaftConfig) -> Result<quinn::TransportConfig, StartError> 
     congestion.initial_window(INITIAL_WINDOW);
     t.ack_frequency_config(Some(acks)).mtu_discovery_config(Some(probes));
     t.congestion_controller_factory(Arc::new(congestion));
-    t.max_concurrent_bidi_streams(STREAMS.into())
+    t.max_concurrent_bidi_streams(MAX_STREAMS.into())
         .max_concurrent_uni_streams(0u32.into())
         .stream_receive_window(var(window * 2)?)
         .receive_window(var(window * 4)?)

@@ -23,15 +23,15 @@ use crate::read::Told;
 use crate::{Message, NodeId, RequestError, StateMachine};
 
 /// Consecutive timed-out calls after which a connection is closed.
-const SUSPECT_AFTER: u32 = 3;
+const MAX_UNANSWERED_CALLS: u32 = 3;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long a member may be unreachable before a warning is logged.
-const RESTART: Duration = Duration::from_secs(10);
+const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// How long a peer gets unabridged commands after it failed to restore one.
-const WHOLE: Duration = Duration::from_secs(10);
+const ABRIDGE_COOLDOWN: Duration = Duration::from_secs(10);
 /// Delay before the next address of a name is tried in parallel with the previous one (RFC 8305).
-const STAGGER: Duration = Duration::from_millis(250);
+const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 /// The number of links at which unused ones, to members' former addresses, are evicted.
 const MAX_LINKS: usize = 1024;
 
@@ -239,12 +239,12 @@ impl Link {
                     backoff.since = Some(Instant::now());
                 }
                 // Don't warn about a member that is only restarting.
-                if backoff.since.take_if(|since| since.elapsed() > RESTART).is_some() {
+                if backoff.since.take_if(|since| since.elapsed() > OUTAGE_WARNING_DELAY).is_some() {
                     tracing::warn!(peer = self.server_name, addr = self.addr, error = %e, "can't connect");
                 }
-                let pause = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
+                let delay = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
                 backoff.failures = backoff.failures.saturating_add(1);
-                backoff.until = Some(Instant::now() + pause.min(BACKOFF_MAX));
+                backoff.until = Some(Instant::now() + delay.min(BACKOFF_MAX));
                 backoff.error.clone_from(&error);
                 Err(error)
             }
@@ -269,7 +269,7 @@ impl Link {
             let connecting = endpoint.connect(addr, &self.server_name).map_err(|e| e.to_string())?;
             connecting.await.map_err(|e| tls::why(&e))
         };
-        let stagger = STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
+        let stagger = CONNECT_STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
         let connected = first_success(addrs.into_iter().map(connect), stagger).await;
         connected
             .unwrap_or_else(|| Err("the name has no address of the family that this node listens on".into()))
@@ -309,7 +309,11 @@ impl Link {
             let (link, machine) = (self.clone(), machine.clone());
             let abridge = move |command: &Bytes| {
                 let lacked = *link.lacked.lock().unwrap_or_else(|e| e.into_inner());
-                if lacked.is_some_and(|at| at.elapsed() < WHOLE) { None } else { machine.abridge(command) }
+                if lacked.is_some_and(|at| at.elapsed() < ABRIDGE_COOLDOWN) {
+                    None
+                } else {
+                    machine.abridge(command)
+                }
             };
             Packer::new(move || connection.rtt(), Box::new(abridge))
         });
@@ -347,7 +351,7 @@ impl Link {
     /// Records a timed-out call. After a few in a row, closes the connection without waiting for its idle timeout: the
     /// peer may have restarted.
     pub(crate) fn unanswered(&self) {
-        if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= SUSPECT_AFTER {
+        if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_UNANSWERED_CALLS {
             let mut current = self.current.lock().unwrap_or_else(|e| e.into_inner());
             if let Some(c) = current.take() {
                 tracing::warn!(peer = self.server_name, addr = self.addr, "no answers; reconnecting");

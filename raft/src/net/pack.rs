@@ -24,18 +24,18 @@ use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Oper
 use crate::encode::Malformed;
 
 /// Compression pays off at this round-trip time and above.
-const FAR: Duration = Duration::from_millis(2);
+const COMPRESSION_MIN_RTT: Duration = Duration::from_millis(2);
 /// How often the round-trip time is sampled.
-const LOOK: Duration = Duration::from_secs(1);
+const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive slow samples that enable compression: on busy machines, near peers sometimes seem distant.
-const LOOKS: u32 = 5;
+const MIN_SLOW_SAMPLES: u32 = 5;
 /// Longer messages aren't compressed, as that would delay the heartbeats on the same thread.
-const LONGEST: usize = 512 << 10;
-const LEVEL: i32 = 1;
+const MAX_COMPRESSED_BYTES: usize = 512 << 10;
+const ZSTD_LEVEL: i32 = 1;
 /// Size of the compression window, as a power of two: 2 MiB.
-const WINDOW: u32 = 21;
+const ZSTD_WINDOW_LOG: u32 = 21;
 /// Shorter commands aren't abridged.
-const LONG: usize = 64 << 10;
+const MIN_ABRIDGED_BYTES: usize = 64 << 10;
 
 const COMPRESSED: u8 = 1;
 const ABRIDGED: u8 = 2;
@@ -48,8 +48,8 @@ pub(crate) struct Packer {
     round_trip: Box<dyn Fn() -> Duration + Send>,
     abridge: Abridge,
     /// Consecutive samples with a long round trip.
-    far: u32,
-    looked: Option<Instant>,
+    slow_samples: u32,
+    sampled_at: Option<Instant>,
     encoder: Option<Encoder<'static>>,
 }
 
@@ -68,19 +68,24 @@ fn digest(chunks: &[Bytes]) -> [u8; SHA256_OUTPUT_LEN] {
 impl Packer {
     /// Creates a packer. `round_trip` returns the current round-trip time to the peer.
     pub(crate) fn new(round_trip: impl Fn() -> Duration + Send + 'static, abridge: Abridge) -> Self {
-        Packer { round_trip: Box::new(round_trip), abridge, far: 0, looked: None, encoder: None }
+        Packer { round_trip: Box::new(round_trip), abridge, slow_samples: 0, sampled_at: None, encoder: None }
     }
 
     /// Packs one append. Appends must be packed in the order in which they are sent.
     pub(crate) fn pack(&mut self, append: Vec<Bytes>) -> io::Result<Vec<Bytes>> {
-        if self.looked.is_none_or(|at| at.elapsed() > LOOK) {
-            self.far = if (self.round_trip)() >= FAR { self.far + 1 } else { 0 };
-            self.looked = Some(Instant::now());
+        if self.sampled_at.is_none_or(|at| at.elapsed() > RTT_SAMPLE_INTERVAL) {
+            self.slow_samples =
+                if (self.round_trip)() >= COMPRESSION_MIN_RTT { self.slow_samples + 1 } else { 0 };
+            self.sampled_at = Some(Instant::now());
         }
-        let pieces = if append.iter().any(|chunk| chunk.len() >= LONG) { self.pieces(&append) } else { None };
+        let pieces = if append.iter().any(|chunk| chunk.len() >= MIN_ABRIDGED_BYTES) {
+            self.pieces(&append)
+        } else {
+            None
+        };
         let content = pieces.as_ref().unwrap_or(&append);
         let content_len = length(content);
-        let is_compressed = self.far >= LOOKS && content_len <= LONGEST;
+        let is_compressed = self.slow_samples >= MIN_SLOW_SAMPLES && content_len <= MAX_COMPRESSED_BYTES;
         if pieces.is_none() && !is_compressed {
             return Ok([Bytes::from_static(&[0])].into_iter().chain(append).collect());
         }
@@ -102,7 +107,8 @@ impl Packer {
 
     /// The append as pieces, if a command of it can be abridged.
     fn pieces(&self, append: &[Bytes]) -> Option<Vec<Bytes>> {
-        let abridge = |chunk: &Bytes| if chunk.len() >= LONG { (self.abridge)(chunk) } else { None };
+        let abridge =
+            |chunk: &Bytes| if chunk.len() >= MIN_ABRIDGED_BYTES { (self.abridge)(chunk) } else { None };
         let abridged: Vec<Option<Bytes>> = append.iter().map(abridge).collect();
         abridged.iter().any(Option::is_some).then(|| {
             let piece = |(chunk, abridged): (&Bytes, Option<Bytes>)| {
@@ -120,8 +126,8 @@ impl Packer {
         let encoder = match &mut self.encoder {
             Some(encoder) => encoder,
             none => {
-                let mut encoder = Encoder::new(LEVEL)?;
-                encoder.set_parameter(CParameter::WindowLog(WINDOW))?;
+                let mut encoder = Encoder::new(ZSTD_LEVEL)?;
+                encoder.set_parameter(CParameter::WindowLog(ZSTD_WINDOW_LOG))?;
                 none.insert(encoder)
             }
         };
@@ -194,7 +200,7 @@ fn take_length(packed: &mut Bytes, max: usize) -> Result<usize, Malformed> {
 impl Unpacker {
     pub(crate) fn new() -> io::Result<Self> {
         let mut decoder = Decoder::new()?;
-        decoder.set_parameter(DParameter::WindowLogMax(WINDOW))?;
+        decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG))?;
         Ok(Unpacker(decoder))
     }
 
@@ -220,7 +226,7 @@ impl Unpacker {
         let len = take_length(&mut packed, max)?;
         let digest = if form & ABRIDGED != 0 { Some(take(&mut packed)?) } else { None };
         if form & COMPRESSED != 0 {
-            let content = take_length(&mut packed, LONGEST)?;
+            let content = take_length(&mut packed, MAX_COMPRESSED_BYTES)?;
             packed = self.decompress(&packed, content)?;
         }
         let Some(digest) = digest else {
@@ -244,14 +250,14 @@ impl Unpacker {
     }
 
     fn decompress(&mut self, compressed: &[u8], len: usize) -> Result<Bytes, Malformed> {
-        let damaged = |_| Malformed("packed append: not what the stream goes on with");
+        let corrupt = |_| Malformed("packed append: not what the stream goes on with");
         let mut all = BytesMut::with_capacity(len);
         let mut input = InBuffer::around(compressed);
         let mut piece = [0; 16 << 10];
         loop {
             let mut output = OutBuffer::around(&mut piece[..]);
             let before = input.pos();
-            self.0.run(&mut input, &mut output).map_err(damaged)?;
+            self.0.run(&mut input, &mut output).map_err(corrupt)?;
             let got = output.as_slice();
             if got.len() > len - all.len() {
                 return Err(Malformed("packed append: longer than it says"));
@@ -277,11 +283,11 @@ mod tests {
     fn packer(is_far: bool) -> Packer {
         let abridge = |command: &Bytes| {
             let known = command.iter().take_while(|byte| **byte == 7).count();
-            (known >= LONG / 2)
+            (known >= MIN_ABRIDGED_BYTES / 2)
                 .then(|| [&(known as u32).to_le_bytes()[..], &command[known..]].concat().into())
         };
-        let round_trip = if is_far { FAR } else { FAR / 2 };
-        Packer { far: LOOKS - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
+        let round_trip = if is_far { COMPRESSION_MIN_RTT } else { COMPRESSION_MIN_RTT / 2 };
+        Packer { slow_samples: MIN_SLOW_SAMPLES - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
     }
 
     fn complete(abridged: &Bytes, max: usize) -> Option<Bytes> {
@@ -312,7 +318,7 @@ mod tests {
             assert_eq!(unpack(&mut unpacker, packed, 10_000).unwrap(), append.concat());
         }
         assert!(sent[1..].iter().all(|len| *len < 150), "{sent:?}");
-        for (packer, len) in [(&mut near, 100), (&mut far, LONGEST + 1)] {
+        for (packer, len) in [(&mut near, 100), (&mut far, MAX_COMPRESSED_BYTES + 1)] {
             let packed = packer.pack(vec![vec![8; len].into()]).unwrap().concat();
             assert_eq!(packed.len(), len + 1);
             assert_eq!(unpack(&mut unpacker, packed.into(), len).unwrap(), vec![8; len]);
@@ -321,7 +327,7 @@ mod tests {
 
     #[test]
     fn what_the_peer_has_is_not_sent() {
-        let command = [vec![7; 3 * LONG], b"new".to_vec()].concat();
+        let command = [vec![7; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat();
         let append = vec![Bytes::from_static(b"head"), command.clone().into(), Bytes::from_static(b"tail")];
         let pieces: [&[u8]; 3] = [b"\0\x04\0\0\0head", b"\x01\x07\0\0\0\0\0\x03\0new", b"\0\x04\0\0\0tail"];
         let len = (length(&append) as u32).to_le_bytes();
@@ -329,14 +335,16 @@ mod tests {
         assert_eq!(packer(false).pack(append.clone()).unwrap().concat(), documented);
         for is_far in [false, true] {
             let packed = Bytes::from(packer(is_far).pack(append.clone()).unwrap().concat());
-            let whole = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * LONG);
+            let whole = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * MIN_ABRIDGED_BYTES);
             assert_eq!(whole.unwrap(), append.concat());
             // The peer has something else, or nothing.
-            let abridged = || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * LONG).unwrap() {
-                Unpacked::Abridged(abridged) => abridged,
-                other => panic!("{other:?}"),
-            };
-            let other = |_: &Bytes, _| Some([vec![6; 3 * LONG], b"new".to_vec()].concat().into());
+            let abridged =
+                || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * MIN_ABRIDGED_BYTES).unwrap() {
+                    Unpacked::Abridged(abridged) => abridged,
+                    other => panic!("{other:?}"),
+                };
+            let other =
+                |_: &Bytes, _| Some([vec![6; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat().into());
             assert_eq!(abridged().complete(other), None);
             assert_eq!(abridged().complete(|_, _| None), None);
             assert_eq!(abridged().complete(|_, max| Some(vec![7; max + 1].into())), None);
@@ -394,7 +402,7 @@ mod tests {
             let (mut packer, mut unpacker) = (packer(is_far), Unpacker::new().unwrap());
             for chunks in appends {
                 let chunks: Vec<Bytes> =
-                    chunks.into_iter().map(|(known, rest)| [vec![7; known * LONG], rest].concat().into()).collect();
+                    chunks.into_iter().map(|(known, rest)| [vec![7; known * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
                 let whole = chunks.concat();
                 let packed = packer.pack(chunks).unwrap().concat();
                 prop_assert_eq!(unpack(&mut unpacker, packed.into(), whole.len()).unwrap(), whole);

@@ -11,22 +11,22 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 
 /// A packet that every QUIC endpoint ignores, because its fixed bit is not set.
-const NOTHING: [u8; 1] = [0];
+const PROBE_PACKET: [u8; 1] = [0];
 
 /// Whether a packet to `to` is refused within the timeout.
-pub(crate) async fn refuses(to: SocketAddr, within: Duration) -> bool {
+pub(crate) async fn refuses(to: SocketAddr, timeout: Duration) -> bool {
     let any = match to {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
-    let ask = async {
+    let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(to).await?;
-        socket.send(&NOTHING).await?;
+        socket.send(&PROBE_PACKET).await?;
         socket.recv(&mut [0; 1]).await
     };
-    let asked = tokio::time::timeout(within, ask).await;
-    matches!(asked, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    let result = tokio::time::timeout(timeout, probe).await;
+    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]

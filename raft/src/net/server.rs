@@ -43,16 +43,16 @@ const MAX_CONNECTIONS: usize = 512;
 /// The maximum number of bulk streams served at once; more are queued.
 pub(crate) const MAX_BULK: usize = 8;
 /// Bounds a handshake, during which an unauthenticated peer occupies a connection slot.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to finish sending a frame, or to accept a response.
-const TRANSFER: Duration = Duration::from_secs(30);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the handler may take for a request.
-const HANDLE: Duration = Duration::from_secs(120);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delays a conflict response during a rollback. An older leader would otherwise resend the same append in a tight
 /// loop.
 const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
-const PROTOCOL: u32 = 1;
+const PROTOCOL_ERROR_CODE: u32 = 1;
 
 /// The reason for closing streams after a divergence.
 const DIVERGED: &str = "this node has diverged from the cluster";
@@ -111,7 +111,7 @@ impl Server {
 
     async fn connection(self: Arc<Self>, incoming: Incoming) {
         let addr = incoming.remote_address();
-        let connection = match tokio::time::timeout(HANDSHAKE, incoming).await {
+        let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
             Ok(Err(e)) if tls::is_refusal(&e) => {
                 return tracing::warn!(%addr, error = tls::why(&e), "connection refused");
@@ -122,7 +122,7 @@ impl Server {
         };
         let Some(peer) = peer_id(&connection) else {
             tracing::warn!(%addr, "connection refused: the certificate names no node");
-            return connection.close(PROTOCOL.into(), b"certificate names no node");
+            return connection.close(PROTOCOL_ERROR_CODE.into(), b"certificate names no node");
         };
         tracing::info!(peer, %addr, "peer connected");
         self.links.met(peer, &connection);
@@ -154,7 +154,7 @@ impl Server {
                             }
                             Err(FrameError::Malformed(e)) => {
                                 tracing::warn!(peer, error = %e, "malformed frame; connection closed");
-                                connection.close(PROTOCOL.into(), b"malformed frame");
+                                connection.close(PROTOCOL_ERROR_CODE.into(), b"malformed frame");
                             }
                         }
                     });
@@ -171,7 +171,7 @@ impl Server {
         send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let (kind, from) = codec::read_hello(within(TRANSFER, recv.take()).await?)?;
+        let (kind, from) = codec::read_hello(within(TRANSFER_TIMEOUT, recv.take()).await?)?;
         if from != peer {
             return Err(malformed(format!("the stream says it is from node {from}")));
         }
@@ -282,7 +282,7 @@ impl Server {
         mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let call = codec::read_call(within(TRANSFER, recv.one(CALL_BYTES)).await?)?;
+        let call = codec::read_call(within(TRANSFER_TIMEOUT, recv.one(CALL_BYTES)).await?)?;
         let answer = match call {
             Call::Append(req) => {
                 self.hears(&req.vote, peer)?;
@@ -364,9 +364,9 @@ impl Server {
                             room.await.map_err(gone)
                         };
                         let (permit, body) = match &mut unpacker {
-                            None => (room(len).await?, within(TRANSFER, recv.one(max)).await?),
+                            None => (room(len).await?, within(TRANSFER_TIMEOUT, recv.one(max)).await?),
                             Some(unpacker) => {
-                                let packed = within(TRANSFER, recv.one(max)).await?;
+                                let packed = within(TRANSFER_TIMEOUT, recv.one(max)).await?;
                                 let permit = room(Unpacker::size(&packed, max)?).await?;
                                 (permit, server.complete(unpacker.unpack(packed, max)?).await?)
                             }
@@ -403,18 +403,19 @@ impl Server {
                 }
             }
             let body = codec::append_result(result.as_ref().ok());
-            within(TRANSFER, frame::write(&mut send, vec![body])).await?;
+            within(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
             tracing::trace!(target: "quire_commit", "append answered");
         }
         let broken = broken.lock().unwrap_or_else(|e| e.into_inner()).take();
         if let Some((FrameError::Lacking, _)) = &broken {
-            within(TRANSFER, frame::write(&mut send, vec![Bytes::from_static(codec::LACKING)])).await?;
+            within(TRANSFER_TIMEOUT, frame::write(&mut send, vec![Bytes::from_static(codec::LACKING)]))
+                .await?;
         }
         let _ = send.finish();
         match broken {
             Some((error, _recv)) => {
                 if matches!(error, FrameError::Lacking) {
-                    let _ = tokio::time::timeout(TRANSFER, send.stopped()).await;
+                    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, send.stopped()).await;
                 }
                 Err(error)
             }
@@ -446,11 +447,11 @@ impl Server {
             let room = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
             Ok((room, recv.one(self.request_bytes).await?))
         };
-        let (_room, body) = within(TRANSFER, read).await?;
+        let (_room, body) = within(TRANSFER_TIMEOUT, read).await?;
         let ends = self.handler.ends_with_caller(&body);
         let handled = tokio::select! {
             biased;
-            handled = tokio::time::timeout(HANDLE, self.handler.handle(peer, body)) => handled,
+            handled = tokio::time::timeout(HANDLER_TIMEOUT, self.handler.handle(peer, body)) => handled,
             _ = send.stopped(), if ends => return Ok(()),
         };
         let answer = handled.map_err(|_| gone("the request took too long"))?;
@@ -462,7 +463,7 @@ impl Server {
 }
 
 async fn answer_with(send: &mut SendStream, answer: Bytes) -> Result<(), FrameError> {
-    within(TRANSFER, frame::write(send, vec![answer])).await?;
+    within(TRANSFER_TIMEOUT, frame::write(send, vec![answer])).await?;
     // Fails only if the peer is gone.
     let _ = send.finish();
     Ok(())

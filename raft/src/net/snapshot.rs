@@ -23,19 +23,19 @@ use crate::types::{C, Snapshot, Vote, position};
 use crate::{NodeId, StateMachine};
 
 /// The maximum size of an offer, which describes a state.
-const OFFER_BYTES: usize = 64 << 20;
+const MAX_OFFER_BYTES: usize = 64 << 20;
 /// Longest frame of boundaries.
-const BOUNDARIES_BYTES: usize = 1 << 20;
+const MAX_BOUNDARIES_BYTES: usize = 1 << 20;
 /// The maximum size of a reply.
-const ANSWER_BYTES: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The maximum length of a failure's reason in a reply.
-const WHY_CHARS: usize = 8 << 10;
+const MAX_REASON_CHARS: usize = 8 << 10;
 /// How often the receiver reports progress.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the leader waits for the next reply.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the offer may take to transfer.
-const TRANSFER: Duration = Duration::from_secs(60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The last indexes of the snapshots that members are receiving from this node. They need the entries after these next,
 /// which openraft doesn't keep for them.
@@ -79,7 +79,7 @@ pub(crate) async fn send(
     let index = snapshot.meta.last_log_id.map(|l| l.index());
     let stalled = || {
         let action = RPCTypes::InstallSnapshot;
-        StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL })
+        StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL_TIMEOUT })
     };
     let exchange = async {
         let opening = async {
@@ -92,7 +92,7 @@ pub(crate) async fn send(
             };
             Ok::<_, String>((link.open_on(&connection, kind).await?, protocol))
         };
-        let opened = tokio::time::timeout(STALL, opening).await;
+        let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
         let ((mut send, mut recv), protocol) =
             opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
@@ -108,11 +108,11 @@ pub(crate) async fn send(
             let mut boundaries = history.boundaries();
             boundaries.retain(|at| Some(at.index) <= index);
             let boundaries = vec![codec::boundaries(&boundaries)];
-            within(TRANSFER, frame::write(&mut send, boundaries)).await.map_err(network)?;
+            within(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
         }
-        within(TRANSFER, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
+        within(TRANSFER_TIMEOUT, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
         loop {
-            let next = tokio::time::timeout(STALL, recv.one(ANSWER_BYTES)).await;
+            let next = tokio::time::timeout(STALL_TIMEOUT, recv.one(MAX_RESPONSE_BYTES)).await;
             let answer = read_snapshot_answer(next.map_err(|_| stalled())?.map_err(network)?);
             match answer.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
                 SnapshotAnswer::AtWork => {}
@@ -140,11 +140,11 @@ pub(crate) async fn receive(
 ) -> Result<(), FrameError> {
     let boundaries = match kind {
         StreamKind::SnapshotWithHistory => {
-            codec::read_boundaries(within(TRANSFER, recv.one(BOUNDARIES_BYTES)).await?)?
+            codec::read_boundaries(within(TRANSFER_TIMEOUT, recv.one(MAX_BOUNDARIES_BYTES)).await?)?
         }
         _ => Vec::new(),
     };
-    let (vote, snapshot) = read_offer(within(TRANSFER, recv.one(OFFER_BYTES)).await?)?;
+    let (vote, snapshot) = read_offer(within(TRANSFER_TIMEOUT, recv.one(MAX_OFFER_BYTES)).await?)?;
     server.hears(&vote, peer)?;
     // Check before fetching, as the state machine may use fetched data at once.
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
@@ -179,9 +179,9 @@ pub(crate) async fn receive(
     let answer = loop {
         tokio::select! {
             done = &mut work => break done.unwrap_or_else(|e| Err(e.to_string())),
-            () = tokio::time::sleep(PROGRESS) => {
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                 let at_work = snapshot_answer(&SnapshotAnswer::AtWork);
-                within(STALL, frame::write(&mut send, vec![at_work])).await?;
+                within(STALL_TIMEOUT, frame::write(&mut send, vec![at_work])).await?;
             }
         }
     };
@@ -189,14 +189,14 @@ pub(crate) async fn receive(
         Ok(response) => SnapshotAnswer::Installed(response.vote),
         Err(why) => {
             tracing::warn!(peer, why, "snapshot not received");
-            SnapshotAnswer::Failed(why.chars().take(WHY_CHARS).collect())
+            SnapshotAnswer::Failed(why.chars().take(MAX_REASON_CHARS).collect())
         }
     };
     finish(send, &answer).await
 }
 
 async fn finish(mut send: SendStream, answer: &SnapshotAnswer) -> Result<(), FrameError> {
-    within(STALL, frame::write(&mut send, vec![snapshot_answer(answer)])).await?;
+    within(STALL_TIMEOUT, frame::write(&mut send, vec![snapshot_answer(answer)])).await?;
     send.finish().map_err(gone)
 }
 

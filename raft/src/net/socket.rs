@@ -18,7 +18,7 @@ use tokio::io::unix::AsyncFd;
 /// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
 pub(super) const MAX_PACKET: u16 = 8952;
 /// The maximum payload of one `sendmsg`, even if the kernel splits it into packets.
-const MAX_CALL: usize = 65_507;
+const MAX_SEND_BYTES: usize = 65_507;
 
 /// Traffic sent to all peers.
 #[derive(Debug, Default)]
@@ -133,7 +133,7 @@ impl AsyncUdpSocket for Socket {
 
     fn max_transmit_segments(&self) -> usize {
         // quinn treats packets that the kernel refuses as lost: it slows down, and falls back to packets of 1200 bytes.
-        self.state.max_gso_segments().min(MAX_CALL / usize::from(MAX_PACKET))
+        self.state.max_gso_segments().min(MAX_SEND_BYTES / usize::from(MAX_PACKET))
     }
 
     fn max_receive_segments(&self) -> usize {

@@ -178,7 +178,7 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
     let (mut tx, mut rx) = connection.open_bi().await.map_err(|e| e.to_string())?;
     tx.write_all(bytes).await.map_err(|e| e.to_string())?;
     let _ = tx.finish();
-    match tokio::time::timeout(LONG, rx.read_to_end(1 << 20)).await {
+    match tokio::time::timeout(TEST_TIMEOUT, rx.read_to_end(1 << 20)).await {
         Ok(Ok(answer)) if !answer.is_empty() => Ok(answer),
         Ok(_) => Err(connection.closed().await.to_string()),
         Err(e) => Err(e.to_string()),
@@ -248,7 +248,8 @@ async fn only_holders_of_the_key_get_an_answer() {
     let mut other = config(2, &tmp.path().join("other"), free());
     other.key = ClusterKey::from_bytes([1; 32]);
     let other = start_with(other, Arc::default()).await.unwrap();
-    let refused = other.raft.request_addr(&node.addr.to_string(), Bytes::from_static(b"hi"), LONG).await;
+    let refused =
+        other.raft.request_addr(&node.addr.to_string(), Bytes::from_static(b"hi"), TEST_TIMEOUT).await;
     assert!(matches!(refused, Err(RequestError::Unreachable(_) | RequestError::Lost(_))), "{refused:?}");
     other.raft.shutdown().await;
     node.raft.shutdown().await;

@@ -47,9 +47,12 @@ async fn propose_fail_over_and_catch_up() {
         }
         other => panic!("{other:?}"),
     }
-    let read = nodes[l].raft.read_barrier(LONG).await.unwrap();
+    let read = nodes[l].raft.read_barrier(TEST_TIMEOUT).await.unwrap();
     assert!(read >= last);
-    assert!(matches!(nodes[f].raft.read_barrier(LONG).await, Err(RaftError::NotLeader { leader: Some(_) })));
+    assert!(matches!(
+        nodes[f].raft.read_barrier(TEST_TIMEOUT).await,
+        Err(RaftError::NotLeader { leader: Some(_) })
+    ));
     nodes[l].raft.ping().await.unwrap();
 
     // Stop the leader; the others continue.
@@ -86,7 +89,7 @@ async fn grow_transfer_shrink() {
     let one = Node::start_steady(1, tmp.path()).await;
     one.raft.initialize(BTreeMap::from([(1, one.peer())])).await.unwrap();
     for i in 0..10u8 {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while let Err(e) = one.raft.propose(vec![i].into()).await {
             assert!(matches!(e, ProposeError::NotLeader { .. }) && Instant::now() < deadline, "{e}");
             tokio::task::yield_now().await;
@@ -96,11 +99,14 @@ async fn grow_transfer_shrink() {
     for id in 2..=3 {
         let n = Node::start_steady(id, tmp.path()).await;
         // Use only the address, as a joining node does.
-        let answer =
-            n.raft.request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), LONG).await.unwrap();
+        let answer = n
+            .raft
+            .request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), TEST_TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(&answer[8..], b"nioj");
         assert_eq!(answer[..8], id.to_le_bytes());
-        nodes[0].raft.add_learner(id, n.peer(), LONG).await.unwrap();
+        nodes[0].raft.add_learner(id, n.peer(), TEST_TIMEOUT).await.unwrap();
         nodes[0].raft.promote(id).await.unwrap();
         nodes.push(n);
     }
@@ -109,12 +115,15 @@ async fn grow_transfer_shrink() {
     assert_eq!(status.peers.len(), 3);
     assert!(status.quorum_acked.is_some());
     assert!(matches!(nodes[0].raft.promote(9).await, Err(RaftError::Refused(_))));
-    assert!(matches!(nodes[0].raft.request(9, Bytes::new(), LONG).await, Err(RequestError::Unreachable(_))));
+    assert!(matches!(
+        nodes[0].raft.request(9, Bytes::new(), TEST_TIMEOUT).await,
+        Err(RequestError::Unreachable(_))
+    ));
 
-    let answer = nodes[0].raft.request(3, Bytes::from_static(b"abc"), LONG).await.unwrap();
+    let answer = nodes[0].raft.request(3, Bytes::from_static(b"abc"), TEST_TIMEOUT).await.unwrap();
     assert_eq!(&answer[8..], b"cba");
     let big = Bytes::from(vec![5; 9 << 20]);
-    assert_eq!(nodes[0].raft.request(3, big.clone(), LONG).await.unwrap().len(), big.len() + 8);
+    assert_eq!(nodes[0].raft.request(3, big.clone(), TEST_TIMEOUT).await.unwrap().len(), big.len() + 8);
 
     nodes[0].raft.transfer_leader(2).await.unwrap();
     until("node 2 leads", || nodes[1].raft.status().state == ServerState::Leader).await;
@@ -213,7 +222,7 @@ async fn jumbo_commands() {
     f.raft.shutdown().await;
     let f = f.restart().await;
     let mut watch = f.raft.watch();
-    tokio::time::timeout(LONG, watch.wait_for(|s| s.applied_index >= Some(last.index)))
+    tokio::time::timeout(TEST_TIMEOUT, watch.wait_for(|s| s.applied_index >= Some(last.index)))
         .await
         .unwrap()
         .unwrap();
@@ -251,7 +260,7 @@ async fn members_that_need_purged_entries_get_a_snapshot() {
     let new = Node::start(4, tmp.path()).await;
     nodes.push(back);
     let l = leader(&nodes).await;
-    nodes[l].raft.add_learner(4, new.peer(), LONG).await.unwrap();
+    nodes[l].raft.add_learner(4, new.peer(), TEST_TIMEOUT).await.unwrap();
     nodes.push(new);
     converge(&nodes, after).await;
     for n in &nodes {
@@ -302,7 +311,7 @@ async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
         drop(slow);
         last
     };
-    let (added, last) = tokio::join!(first.raft.add_learner(2, new.peer(), LONG), meanwhile);
+    let (added, last) = tokio::join!(first.raft.add_learner(2, new.peer(), TEST_TIMEOUT), meanwhile);
     added.unwrap();
     converge(&nodes, last).await;
     let snapshots = new.machine.fetches.load(Ordering::Relaxed);

@@ -13,13 +13,13 @@ use quire_raft::*;
 
 pub(crate) const KEY: [u8; 32] = [42; 32];
 /// The timeout for every wait. It is generous, as the machine may be busy.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default leader timeout. On a busy machine, it can cause a spurious election.
-const HASTY: Duration = Duration::from_secs(1);
+const SHORT_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The leader timeout for tests that need a stable leader. A stopped leader is still detected early, by its closed
 /// port.
-const STEADY: Duration = Duration::from_secs(10);
+const STEADY_LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Log = Vec<(LogPosition, Option<Bytes>)>;
 
@@ -162,14 +162,14 @@ pub(crate) struct Node {
     pub(crate) raft: Raft,
     pub(crate) machine: Arc<Machine>,
     pub(crate) echo: Arc<Echo>,
-    patience: Duration,
+    leader_timeout: Duration,
 }
 
 pub(crate) fn config(id: NodeId, dir: &Path, addr: SocketAddr) -> RaftConfig {
     let mut c = RaftConfig::new(id, dir, addr, Peer::default(), ClusterKey::from_bytes(KEY));
     c.heartbeat = Duration::from_millis(100);
     c.election_min = Duration::from_millis(500);
-    c.election_max = HASTY;
+    c.election_max = SHORT_LEADER_TIMEOUT;
     c.segment_bytes = 1 << 20;
     c
 }
@@ -179,33 +179,33 @@ pub(crate) fn free() -> SocketAddr {
 }
 
 pub(crate) async fn start_with(config: RaftConfig, machine: Arc<Machine>) -> Result<Node, StartError> {
-    let (id, dir, patience) = (config.node_id, config.dir.clone(), config.election_max);
+    let (id, dir, leader_timeout) = (config.node_id, config.dir.clone(), config.election_max);
     let echo = Arc::new(Echo::default());
     let raft = Raft::start(config, machine.clone(), echo.clone()).await?;
     let addr = raft.local_addr();
-    Ok(Node { id, dir, addr, raft, machine, echo, patience })
+    Ok(Node { id, dir, addr, raft, machine, echo, leader_timeout })
 }
 
 impl Node {
     pub(crate) async fn start(id: NodeId, root: &Path) -> Node {
-        Node::begin(id, root, HASTY).await
+        Node::begin(id, root, SHORT_LEADER_TIMEOUT).await
     }
 
     /// Starts a node with the long leader timeout.
     pub(crate) async fn start_steady(id: NodeId, root: &Path) -> Node {
-        Node::begin(id, root, STEADY).await
+        Node::begin(id, root, STEADY_LEADER_TIMEOUT).await
     }
 
-    async fn begin(id: NodeId, root: &Path, patience: Duration) -> Node {
+    async fn begin(id: NodeId, root: &Path, leader_timeout: Duration) -> Node {
         let mut config = config(id, &root.join(id.to_string()), free());
-        config.election_max = patience;
+        config.election_max = leader_timeout;
         start_with(config, Arc::default()).await.unwrap()
     }
 
     /// The configuration for this node's next start, at `addr`.
     pub(crate) fn config(&self, addr: SocketAddr) -> RaftConfig {
         let mut config = config(self.id, &self.dir, addr);
-        config.election_max = self.patience;
+        config.election_max = self.leader_timeout;
         config
     }
 
@@ -227,18 +227,18 @@ impl Node {
 
 /// Three nodes that have elected a leader.
 pub(crate) async fn cluster(root: &Path) -> Vec<Node> {
-    elected(root, HASTY).await
+    elected(root, SHORT_LEADER_TIMEOUT).await
 }
 
 /// Like [`cluster`], but the leader stays in place however busy the machine is.
 pub(crate) async fn steady_cluster(root: &Path) -> Vec<Node> {
-    elected(root, STEADY).await
+    elected(root, STEADY_LEADER_TIMEOUT).await
 }
 
-async fn elected(root: &Path, patience: Duration) -> Vec<Node> {
+async fn elected(root: &Path, leader_timeout: Duration) -> Vec<Node> {
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        nodes.push(Node::begin(id, root, patience).await);
+        nodes.push(Node::begin(id, root, leader_timeout).await);
     }
     let members: BTreeMap<_, _> = nodes.iter().map(|n| (n.id, n.peer())).collect();
     assert!(!nodes[0].raft.is_initialized());
@@ -249,7 +249,7 @@ async fn elected(root: &Path, patience: Duration) -> Vec<Node> {
 
 /// The index in `nodes` of a leader that all of them follow.
 pub(crate) async fn leader(nodes: &[Node]) -> usize {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         let leader = nodes[0].raft.status().leader;
         if let Some(l) = leader
@@ -271,7 +271,7 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
 
 /// Waits until `met`, polling.
 pub(crate) async fn until(what: &str, mut met: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !met() {
         assert!(Instant::now() < deadline, "never happened: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -283,7 +283,7 @@ pub(crate) async fn converge(nodes: &[Node], index: u64) {
     for n in nodes {
         let mut watch = n.raft.watch();
         let applied = watch.wait_for(|s| s.applied_index >= Some(index));
-        let applied = tokio::time::timeout(LONG, applied).await;
+        let applied = tokio::time::timeout(TEST_TIMEOUT, applied).await;
         assert!(applied.is_ok(), "node {} is stuck: {:#?}", n.id, n.raft.status());
         let log = n.machine.log.lock().unwrap();
         assert!(
@@ -308,7 +308,7 @@ pub(crate) async fn converge(nodes: &[Node], index: u64) {
 
 /// Proposes wherever the leader is: `NotLeader` means "not appended", so trying again can't duplicate anything.
 pub(crate) async fn propose(rafts: &[Raft], command: Bytes) -> LogPosition {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         for raft in rafts {
             match raft.propose(command.clone()).await {

@@ -29,7 +29,7 @@ async fn a_voter_that_moved_is_followed() {
     let f = (l + 1) % 3;
     for _ in 0..2 {
         nodes[f] = move_away(&nodes[f]).await;
-        nodes[l].raft.add_learner(nodes[f].id, nodes[f].peer(), LONG).await.unwrap();
+        nodes[l].raft.add_learner(nodes[f].id, nodes[f].peer(), TEST_TIMEOUT).await.unwrap();
         let now = nodes[l].raft.status();
         assert_eq!(now.peers[&nodes[f].id], nodes[f].peer());
         assert_eq!(now.voters.len(), 3, "still a voter: {now:?}");
@@ -62,8 +62,8 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     nodes[l].raft.peer_moved(id, &peer.raft_addr);
     // Retry while there is no quorum, as a moved member does. A new leader that can't change the membership yet must
     // not report a refusal either.
-    let deadline = std::time::Instant::now() + LONG;
-    while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), LONG).await {
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
+    while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), TEST_TIMEOUT).await {
         assert!(matches!(e, RaftError::NoQuorum(_) | RaftError::TimedOut(_)), "{e}");
         assert!(std::time::Instant::now() < deadline, "{e}");
     }
@@ -209,7 +209,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     // Once a later request has its response, the old leader has also tried to replicate to this node.
     for _ in 0..20 {
         propose(&rafts(&nodes[1..]), Bytes::from_static(b"elsewhere")).await;
-        nodes[l].raft.request(1, Bytes::from_static(b"x"), LONG).await.unwrap();
+        nodes[l].raft.request(1, Bytes::from_static(b"x"), TEST_TIMEOUT).await.unwrap();
     }
     let now = one.raft.status();
     assert_eq!((now.term, now.state), (term, ServerState::Leader), "undisturbed");
@@ -220,7 +220,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     let mut new = vec![one];
     for id in [4, 5] {
         let n = Node::start(id, tmp.path()).await;
-        new[0].raft.add_learner(id, n.peer(), LONG).await.unwrap();
+        new[0].raft.add_learner(id, n.peer(), TEST_TIMEOUT).await.unwrap();
         new[0].raft.promote(id).await.unwrap();
         new.push(n);
     }

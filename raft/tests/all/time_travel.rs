@@ -13,7 +13,7 @@ use quire_raft::*;
 use crate::common::*;
 
 /// Time for several elections.
-const ELECTIONS: Duration = Duration::from_secs(4);
+const SEVERAL_ELECTIONS_TIMEOUT: Duration = Duration::from_secs(4);
 
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
@@ -92,7 +92,7 @@ async fn restore_all_but_the_last(nodes: &mut Vec<Node>) -> Node {
 /// Starts a node that has committed "lost" up to `last`. It must stop permanently, and keep those entries.
 async fn assert_diverges(node: &Node, last: u64) -> Node {
     let node = node.restart().await;
-    let why = tokio::time::timeout(LONG, node.raft.stopped()).await.unwrap();
+    let why = tokio::time::timeout(TEST_TIMEOUT, node.raft.stopped()).await.unwrap();
     assert_eq!(node.raft.diverged().as_ref(), Some(&why));
     assert!(
         why.contains(&format!(" to {last},")) && why.contains(&format!("quire remove {}", node.id)),
@@ -162,7 +162,7 @@ async fn a_rolled_back_follower_elects_nobody_who_lacks_what_it_lost() {
     assert!(others[0].raft.rolled_back().is_some(), "a restart doesn't forget it");
     let elected =
         until("a leader", || others.iter().any(|node| node.raft.status().state == ServerState::Leader));
-    assert!(tokio::time::timeout(ELECTIONS, elected).await.is_err());
+    assert!(tokio::time::timeout(SEVERAL_ELECTIONS_TIMEOUT, elected).await.is_err());
 
     // It does vote for a node that has them, as no other voter is left.
     others.pop().unwrap().raft.shutdown().await;
@@ -235,7 +235,7 @@ async fn a_candidate_whose_log_ends_before_a_committed_entry_gets_no_vote() {
     }
     let elected =
         until("a leader", || both.iter().any(|node| node.raft.status().state == ServerState::Leader));
-    assert!(tokio::time::timeout(ELECTIONS, elected).await.is_err());
+    assert!(tokio::time::timeout(SEVERAL_ELECTIONS_TIMEOUT, elected).await.is_err());
     assert_eq!(both[1].raft.diverged(), None);
     shut_down(&both).await;
 }
@@ -269,7 +269,7 @@ async fn other_entries_at_the_same_positions_are_a_divergence() {
     nodes[0].raft.initialize(BTreeMap::from([(1, nodes[0].peer())])).await.unwrap();
     write(&nodes, "common", 1).await;
     nodes.push(Node::start_steady(2, tmp.path()).await);
-    nodes[0].raft.add_learner(2, nodes[1].peer(), LONG).await.unwrap();
+    nodes[0].raft.add_learner(2, nodes[1].peer(), TEST_TIMEOUT).await.unwrap();
     nodes[0].raft.shutdown().await;
     back_up(&nodes[0]);
     nodes[0] = nodes[0].restart().await;

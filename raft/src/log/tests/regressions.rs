@@ -3,7 +3,7 @@
 use super::*;
 use crate::log::disk::Disk;
 use crate::log::simdisk::{Change, Site};
-use crate::log::writer::TAIL;
+use crate::log::writer::PURGE_RESERVE_BYTES;
 
 /// A log with entries `0..n` of 900 bytes: four of them in each segment.
 async fn filled(disk: &SimDisk, n: u64) -> LogStore {
@@ -84,7 +84,7 @@ fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
         let mut log = filled(&disk, 1).await;
         disk.set_full(true);
         let used = record::size(900);
-        let rest = (SMALL - DATA_START - TAIL) as usize - used - record::HEADER_BYTES;
+        let rest = (SMALL - DATA_START - PURGE_RESERVE_BYTES) as usize - used - record::HEADER_BYTES;
         // Fill the first segment, and then the spare.
         append(&mut log, vec![command(1, 1, rest)]).await.unwrap();
         append(&mut log, vec![command(1, 2, rest + used)]).await.unwrap();
@@ -156,7 +156,7 @@ fn a_purge_makes_room_for_the_append_that_waits() {
             // The first purge frees no segment, and must not run early.
             log.purge(log_id(at(1, 1))).await.unwrap();
             log.purge(log_id(at(1, 25))).await.unwrap();
-            let done = tokio::time::timeout(PATIENCE, append);
+            let done = tokio::time::timeout(TEST_TIMEOUT, append);
             done.await.expect("the purge makes room").unwrap().unwrap();
             let next = 30 + sizes.len() as u64;
             holds(&mut log, 26..next).await;
