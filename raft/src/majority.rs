@@ -100,15 +100,15 @@ impl Majority {
         let was_spare = count.spare.contains(&member);
         let is_committed = count.has(member, at, self.log.durable());
         // A member in eager mode gets each entry at once anyway, so count it as needed and let another one be spare.
-        count.spare.retain(|id| !self.links.haste.of(*id).is_on());
+        count.spare.retain(|id| !self.links.eager.of(*id).is_enabled());
         if was_spare && !count.spare.contains(&member) {
             // Flush this member's batch. Another member may become spare now, and the next commit would otherwise wait
             // for both batches.
-            self.links.haste.of(member).wake();
+            self.links.eager.of(member).wake();
         }
         if is_committed {
             self.machine.hand_over_early(&self.log, at);
-            self.links.haste.committed(at);
+            self.links.eager.notify_committed(at);
         }
     }
 

@@ -679,7 +679,7 @@ impl Raft {
     /// Briefly sends a member each entry and commit at once instead of in batches, because a client there is waiting.
     /// Has an effect only on the leader.
     pub fn hurry(&self, member: NodeId) {
-        self.inner.links.haste.hurry(member);
+        self.inner.links.eager.enable(member);
     }
 
     async fn send(

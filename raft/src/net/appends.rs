@@ -10,7 +10,7 @@
 //! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request without entries
 //!   for each commit; most of these are merged with the next append.
 //!
-//! If a client on the member waits for a commit ([`Hurry`]), the member gets each entry at once, and this module sends
+//! If a client on the member waits for a commit ([`EagerMode`]), the member gets each entry at once, and this module sends
 //! it a *commit notice*, an append without entries, as soon as the leader has counted a majority.
 
 use std::collections::VecDeque;
@@ -25,8 +25,8 @@ use tokio::sync::Semaphore;
 
 use super::client::{Error, network, stopped, unreachable};
 use super::codec::{self, CALL_BYTES};
+use super::eager::EagerMode;
 use super::frame::{self, FrameReader};
-use super::haste::Hurry;
 use super::link::Link;
 use super::pack::Packer;
 use crate::NodeId;
@@ -46,7 +46,7 @@ const REDUNDANT_NOTICE_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct Member {
     pub(crate) id: NodeId,
     pub(crate) link: Arc<Link>,
-    pub(crate) hurry: Arc<Hurry>,
+    pub(crate) eager: Arc<EagerMode>,
     pub(crate) majority: Arc<Majority>,
 }
 
@@ -184,7 +184,7 @@ impl Sent {
 async fn write_requests<S>(
     input: S,
     outlet: Outlet,
-    Member { id, hurry, majority, .. }: Member,
+    Member { id, eager, majority, .. }: Member,
     flight: Arc<Flight>,
 ) -> Result<(), Error>
 where
@@ -192,7 +192,7 @@ where
 {
     let Outlet { mut send, mut packer, told, .. } = outlet;
     let mut input = input.fuse();
-    let mut committed = hurry.news();
+    let mut committed = eager.subscribe();
     let mut sent = None::<Sent>;
     let mut withheld = None;
     loop {
@@ -220,15 +220,19 @@ where
         if req.entries.is_empty() && matches!(asked, Asked::This) {
             let next = match sent.as_ref().is_some_and(|sent| sent.knows(&req)) {
                 true => tokio::time::timeout(REDUNDANT_NOTICE_DELAY, input.next()).await.ok(),
-                false => hurry.unless(tokio::time::timeout(COMMIT_NOTICE_DELAY, input.next())).await,
+                false => {
+                    eager.wait_unless_enabled(tokio::time::timeout(COMMIT_NOTICE_DELAY, input.next())).await
+                }
             };
             if let Some(Some(next)) = next {
                 debug_assert!(next.leader_commit >= req.leader_commit);
                 asked = Asked::News(std::mem::replace(&mut req, next).prev_log_id);
             }
         }
-        withheld =
-            sent.as_ref().filter(|_| !hurry.is_on()).and_then(|sent| sent.withhold(&mut req, Instant::now()));
+        withheld = sent
+            .as_ref()
+            .filter(|_| !eager.is_enabled())
+            .and_then(|sent| sent.withhold(&mut req, Instant::now()));
         let last = sent.insert(Sent::after(sent.as_ref(), &req)).last;
         told.tell(req.leader_commit.as_ref());
         let mut body = codec::append(&req);
@@ -251,7 +255,9 @@ where
         }
         tracing::trace!(target: "quire_commit", "append sent");
         if !req.entries.is_empty() && majority.can_spare(id, last.as_ref()) {
-            hurry.unless(tokio::time::timeout(BATCH_INTERVAL, std::future::pending::<()>())).await;
+            eager
+                .wait_unless_enabled(tokio::time::timeout(BATCH_INTERVAL, std::future::pending::<()>()))
+                .await;
         }
     }
     send.finish().map_err(network)

@@ -15,7 +15,7 @@ use openraft::{OptionalSend, RaftNetworkV2};
 
 use super::appends::{self, Member, Outlet};
 use super::codec::{self, CALL_BYTES, Call, StreamKind};
-use super::haste::Hurry;
+use super::eager::EagerMode;
 use super::link::{Lane, Link, Links};
 use super::snapshot::{self, Offers, Sender};
 use crate::encode::Malformed;
@@ -48,7 +48,7 @@ pub(crate) struct Client {
     bulk: Arc<Link>,
     /// `None` where the client only sends heartbeats.
     data: Option<Arc<Link>>,
-    hurry: Arc<Hurry>,
+    eager: Arc<EagerMode>,
     offers: Arc<Offers>,
     told: Arc<Told>,
     window: usize,
@@ -67,7 +67,7 @@ impl Factory {
             control: link(Lane::Control),
             bulk: link(Lane::Bulk),
             data: data.then(|| link(Lane::Data)),
-            hurry: self.links.haste.of(target),
+            eager: self.links.eager.of(target),
             offers: self.links.offers.clone(),
             told: self.links.told.clone(),
             window: self.window,
@@ -196,8 +196,8 @@ impl RaftNetworkV2<C> for Client {
             // Prioritize appends over forwarded requests on the same connection.
             let _ = send.set_priority(1);
             let outlet = Outlet { send, packer, told: self.told.clone(), window: self.window };
-            let (hurry, majority) = (self.hurry.clone(), self.majority.clone());
-            let member = Member { id: self.target, link: data, hurry, majority };
+            let (eager, majority) = (self.eager.clone(), self.majority.clone());
+            let member = Member { id: self.target, link: data, eager, majority };
             let stalled = (self.stall_timeout, self.timeout(RPCTypes::AppendEntries, self.stall_timeout));
             Ok(Box::pin(appends::exchange(member, input, outlet, answers, stalled)) as BoxStream<'s, _>)
         })

@@ -13,9 +13,9 @@ use futures_util::future::select_ok;
 use quinn::{Connection, SendStream};
 
 use super::codec::{self, StreamKind};
+use super::eager::EagerMembers;
 use super::endpoint::Endpoint;
 use super::frame::{self, FrameError, FrameReader};
-use super::haste::Haste;
 use super::pack::Packer;
 use super::snapshot::Offers;
 use super::tls;
@@ -58,7 +58,7 @@ pub(crate) struct Links {
     /// Addresses of members that this node knows only from a snapshot that it has not installed yet.
     offered: Mutex<HashMap<NodeId, String>>,
     moved: Arc<Moved>,
-    pub(crate) haste: Haste,
+    pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
     pub(crate) told: Arc<Told>,
 }
@@ -98,8 +98,8 @@ impl Links {
         told: Arc<Told>,
     ) -> Self {
         let (links, moved, offered) = (Mutex::default(), Arc::default(), Mutex::default());
-        let (haste, offers) = (Haste::default(), Arc::default());
-        Links { endpoint, node, connect_timeout, links, moved, offered, haste, offers, told }
+        let (eager, offers) = (EagerMembers::default(), Arc::default());
+        Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, told }
     }
 
     /// The link to `peer` (`None`: any member that answers there) at `addr`.

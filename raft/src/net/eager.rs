@@ -11,89 +11,92 @@ use tokio::sync::{Notify, watch};
 use crate::{LogPosition, NodeId};
 
 /// How long eager mode lasts after it is enabled.
-const WHILE: Duration = Duration::from_millis(200);
+const EAGER_DURATION: Duration = Duration::from_millis(200);
 /// The number of tracked members at which those without a replication stream are evicted.
 const MAX_MEMBERS: usize = 1024;
 
 /// The eager mode of each member.
 #[derive(Default)]
-pub(crate) struct Haste {
-    members: Mutex<HashMap<NodeId, Arc<Hurry>>>,
+pub(crate) struct EagerMembers {
+    members: Mutex<HashMap<NodeId, Arc<EagerMode>>>,
 }
 
-impl Haste {
+impl EagerMembers {
     /// The state of one member, created on first use.
-    pub(crate) fn of(&self, member: NodeId) -> Arc<Hurry> {
+    pub(crate) fn of(&self, member: NodeId) -> Arc<EagerMode> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         if members.len() >= MAX_MEMBERS {
-            members.retain(|_, hurry| Arc::strong_count(hurry) > 1);
+            members.retain(|_, mode| Arc::strong_count(mode) > 1);
         }
         members.entry(member).or_default().clone()
     }
 
     /// Enables or extends eager mode for a member on which a client waits for a commit.
-    pub(crate) fn hurry(&self, member: NodeId) {
-        let hurry = self.of(member);
-        let until = hurry.start.elapsed() + WHILE;
-        hurry.until.fetch_max(until.as_millis() as u64, Ordering::Relaxed);
-        hurry.wake();
+    pub(crate) fn enable(&self, member: NodeId) {
+        let mode = self.of(member);
+        let until = mode.start.elapsed() + EAGER_DURATION;
+        mode.until.fetch_max(until.as_millis() as u64, Ordering::Relaxed);
+        mode.wake();
     }
 
     /// Notifies the members in eager mode that everything up to `upto` is committed.
-    pub(crate) fn committed(&self, upto: LogPosition) {
+    pub(crate) fn notify_committed(&self, upto: LogPosition) {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        members.values().filter(|hurry| hurry.is_on()).for_each(|hurry| {
-            hurry.committed.send_replace(Some(upto));
+        members.values().filter(|mode| mode.is_enabled()).for_each(|mode| {
+            mode.committed.send_replace(Some(upto));
         });
     }
 }
 
 /// Whether one member is notified at once.
-pub(crate) struct Hurry {
+pub(crate) struct EagerMode {
     start: Instant,
     /// When eager mode ends, in milliseconds after `start`.
     until: AtomicU64,
-    begun: Notify,
+    wakeup: Notify,
     /// The last commit position that was published while eager mode was on.
     committed: watch::Sender<Option<LogPosition>>,
 }
 
-impl Default for Hurry {
+impl Default for EagerMode {
     fn default() -> Self {
-        Hurry {
+        EagerMode {
             start: Instant::now(),
             until: AtomicU64::new(0),
-            begun: Notify::new(),
+            wakeup: Notify::new(),
             committed: watch::Sender::new(None),
         }
     }
 }
 
-impl Hurry {
-    pub(crate) fn is_on(&self) -> bool {
+impl EagerMode {
+    pub(crate) fn is_enabled(&self) -> bool {
         (self.start.elapsed().as_millis() as u64) < self.until.load(Ordering::Relaxed)
     }
 
-    /// Interrupts a current wait in [`Hurry::unless`].
+    /// Interrupts a current wait in [`EagerMode::wait_unless_enabled`].
     pub(crate) fn wake(&self) {
-        self.begun.notify_waiters();
+        self.wakeup.notify_waiters();
     }
 
     /// Watches the commit position, which is updated only in eager mode.
-    pub(crate) fn news(&self) -> watch::Receiver<Option<LogPosition>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<LogPosition>> {
         self.committed.subscribe()
     }
 
     /// Awaits `wait`. Returns `None` if it fails, or if eager mode is or becomes enabled.
-    pub(crate) async fn unless<T, E>(&self, wait: impl Future<Output = Result<T, E>>) -> Option<T> {
-        let begun = self.begun.notified();
-        if self.is_on() {
+    pub(crate) async fn wait_unless_enabled<T, E>(
+        &self,
+        wait: impl Future<Output = Result<T, E>>,
+    ) -> Option<T> {
+        let wakeup = self.wakeup.notified();
+        if self.is_enabled() {
             return None;
         }
         tokio::select! {
             biased;
             done = wait => done.ok(),
-            () = begun => None,
+            () = wakeup => None,
         }
     }
 }
@@ -103,30 +106,31 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hurry_ends_a_wait_that_has_begun_and_those_to_come() {
-        let haste = Arc::new(Haste::default());
-        let hurry = haste.of(2);
-        assert_eq!(hurry.unless(async { Ok::<_, ()>(7) }).await, Some(7));
-        assert_eq!(hurry.unless(async { Err::<u8, _>(()) }).await, None);
-        let (begun, too) = (hurry.clone(), haste.clone());
-        let waiting =
-            tokio::spawn(async move { begun.unless(std::future::pending::<Result<u8, ()>>()).await });
+    async fn eager_mode_ends_current_and_future_waits() {
+        let eager = Arc::new(EagerMembers::default());
+        let mode = eager.of(2);
+        assert_eq!(mode.wait_unless_enabled(async { Ok::<_, ()>(7) }).await, Some(7));
+        assert_eq!(mode.wait_unless_enabled(async { Err::<u8, _>(()) }).await, None);
+        let (wakeup, too) = (mode.clone(), eager.clone());
+        let waiting = tokio::spawn(async move {
+            wakeup.wait_unless_enabled(std::future::pending::<Result<u8, ()>>()).await
+        });
         while !waiting.is_finished() {
-            too.hurry(2);
+            too.enable(2);
             tokio::task::yield_now().await;
         }
         assert_eq!(waiting.await.unwrap(), None);
-        assert!(!haste.of(3).is_on(), "another member");
+        assert!(!eager.of(3).is_enabled(), "another member");
     }
 
     #[tokio::test]
-    async fn only_a_member_in_a_hurry_hears_of_commits() {
-        let haste = Haste::default();
-        let (idle, hurried) = (haste.of(2).news(), haste.of(3).news());
-        haste.hurry(3);
+    async fn only_eager_members_are_notified_of_commits() {
+        let eager = EagerMembers::default();
+        let (idle, enabled) = (eager.of(2).subscribe(), eager.of(3).subscribe());
+        eager.enable(3);
         let at = LogPosition { term: 1, leader: 1, index: 5 };
-        haste.committed(at);
+        eager.notify_committed(at);
         assert!(!idle.has_changed().unwrap());
-        assert_eq!(*hurried.borrow(), Some(at));
+        assert_eq!(*enabled.borrow(), Some(at));
     }
 }
