@@ -214,7 +214,7 @@ fn open(disk: &SimDisk) -> Result<LogStore, String> {
         segment_bytes: FILE as u64,
         cache_bytes: 2000,
         read_bytes: 2000,
-        wait_for_room: false,
+        wait_for_space: false,
     };
     open_on(Arc::new(disk.clone()), options, None).map_err(|error| error.to_string())
 }
@@ -226,7 +226,7 @@ fn show(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPos
     if let Some(last) = last {
         let mut next = purged.map_or(0, |p| p.index.saturating_add(1));
         while next <= last.index {
-            let some = run_it(log.read_some(next, last.index.saturating_add(1)));
+            let some = run_it(log.read_batch(next, last.index.saturating_add(1)));
             let Ok(some) = some else { break };
             assert!(!some.is_empty(), "entry {next} of {last} is missing");
             for entry in some {

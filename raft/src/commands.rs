@@ -22,7 +22,7 @@ impl Commands {
     /// # Errors
     /// The entry was purged, is corrupt, or is not a command.
     pub fn read(&self, index: u64) -> io::Result<Bytes> {
-        match self.0.read_here(index, index.saturating_add(1))?.pop().map(|entry| entry.payload) {
+        match self.0.read_blocking(index, index.saturating_add(1))?.pop().map(|entry| entry.payload) {
             Some(EntryPayload::Normal(command)) => Ok(command.bytes),
             _ => Err(io::Error::new(
                 io::ErrorKind::NotFound,

@@ -215,7 +215,7 @@ impl History {
             if self.log.position_at(at.index) != Some(at) {
                 continue;
             }
-            let ours = self.log.read_some(at.index, at.index + 1).await?;
+            let ours = self.log.read_batch(at.index, at.index + 1).await?;
             if ours
                 .first()
                 .is_some_and(|ours| ours.log_id == theirs.log_id && !has_same_payload(ours, theirs))

@@ -123,7 +123,7 @@ impl Machine {
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
         let newer = |index: &u64| Some(*index) > said && *index >= first && Some(*index) <= last;
         for index in self.target.remembered().into_iter().filter(newer) {
-            let entry = log.read_some(index, index + 1).await?.into_iter().next();
+            let entry = log.read_batch(index, index + 1).await?.into_iter().next();
             if entry.is_some_and(|entry| self.target.remembers(&handed_over(entry))) {
                 tracing::info!(index, said, "the log holds entries that were applied before the start");
                 return Ok(Some(index));
@@ -149,7 +149,7 @@ impl Machine {
     async fn replay_up_to(&mut self, log: &LogStore, committed: u64) -> io::Result<()> {
         let mut next = self.inner().applied.map_or(0, |at| at.index + 1);
         while next <= committed {
-            let entries = log.read_some(next, committed + 1).await?;
+            let entries = log.read_batch(next, committed + 1).await?;
             let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
             // openraft reports missing entries.
             if first.log_id.index() != next {
@@ -169,7 +169,7 @@ impl Machine {
             Inner { is_installing: false, failed: None, applied, .. } => applied.map_or(0, |at| at.index + 1),
             _ => return,
         };
-        let Some(entries) = log.at_hand(next, upto) else { return };
+        let Some(entries) = log.cached_entries(next, upto) else { return };
         let are_commands = entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
         if !are_commands || self.target.room().now_or_never().is_none() {
             return;
@@ -179,7 +179,7 @@ impl Machine {
             _ => None,
         });
         let proposers: Vec<_> = proposers.collect();
-        log.commits(upto);
+        log.advance_committed(upto);
         match self.hand_over(entries.into_iter().map(handed_over).collect()) {
             Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.answer(*at)),
             // openraft learns of the error when it applies these entries, and the node stops.

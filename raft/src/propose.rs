@@ -35,7 +35,7 @@ impl Raft {
             room.map_err(|_| ProposeError::Overloaded)?.map_err(|e| ProposeError::Stopped(e.to_string()))?;
         let bytes = LogStore::record_bytes(size);
         let flight = Room::take(&inner.inflight, bytes, room);
-        inner.log.room_for(inner.inflight.load(Ordering::Relaxed)).map_err(ProposeError::DiskFull)?;
+        inner.log.check_space(inner.inflight.load(Ordering::Relaxed)).map_err(ProposeError::DiskFull)?;
 
         let mut flight = Some(flight);
         let start = std::time::Instant::now();

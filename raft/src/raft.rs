@@ -140,7 +140,7 @@ impl Raft {
             segment_bytes: config.segment_bytes,
             cache_bytes: config.limits.cache_bytes,
             read_bytes: config.limits.append_frame_bytes,
-            wait_for_room: true,
+            wait_for_space: true,
         };
         let dir = config.dir.clone();
         let opening = tokio::task::spawn_blocking(move || {
@@ -180,7 +180,7 @@ impl Raft {
         machine.replay(&log).await.map_err(bad_machine)?;
         // The state machine may know of later commits than the log, which must not truncate those either.
         if let Some(applied) = machine.applied().filter(|at| log.position_at(at.index) == Some(*at)) {
-            log.commits(applied);
+            log.advance_committed(applied);
         }
         let history = Arc::new(History::open(config.node_id, &config.dir, log.clone(), machine.clone())?);
         let known_term = log.term();
@@ -545,13 +545,13 @@ impl Raft {
 
     /// Why the log refuses proposals, while the disk is full.
     pub fn disk_full(&self) -> Option<String> {
-        self.inner.log.room_for(self.inner.inflight.load(Ordering::Relaxed) + 1).err()
+        self.inner.log.check_space(self.inner.inflight.load(Ordering::Relaxed) + 1).err()
     }
 
     /// Why the log can't allocate another segment, if it can't. Proposals that fit into the current one are still
     /// accepted.
     pub fn log_stuck(&self) -> Option<String> {
-        self.inner.log.room_for(u64::MAX).err()
+        self.inner.log.check_space(u64::MAX).err()
     }
 
     /// Purges the log up to `upto`, inclusive. The caller guarantees that its state machine is durable up to
@@ -580,7 +580,7 @@ impl Raft {
     /// Reads entries of `from..end`: up to a few megabytes, and at least one. The caller must know that they are
     /// committed. If `from` was purged, the first entry has a higher index.
     pub async fn entries(&self, from: u64, end: u64) -> io::Result<Vec<Committed>> {
-        let entries = self.inner.log.read_some(from, end).await?;
+        let entries = self.inner.log.read_batch(from, end).await?;
         Ok(entries.into_iter().map(machine::handed_over).collect())
     }
 
@@ -738,7 +738,7 @@ impl Raft {
             let handed = tokio::time::timeout(self.inner.timing.election(), self.transfer_leader(to)).await;
             tracing::info!(to, ok = matches!(handed, Ok(Ok(()))), "leader hands over before it stops");
         }
-        self.inner.log.wait_no_longer();
+        self.inner.log.stop_waiting_for_space();
         // The task keeps running after the timeout: openraft panics in later calls if a caller has given up waiting for
         // the core's end.
         let core = self.inner.core.clone();

@@ -132,7 +132,7 @@ impl Recovery {
             segment_bytes: segment_bytes.clamp(64 << 10, 1 << 30),
             cache_bytes: READ_BYTES,
             read_bytes: READ_BYTES,
-            wait_for_room: false,
+            wait_for_space: false,
         };
         let path = dir.to_owned();
         let opened = tokio::task::spawn_blocking(move || log::open(&path, options)).await;

@@ -39,7 +39,7 @@ pub(crate) fn encode(lines: &[Line]) -> String {
 /// Decodes the file.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     let text = std::str::from_utf8(bytes)
-        .map_err(|error| Fault::damaged(error.valid_up_to() as u64, "this is no text"))?;
+        .map_err(|error| Fault::corrupt(error.valid_up_to() as u64, "this is no text"))?;
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let version = first.strip_prefix(HEAD).and_then(|version| version.parse().ok());
     match version {
@@ -47,7 +47,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
         Some(other) => {
             return Err(Fault { offset: 0, ..Fault::version("file of recoveries", other, VERSION) });
         }
-        None => return Err(Fault::damaged(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
+        None => return Err(Fault::corrupt(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
     }
     let lines = rest
         .lines()
@@ -57,8 +57,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     // Accepts only the exact text that a node writes, checksum included.
     match lines {
         Ok(lines) if encode(&lines) == text => Ok(lines),
-        Ok(_) => Err(Fault::damaged(0, "crc32 does not match")),
-        Err(line) => Err(Fault::damaged(0, format!("malformed line: {line:?}"))),
+        Ok(_) => Err(Fault::corrupt(0, "crc32 does not match")),
+        Err(line) => Err(Fault::corrupt(0, format!("malformed line: {line:?}"))),
     }
 }
 

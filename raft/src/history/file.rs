@@ -48,7 +48,7 @@ impl Record {
         match lines.next().and_then(|first| first.strip_prefix(HEAD)?.parse().ok()) {
             Some(VERSION) => {}
             Some(other) => return Err(Fault { offset: 0, ..Fault::version("history file", other, VERSION) }),
-            None => return Err(Fault::damaged(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
+            None => return Err(Fault::corrupt(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
         }
         let mut record = Record::default();
         for (kind, at) in lines.filter_map(parse_line) {
@@ -58,7 +58,7 @@ impl Record {
             }
         }
         // Accepts only the exact text that a node writes, checksum included.
-        if record.encode() == text { Ok(record) } else { Err(Fault::damaged(0, "crc32 does not match")) }
+        if record.encode() == text { Ok(record) } else { Err(Fault::corrupt(0, "crc32 does not match")) }
     }
 }
 

@@ -98,7 +98,7 @@ impl Shared {
     }
 
     /// Checks that `bytes` of proposals, including those in flight, fit even if the log can't grow.
-    pub(crate) fn room_for(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
         let Some(why) = self.pool.full() else { return Ok(()) };
         if self.pool.is_waiting() {
             return Err(why);

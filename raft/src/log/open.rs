@@ -23,7 +23,7 @@ use super::disk::{Disk, DiskFile, RealDisk};
 use super::pool::Pool;
 use super::record::{ALIGN, Header, Kind};
 use super::segment::{self, DATA_START, Fault, Owner, SegmentHeader};
-use super::state::{Place, Places, Segment, State, Terms};
+use super::state::{Location, Locations, Segment, State, Terms};
 use super::store::LogStore;
 use super::vote::{self, VoteError, VoteFile};
 use super::writer::{Tail, Writer, new_seed};
@@ -37,7 +37,7 @@ pub(crate) struct LogOptions {
     pub(crate) cache_bytes: usize,
     pub(crate) read_bytes: usize,
     /// Whether appends on a full disk wait for space (until the log is closed) instead of failing.
-    pub(crate) wait_for_room: bool,
+    pub(crate) wait_for_space: bool,
 }
 
 /// Opens the log in `dir`, creating it if absent. Blocks on the disk.
@@ -97,7 +97,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
     let segments: Vec<u64> = names.iter().filter_map(|n| segment::parse_file_name(n)).collect();
     let votes = open_votes(&disk, &names, &segments, options.owner)?;
     let spares = names.into_iter().filter(|n| n.ends_with(".free")).collect();
-    let pool = Pool::new(disk.clone(), options.segment_bytes, spares, options.wait_for_room);
+    let pool = Pool::new(disk.clone(), options.segment_bytes, spares, options.wait_for_space);
     let pool = pool.map_err(io_of(""))?;
 
     let replay = match segments.as_slice() {
@@ -105,9 +105,9 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         sequences => replay(&disk, sequences, options.owner)?,
     };
     let active =
-        replay.segments.back().cloned().ok_or_else(|| fault(&disk, "", Fault::damaged(0, "no segment")))?;
+        replay.segments.back().cloned().ok_or_else(|| fault(&disk, "", Fault::corrupt(0, "no segment")))?;
 
-    let next = replay.places.next();
+    let next = replay.locations.next();
     let committed = replay.committed_position();
     let mut state = State {
         vote: votes.vote(),
@@ -115,11 +115,11 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         last: None,
         purged: None,
         terms: replay.terms,
-        places: replay.places,
+        locations: replay.locations,
         segments: replay.segments,
         ..State::default()
     };
-    state.last = state.places.first().and_then(|_| state.terms.at(next - 1)).or(replay.purged);
+    state.last = state.locations.first().and_then(|_| state.terms.at(next - 1)).or(replay.purged);
     state.purged = replay.purged;
     let shared = Arc::new(Shared {
         disk,
@@ -167,13 +167,13 @@ fn open_votes(
             return Err(fault(
                 disk,
                 "",
-                Fault::damaged(0, "this node has voted, but its log segments are missing"),
+                Fault::corrupt(0, "this node has voted, but its log segments are missing"),
             ));
         }
         return Ok(votes);
     }
     if !segments.is_empty() {
-        let missing = Fault::damaged(0, "the vote file is missing, but there are log segments");
+        let missing = Fault::corrupt(0, "the vote file is missing, but there are log segments");
         return Err(fault(disk, vote::FILE_NAME, missing));
     }
     let file = disk.create("vote.tmp", vote::FILE_BYTES).map_err(io)?;
@@ -212,7 +212,7 @@ fn create_first(disk: &Arc<dyn Disk>, options: &LogOptions) -> Result<Replay, Lo
 #[derive(Default)]
 struct Replay {
     segments: VecDeque<Arc<Segment>>,
-    places: Places,
+    locations: Locations,
     terms: Terms,
     purged: Option<LogPosition>,
     /// Segment of the latest purge record, 0 for none.
@@ -238,12 +238,12 @@ impl Replay {
         match h.kind {
             Kind::Mark => {}
             Kind::Base => {
-                self.places.rebase(h.position.index);
+                self.locations.rebase(h.position.index);
                 self.terms.truncate(h.position.index);
             }
             Kind::Purge => {
-                self.places.purge(h.position.index);
-                if self.places.first().is_none() {
+                self.locations.purge(h.position.index);
+                if self.locations.first().is_none() {
                     self.terms = Terms::default();
                 }
                 self.terms.purge(h.position.index);
@@ -253,9 +253,9 @@ impl Replay {
             Kind::Blank | Kind::Command | Kind::Membership => {
                 let offset =
                     u32::try_from(offset / ALIGN as u64).map_err(|_| "offset too large".to_string())?;
-                let want = self.places.next();
+                let want = self.locations.next();
                 let index = h.position.index;
-                if !self.places.push(index, Place { segment: segment as u32, offset, len: h.len }) {
+                if !self.locations.push(index, Location { segment: segment as u32, offset, len: h.len }) {
                     return Err(format!("entry {index} where {want} must follow"));
                 }
                 self.terms.push(&h.position);
@@ -270,7 +270,7 @@ impl Replay {
             Some(p) if index <= p.index => Some(p),
             // The log has every entry that is known to be committed, unless its tail was lost before this
             // node acknowledged it.
-            _ => self.terms.at(index.min(self.places.next().checked_sub(1)?)),
+            _ => self.terms.at(index.min(self.locations.next().checked_sub(1)?)),
         }
     }
 }
@@ -281,7 +281,7 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
         let name = segment::file_name(sequence);
         if i > 0 && sequence != sequences[i - 1] + 1 {
             let missing = segment::file_name(sequences[i - 1] + 1);
-            return Err(fault(disk, &missing, Fault::damaged(0, format!("segment missing before {name}"))));
+            return Err(fault(disk, &missing, Fault::corrupt(0, format!("segment missing before {name}"))));
         }
         let io = |source| LogError::Io { path: disk.path(&name), source };
         let file = disk.open(&name).map_err(io)?;
@@ -291,11 +291,11 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
         let header = SegmentHeader::decode(&head, Some(&owner)).map_err(|f| fault(disk, &name, f))?;
         if header.sequence != sequence {
             let reason = format!("the file's header says segment {}", header.sequence);
-            return Err(fault(disk, &name, Fault::damaged(40, reason)));
+            return Err(fault(disk, &name, Fault::corrupt(40, reason)));
         }
         if header.file_bytes != len {
             let reason = format!("the file has {len} bytes, its header says {}", header.file_bytes);
-            return Err(fault(disk, &name, Fault::damaged(80, reason)));
+            return Err(fault(disk, &name, Fault::corrupt(80, reason)));
         }
         files.push((name, file, header));
     }
@@ -306,11 +306,11 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
     // Segments are retired in order, and only when nothing in them is live, so the log must start right after the purge
     // mark.
     let oldest = files.first().map_or(1, |f| f.2.sequence);
-    let first = replay.places.first().unwrap_or(replay.places.next());
+    let first = replay.locations.first().unwrap_or(replay.locations.next());
     if first > replay.purged.map_or(0, |p| p.index + 1) {
         let name = segment::file_name(oldest.max(2) - 1);
         let reason = format!("entries before {first} are neither in the log nor purged");
-        return Err(fault(disk, &name, Fault::damaged(0, reason)));
+        return Err(fault(disk, &name, Fault::corrupt(0, reason)));
     }
     Ok(replay)
 }
@@ -325,16 +325,17 @@ fn replay_segment(
 ) -> Result<(), LogError> {
     let io = |source| LogError::Io { path: disk.path(name), source };
     if replay.segments.is_empty() {
-        replay.places.rebase(header.next_index);
-    } else if header.next_index != replay.places.next() {
-        let reason = format!("segment starts at index {}, not {}", header.next_index, replay.places.next());
-        return Err(fault(disk, name, Fault::damaged(56, reason)));
+        replay.locations.rebase(header.next_index);
+    } else if header.next_index != replay.locations.next() {
+        let reason =
+            format!("segment starts at index {}, not {}", header.next_index, replay.locations.next());
+        return Err(fault(disk, name, Fault::corrupt(56, reason)));
     }
     if let Some(s) = successor
         && s.prev_seed != header.seed
     {
         let reason = "the next segment was written after another one";
-        return Err(fault(disk, name, Fault::damaged(48, reason)));
+        return Err(fault(disk, name, Fault::corrupt(48, reason)));
     }
     let mut bytes = vec![0; header.file_bytes as usize];
     file.read_at(&mut bytes, 0).map_err(io)?;

@@ -11,7 +11,7 @@
 //! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
 //!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
 //!   fails if it needs a segment and none is available or being recycled.
-//! - A purge wakes a waiting writer ([`Pool::nudge`]), as it may free space. If the writer needs a file larger than a
+//! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger than a
 //!   spare, spares are removed, and no new one is made.
 //!
 //! # Failures
@@ -57,9 +57,9 @@ struct State {
     /// The writer is waiting for a file larger than a spare.
     oversized: bool,
     /// The writer should check its queue for purges before it waits again.
-    nudged: bool,
+    purge_pending: bool,
     /// A full disk fails the writer instead of blocking it, as when the log is closing.
-    impatient: bool,
+    fail_when_full: bool,
     /// The total number of failed attempts to prepare a spare.
     failures: u64,
     /// A directory sync failed, which is fatal.
@@ -71,7 +71,7 @@ struct State {
     ended: bool,
     /// There is no preparer thread.
     #[cfg(feature = "simulation")]
-    alone: bool,
+    is_inline: bool,
 }
 
 /// What the preparer does next.
@@ -86,11 +86,11 @@ enum Next {
 }
 
 /// Why a step of the preparer failed.
-enum Trouble {
+enum StepError {
     /// No name was changed, so the step can be retried.
-    Unchanged(io::Error),
+    Retryable(io::Error),
     /// Names were changed, but not durably.
-    Final(io::Error),
+    Fatal(io::Error),
 }
 
 /// The pool of spare segments.
@@ -102,15 +102,15 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// A pool that starts with the given spare files (those of another size are removed). Unless `wait_for_room` is
+    /// A pool that starts with the given spare files (those of another size are removed). Unless `wait_for_space` is
     /// set, a full disk fails the writer at once.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
         found: Vec<String>,
-        wait_for_room: bool,
+        wait_for_space: bool,
     ) -> io::Result<Self> {
-        let mut state = State { impatient: !wait_for_room, ..State::default() };
+        let mut state = State { fail_when_full: !wait_for_space, ..State::default() };
         for name in found {
             let number = name.strip_suffix(".free").and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
             state.next_name = state.next_name.max(number + 1);
@@ -141,8 +141,8 @@ impl Pool {
     }
 
     /// Makes current and future waits for disk space fail.
-    pub(crate) fn hurry(&self) {
-        self.lock().impatient = true;
+    pub(crate) fn stop_waiting(&self) {
+        self.lock().fail_when_full = true;
         self.wake.notify_all();
     }
 
@@ -158,7 +158,7 @@ impl Pool {
 
     /// Whether the preparer has nothing left to do for now.
     #[cfg(test)]
-    pub(crate) fn quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let s = self.lock();
         let retiring = s.recycling || !(s.retired.is_empty() || s.stuck);
         s.failed.is_some() || !retiring && (s.full.is_some() || s.oversized || !s.spares.is_empty())
@@ -178,7 +178,7 @@ impl Pool {
             return taken;
         }
         let mut s = self.lock();
-        (s.oversized, s.nudged) = (false, false);
+        (s.oversized, s.purge_pending) = (false, false);
         if s.waiting.take().is_some() {
             tracing::info!(ok = taken.is_ok(), "the log waits for room no longer");
         }
@@ -187,24 +187,24 @@ impl Pool {
     }
 
     /// Wakes a waiting writer, because a purge was queued.
-    pub(crate) fn nudge(&self) {
+    pub(crate) fn notify_purge(&self) {
         let mut s = self.lock();
         if s.waiting.is_some() {
-            s.nudged = true;
+            s.purge_pending = true;
             self.wake.notify_all();
         }
     }
 
     /// Records that the writer is waiting for disk space. Returns false if it must fail instead.
-    fn may_wait(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
-        if kind != io::ErrorKind::StorageFull || s.impatient {
+    fn begin_waiting(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
+        if kind != io::ErrorKind::StorageFull || s.fail_when_full {
             return false;
         }
         if s.waiting.is_none() {
             tracing::error!("the disk is full ({why}): the log waits for room, and takes nothing until then");
             s.waiting = Some(why.to_owned());
             // Purges that were queued before the wait began sent no wakeup.
-            s.nudged = true;
+            s.purge_pending = true;
         }
         true
     }
@@ -221,7 +221,7 @@ impl Pool {
                 Err(error) => error,
             };
             let mut s = self.lock();
-            if !Self::may_wait(&mut s, error.kind(), &error.to_string()) {
+            if !Self::begin_waiting(&mut s, error.kind(), &error.to_string()) {
                 return Err(error);
             }
             s.oversized = true;
@@ -231,7 +231,7 @@ impl Pool {
                 let _ = self.disk.remove(&spare.name);
                 continue;
             }
-            if std::mem::take(&mut s.nudged) {
+            if std::mem::take(&mut s.purge_pending) {
                 return Ok(None);
             }
             // Woken early by a retired segment or by close.
@@ -252,32 +252,32 @@ impl Pool {
                 return Err(io::Error::other(why.clone()));
             }
             #[cfg(feature = "simulation")]
-            if s.alone {
-                s = self.turn(s).0;
+            if s.is_inline {
+                s = self.step(s).0;
                 continue;
             }
-            let coming = s.recycling || !(s.retired.is_empty() || s.stuck);
-            if !coming && let Some((kind, why)) = s.full.clone() {
-                if !Self::may_wait(&mut s, kind, &why) {
+            let is_recycling = s.recycling || !(s.retired.is_empty() || s.stuck);
+            if !is_recycling && let Some((kind, why)) = s.full.clone() {
+                if !Self::begin_waiting(&mut s, kind, &why) {
                     return Err(io::Error::new(kind, why));
                 }
                 failures = s.failures;
                 deadline = std::time::Instant::now() + TAKE_TIMEOUT;
             }
-            if !coming && s.failures > failures {
+            if !is_recycling && s.failures > failures {
                 return Err(io::Error::other("a log segment could not be prepared"));
             }
-            let left = deadline.saturating_duration_since(std::time::Instant::now());
-            if s.waiting.is_some() && std::mem::take(&mut s.nudged) {
+            let remaining = deadline.saturating_duration_since(std::time::Instant::now());
+            if s.waiting.is_some() && std::mem::take(&mut s.purge_pending) {
                 return Ok(None);
             }
-            if s.closing || left.is_zero() {
+            if s.closing || remaining.is_zero() {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "no spare log segment was ready in time",
                 ));
             }
-            s = self.wake.wait_timeout(s, left).unwrap_or_else(|e| e.into_inner()).0;
+            s = self.wake.wait_timeout(s, remaining).unwrap_or_else(|e| e.into_inner()).0;
         }
     }
 
@@ -298,7 +298,7 @@ impl Pool {
         let mut s = self.lock();
         loop {
             let next;
-            (s, next) = self.turn(s);
+            (s, next) = self.step(s);
             s = match next {
                 Next::Again => continue,
                 Next::End => {
@@ -317,7 +317,7 @@ impl Pool {
     }
 
     /// Does one unit of the preparer's work, if there is any.
-    fn turn<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
+    fn step<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
         if !s.stuck
             && let Some(mut segment) = s.retired.pop_front()
         {
@@ -333,12 +333,12 @@ impl Pool {
                     s.spares.push(spare);
                 }
                 Ok(None) => {}
-                Err(Trouble::Unchanged(e)) => {
+                Err(StepError::Retryable(e)) => {
                     tracing::error!(error = %e, "can't give up a log segment; will try again");
                     s.retired.push_front(segment);
                     s.stuck = true;
                 }
-                Err(Trouble::Final(e)) => s.failed = Some(e.to_string()),
+                Err(StepError::Fatal(e)) => s.failed = Some(e.to_string()),
             }
             self.wake.notify_all();
             return (s, Next::Again);
@@ -364,12 +364,12 @@ impl Pool {
                 self.wake.notify_all();
                 (s, Next::Again)
             }
-            Err(Trouble::Final(e)) => {
+            Err(StepError::Fatal(e)) => {
                 s.failed = Some(e.to_string());
                 self.wake.notify_all();
                 (s, Next::Again)
             }
-            Err(Trouble::Unchanged(e)) => {
+            Err(StepError::Retryable(e)) => {
                 if s.full.is_none() {
                     tracing::error!(error = %e, "can't prepare a log segment; writes will be refused");
                 }
@@ -383,8 +383,8 @@ impl Pool {
 
     /// Runs without a preparer thread: `take` does its work instead.
     #[cfg(feature = "simulation")]
-    pub(crate) fn alone(&self) {
-        self.lock().alone = true;
+    pub(crate) fn run_inline(&self) {
+        self.lock().is_inline = true;
     }
 
     /// Does what the preparer thread would have done by now.
@@ -393,7 +393,7 @@ impl Pool {
         let mut s = self.lock();
         loop {
             let next;
-            (s, next) = self.turn(s);
+            (s, next) = self.step(s);
             if next != Next::Again {
                 s.stuck = false;
                 return;
@@ -401,26 +401,26 @@ impl Pool {
         }
     }
 
-    fn prepare(&self, number: u64) -> Result<Spare, Trouble> {
+    fn prepare(&self, number: u64) -> Result<Spare, StepError> {
         let tmp = format!("{number:016}.tmp");
         let name = format!("{number:016}.free");
-        let file = self.disk.create(&tmp, self.segment_bytes).map_err(Trouble::Unchanged)?;
+        let file = self.disk.create(&tmp, self.segment_bytes).map_err(StepError::Retryable)?;
         if let Err(e) = self.disk.rename(&tmp, &name) {
             // Each attempt creates a new file; if this fails too, the next start removes them.
             let _ = self.disk.remove(&tmp);
-            return Err(Trouble::Unchanged(e));
+            return Err(StepError::Retryable(e));
         }
-        self.disk.sync_names().map_err(Trouble::Final)?;
+        self.disk.sync_names().map_err(StepError::Fatal)?;
         Ok(Spare { name, file, bytes: self.segment_bytes })
     }
 
-    fn recycle(&self, segment: &mut Arc<Segment>, keep: bool) -> Result<Option<Spare>, Trouble> {
+    fn recycle(&self, segment: &mut Arc<Segment>, keep: bool) -> Result<Option<Spare>, StepError> {
         let old = segment::file_name(segment.sequence);
         // Without other references, no reader uses the file.
         let unused = Arc::get_mut(segment).is_some();
         if !(keep && unused && segment.bytes == self.segment_bytes) {
-            self.disk.remove(&old).map_err(Trouble::Unchanged)?;
-            self.disk.sync_names().map_err(Trouble::Final)?;
+            self.disk.remove(&old).map_err(StepError::Retryable)?;
+            self.disk.sync_names().map_err(StepError::Fatal)?;
             return Ok(None);
         }
         let number = {
@@ -429,8 +429,8 @@ impl Pool {
             s.next_name
         };
         let name = format!("{number:016}.free");
-        self.disk.rename(&old, &name).map_err(Trouble::Unchanged)?;
-        self.disk.sync_names().map_err(Trouble::Final)?;
+        self.disk.rename(&old, &name).map_err(StepError::Retryable)?;
+        self.disk.sync_names().map_err(StepError::Fatal)?;
         Ok(Some(Spare { name, file: segment.file.clone(), bytes: segment.bytes }))
     }
 }

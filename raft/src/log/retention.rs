@@ -31,15 +31,15 @@ impl State {
 
     /// Where in the record stream the entry at `index` starts; `None` if it isn't on disk.
     fn stream_offset(&self, index: u64) -> Option<u64> {
-        let place = self.places.get(index)?;
-        let offset = u64::from(place.offset) * ALIGN as u64;
-        Some(self.segment(place.segment)?.start + (offset - DATA_START))
+        let location = self.locations.get(index)?;
+        let offset = u64::from(location.offset) * ALIGN as u64;
+        Some(self.segment(location.segment)?.start + (offset - DATA_START))
     }
 
     /// The entries that are on disk and not purged, as `first..next`. A purge counts once it is requested.
     fn on_disk(&self) -> Option<(u64, u64)> {
-        let first = self.places.first()?.max(self.first());
-        let next = self.places.next();
+        let first = self.locations.first()?.max(self.first());
+        let next = self.locations.next();
         (first < next).then_some((first, next))
     }
 
@@ -64,11 +64,11 @@ impl State {
         let held = self.segments.front()?.sequence as u32;
         let nth = |segment: u32| segment.wrapping_sub(held);
         // Find the segment that would hold the first live entry, and that segment's first entry.
-        let stays = match self.places.get(free) {
-            Some(place) => nth(place.segment),
+        let stays = match self.locations.get(free) {
+            Some(location) => nth(location.segment),
             None => nth(self.segments.back()?.sequence as u32),
         };
-        let start = partition(first, free, |i| self.places.get(i).is_some_and(|p| nth(p.segment) < stays));
+        let start = partition(first, free, |i| self.locations.get(i).is_some_and(|p| nth(p.segment) < stays));
         (start > first).then(|| start - 1)
     }
 }

@@ -73,20 +73,20 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    pub(crate) fn damaged(offset: u64, reason: impl Into<String>) -> Self {
+    pub(crate) fn corrupt(offset: u64, reason: impl Into<String>) -> Self {
         Fault { offset, reason: reason.into(), foreign: false }
     }
 
     /// An unsupported file version. The version field is at offset 8.
     pub(crate) fn version(what: &str, found: u32, reads: u32) -> Self {
-        let way_out = if found > reads {
+        let remedy = if found > reads {
             "a newer Quire wrote it; run that version or a later one"
         } else {
             "an older Quire wrote it; run that version, or remove this node from the cluster and let the machine join \
              again under a new id"
         };
         let reason =
-            format!("the {what} has version {found}, this build of Quire reads version {reads}: {way_out}");
+            format!("the {what} has version {found}, this build of Quire reads version {reads}: {remedy}");
         Fault::foreign(8, reason)
     }
 
@@ -152,17 +152,17 @@ impl SegmentHeader {
     /// Reads the header and checks that it is this owner's.
     pub(crate) fn decode(b: &[u8], owner: Option<&Owner>) -> Result<Self, Fault> {
         if b.len() < HEADER_BYTES {
-            return Err(Fault::damaged(0, format!("{} bytes are too short for a segment header", b.len())));
+            return Err(Fault::corrupt(0, format!("{} bytes are too short for a segment header", b.len())));
         }
         if b[0..8] != MAGIC {
-            return Err(Fault::damaged(0, "no segment magic"));
+            return Err(Fault::corrupt(0, "no segment magic"));
         }
         let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
         if version != VERSION {
             return Err(Fault::version("segment", version, VERSION));
         }
         if u32::from_le_bytes([b[12], b[13], b[14], b[15]]) != header_crc(b) {
-            return Err(Fault::damaged(12, "segment header checksum mismatch"));
+            return Err(Fault::corrupt(12, "segment header checksum mismatch"));
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&b[16..32]);
@@ -219,18 +219,18 @@ pub(crate) fn scan(
                 return Ok(ScanEnd { end, torn: false });
             }
             if at as u64 > end {
-                return Err(Fault::damaged(at as u64, format!("records run past the segment's end {end}")));
+                return Err(Fault::corrupt(at as u64, format!("records run past the segment's end {end}")));
             }
         }
         let rest = bytes.get(at..).unwrap_or_default();
         match record::read(rest, seed) {
             Ok((h, payload)) => {
-                visit(at as u64, &h, payload).map_err(|reason| Fault::damaged(at as u64, reason))?;
+                visit(at as u64, &h, payload).map_err(|reason| Fault::corrupt(at as u64, reason))?;
                 at += record::size(payload.len());
             }
-            Err(bad) if sealed_at.is_some() => return Err(Fault::damaged(at as u64, bad.to_string())),
+            Err(bad) if sealed_at.is_some() => return Err(Fault::corrupt(at as u64, bad.to_string())),
             Err(bad) => {
-                let torn = tail(rest, at as u64, seed, bad)?;
+                let torn = classify_tail(rest, at as u64, seed, bad)?;
                 return Ok(ScanEnd { end: at as u64, torn });
             }
         }
@@ -238,7 +238,7 @@ pub(crate) fn scan(
 }
 
 /// Decides whether the first bad record is corruption, or a torn write that must be zeroed.
-fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
+fn classify_tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
     let marker = (seed as u32).to_le_bytes();
     let mut torn = bad != Bad::NoRecord;
     let mut at = ALIGN;
@@ -252,7 +252,7 @@ fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
                 && h.synced > bad_at
             {
                 let later = bad_at + at as u64;
-                return Err(Fault::damaged(
+                return Err(Fault::corrupt(
                     bad_at,
                     format!("{bad}, though it was durable when the record at offset {later} was written"),
                 ));

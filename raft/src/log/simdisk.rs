@@ -93,7 +93,7 @@ struct Inner {
     content: Content,
     fault: Option<Fault>,
     /// The sites at which faults were triggered.
-    struck: Vec<Site>,
+    triggered: Vec<Site>,
     /// Creating a file fails with `StorageFull`.
     full: bool,
     /// Bytes that all files may have together.
@@ -208,7 +208,7 @@ impl Inner {
             fault.left -= 1;
             return Ok(());
         }
-        self.struck.push(site);
+        self.triggered.push(site);
         let error = io::Error::new(fault.kind, format!("simulated failure of {site:?}"));
         if fault.once {
             self.fault = None;
@@ -251,12 +251,12 @@ impl SimDisk {
     pub(crate) fn heal(&self) -> Vec<Site> {
         let mut s = self.lock();
         s.fault = None;
-        std::mem::take(&mut s.struck)
+        std::mem::take(&mut s.triggered)
     }
 
     /// The sites at which faults were triggered so far.
-    pub(crate) fn struck(&self) -> Vec<Site> {
-        self.lock().struck.clone()
+    pub(crate) fn triggered(&self) -> Vec<Site> {
+        self.lock().triggered.clone()
     }
 
     pub(crate) fn set_full(&self, full: bool) {

@@ -80,10 +80,10 @@ fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), String> 
         segment_bytes: SEGMENT,
         cache_bytes: 4 << 10,
         read_bytes: 8 << 10,
-        wait_for_room: false,
+        wait_for_space: false,
     };
     let (store, writer) = prepare(Arc::new(disk.clone()), &options).map_err(|error| error.to_string())?;
-    store.shared().pool.alone();
+    store.shared().pool.run_inline();
     Ok((store, writer))
 }
 
@@ -153,7 +153,7 @@ impl Log {
             };
             Committed { position, payload }
         };
-        Ok(self.store.reader().read_here(from, to)?.into_iter().map(entry).collect())
+        Ok(self.store.reader().read_blocking(from, to)?.into_iter().map(entry).collect())
     }
 
     /// The reader that a state machine gets.
@@ -218,7 +218,7 @@ impl Log {
         self.store.shared().pool.catch_up();
         match self.store.failed() {
             Some(why) => Err(why),
-            None => Ok(self.store.shared().state().places.next()),
+            None => Ok(self.store.shared().state().locations.next()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Holds the log store's state in memory: the tail as entries, and where on disk each entry is.
 //!
 //! Two views meet here. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as openraft calls the
-//! store: an appended entry is readable at once. The log writer advances the *physical* one (`places`, `segments`)
+//! store: an appended entry is readable at once. The log writer advances the *physical* one (`locations`, `segments`)
 //! after its sync. Readers see only what is in the logical log. An entry that the cache has evicted was written before,
 //! so it has a location.
 
@@ -71,7 +71,7 @@ impl Segment {
 
 /// An entry's location on disk. Offsets are in units of 8 bytes, so that this struct takes 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     /// Sequence of the segment (its low half; the log never holds 2^32 segments at once).
     pub(crate) segment: u32,
     pub(crate) offset: u32,
@@ -80,12 +80,12 @@ pub(crate) struct Place {
 
 /// The locations of a contiguous run of entries.
 #[derive(Default, Debug)]
-pub(crate) struct Places {
+pub(crate) struct Locations {
     first: u64,
-    list: VecDeque<Place>,
+    list: VecDeque<Location>,
 }
 
-impl Places {
+impl Locations {
     pub(crate) fn next(&self) -> u64 {
         self.first + self.list.len() as u64
     }
@@ -99,17 +99,17 @@ impl Places {
         self.list.front().map(|p| p.segment)
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<Place> {
+    pub(crate) fn get(&self, index: u64) -> Option<Location> {
         self.list.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 
     /// Appends a location. Returns false if `index` is not the next index.
     #[must_use]
-    pub(crate) fn push(&mut self, index: u64, place: Place) -> bool {
+    pub(crate) fn push(&mut self, index: u64, location: Location) -> bool {
         if index != self.next() {
             return false;
         }
-        self.list.push_back(place);
+        self.list.push_back(location);
         true
     }
 
@@ -240,7 +240,7 @@ pub(crate) struct State {
     pub(crate) membership: Option<u64>,
     pub(crate) terms: Terms,
     pub(crate) cache: Cache,
-    pub(crate) places: Places,
+    pub(crate) locations: Locations,
     pub(crate) segments: VecDeque<Arc<Segment>>,
     /// The fatal error, if the store has failed.
     pub(crate) failed: Option<String>,
@@ -254,8 +254,8 @@ impl State {
 
     /// The first index at or after `from` that can have an entry. A log that was never purged may begin after
     /// [`State::first`].
-    pub(crate) fn begins(&self, from: u64) -> u64 {
-        let first = [self.places.first(), self.cache.first()].into_iter().flatten().min();
+    pub(crate) fn first_from(&self, from: u64) -> u64 {
+        let first = [self.locations.first(), self.cache.first()].into_iter().flatten().min();
         from.max(self.first()).max(first.unwrap_or_else(|| self.next()))
     }
 
@@ -298,7 +298,7 @@ impl State {
     }
 
     /// Shrinks the cache to its limit, now that entries below `next` are on disk.
-    pub(crate) fn written(&mut self, next: u64, cache_limit: usize) {
+    pub(crate) fn evict_written(&mut self, next: u64, cache_limit: usize) {
         self.cache.shrink(cache_limit, next);
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::Shared;
 use super::record::{self, Kind};
-use super::state::{Place, Segment, entry_bytes};
+use super::state::{Location, Segment, entry_bytes};
 use super::writer::Op;
 use crate::types::{C, Entry, LogId, Vote, log_id, position};
 use crate::{Latencies, LogPosition, encode};
@@ -39,7 +39,7 @@ pub(crate) struct LogReader {
 /// An entry to be returned: in memory, or still to be read from disk.
 enum Found {
     Ready(Entry),
-    OnDisk(LogPosition, Arc<Segment>, Place),
+    OnDisk(LogPosition, Arc<Segment>, Location),
 }
 
 impl LogStore {
@@ -78,9 +78,9 @@ impl LogStore {
         self.shared.failed()
     }
 
-    /// See [`Shared::room_for`].
-    pub(crate) fn room_for(&self, bytes: u64) -> Result<(), String> {
-        self.shared.room_for(bytes)
+    /// See [`Shared::check_space`].
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
+        self.shared.check_space(bytes)
     }
 
     /// Whether the writer waits for space on a full disk.
@@ -110,7 +110,7 @@ impl LogStore {
     }
 
     /// Advances the commit position, which is written with the next record.
-    pub(crate) fn commits(&self, upto: LogPosition) {
+    pub(crate) fn advance_committed(&self, upto: LogPosition) {
         let committed = &mut self.shared.state().committed;
         if committed.is_none_or(|known| known.index < upto.index) {
             *committed = Some(upto);
@@ -118,7 +118,7 @@ impl LogStore {
     }
 
     /// The entries from `from` through `upto`, if all are cached.
-    pub(crate) fn at_hand(&self, from: u64, upto: LogPosition) -> Option<Vec<Entry>> {
+    pub(crate) fn cached_entries(&self, from: u64, upto: LogPosition) -> Option<Vec<Entry>> {
         let s = self.shared.state();
         let entries: Vec<_> =
             (from..=upto.index).map(|index| s.cache.get(index).cloned()).collect::<Option<_>>()?;
@@ -136,7 +136,7 @@ impl LogStore {
     }
 
     /// Reads entries of `start..end`, up to the reader's byte limit.
-    pub(crate) async fn read_some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    pub(crate) async fn read_batch(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.reader.read(start, end, self.reader.read_bytes).await
     }
 
@@ -191,14 +191,14 @@ impl LogStore {
     }
 
     /// Makes a full disk fail the log instead of blocking it. Called when the node is about to stop.
-    pub(crate) fn wait_no_longer(&self) {
-        self.shared.pool.hurry();
+    pub(crate) fn stop_waiting_for_space(&self) {
+        self.shared.pool.stop_waiting();
     }
 
     /// Writes out what is queued, ends the threads and releases the directory.
     pub(crate) async fn close(&self, deadline: Duration) -> bool {
         let _ = self.queue.send(Op::Close);
-        self.shared.pool.hurry();
+        self.shared.pool.stop_waiting();
         let mut closed = self.shared.closed.subscribe();
         tokio::time::timeout(deadline, closed.wait_for(|c| *c)).await.is_ok_and(|r| r.is_ok())
     }
@@ -210,7 +210,7 @@ impl LogStore {
         let _ = self.submit(Op::Probe(tx));
         let _ = Self::wait(rx).await;
         let deadline = std::time::Instant::now() + Duration::from_secs(60);
-        while !self.shared.pool.quiet() {
+        while !self.shared.pool.is_idle() {
             assert!(std::time::Instant::now() < deadline, "the preparer doesn't come to rest");
             tokio::task::yield_now().await;
             std::thread::yield_now();
@@ -219,15 +219,15 @@ impl LogStore {
 
     /// Makes the writer do its idle work now.
     #[cfg(test)]
-    pub(crate) async fn rest(&self) -> io::Result<()> {
+    pub(crate) async fn run_idle(&self) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
-        self.submit(Op::Rest(tx))?;
+        self.submit(Op::Idle(tx))?;
         Self::wait(rx).await
     }
 
     /// Whether the preparer will create no more files: it has exited, or has a spare ready.
     #[cfg(test)]
-    pub(crate) fn makes_no_more(&self) -> bool {
+    pub(crate) fn is_preparer_done(&self) -> bool {
         self.shared.pool.ended() || self.shared.pool.ready()
     }
 
@@ -244,7 +244,7 @@ impl LogReader {
     /// Finds the entries of `start..end`, clipped to the log, up to `max` bytes (but at least one).
     fn find(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<Found>> {
         let s = self.shared.state();
-        let (start, end) = (s.begins(start), end.min(s.next()));
+        let (start, end) = (s.first_from(start), end.min(s.next()));
         let mut found = Vec::new();
         let mut bytes = 0usize;
         for index in start..end {
@@ -255,11 +255,11 @@ impl LogReader {
                 }
                 None => {
                     let lost = || io::Error::other(format!("entry {index} is not where it must be"));
-                    let place = s.places.get(index).ok_or_else(lost)?;
+                    let location = s.locations.get(index).ok_or_else(lost)?;
                     let position = s.terms.at(index).ok_or_else(lost)?;
-                    let segment = s.segment(place.segment).ok_or_else(lost)?;
-                    bytes = bytes.saturating_add(place.len as usize + record::HEADER_BYTES);
-                    Found::OnDisk(position, segment, place)
+                    let segment = s.segment(location.segment).ok_or_else(lost)?;
+                    bytes = bytes.saturating_add(location.len as usize + record::HEADER_BYTES);
+                    Found::OnDisk(position, segment, location)
                 }
             };
             if bytes > max && !found.is_empty() {
@@ -271,7 +271,7 @@ impl LogReader {
     }
 
     /// Reads the entries of `start..end` on the caller's thread.
-    pub(crate) fn read_here(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    pub(crate) fn read_blocking(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
     }
 
@@ -295,12 +295,12 @@ impl Found {
 
     /// Reads the entry, and verifies its checksums and its position.
     fn load(self) -> io::Result<Entry> {
-        let (at, segment, place) = match self {
+        let (at, segment, location) = match self {
             Found::Ready(e) => return Ok(e),
-            Found::OnDisk(at, segment, place) => (at, segment, place),
+            Found::OnDisk(at, segment, location) => (at, segment, location),
         };
-        let offset = u64::from(place.offset) * record::ALIGN as u64;
-        let raw = segment.read(offset, record::HEADER_BYTES + place.len as usize)?;
+        let offset = u64::from(location.offset) * record::ALIGN as u64;
+        let raw = segment.read(offset, record::HEADER_BYTES + location.len as usize)?;
         let bad = |why: &str| {
             let why = format!("log segment {} at offset {offset}: entry {at}: {why}", segment.sequence);
             io::Error::new(io::ErrorKind::InvalidData, why)
@@ -323,7 +323,7 @@ impl Found {
 }
 
 /// Copies a command out of its receive buffer, which may be much larger and would otherwise stay in the cache.
-fn on_its_own(mut entry: Entry) -> Entry {
+fn detach_payload(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(command) = &mut entry.payload {
         command.bytes = Bytes::copy_from_slice(&command.bytes);
     }
@@ -427,7 +427,7 @@ impl RaftLogStorage<C> for LogStore {
     /// Written with the next record, without a sync of its own, as openraft allows.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = &committed {
-            self.commits(position(committed));
+            self.advance_committed(position(committed));
         }
         Ok(())
     }
@@ -441,7 +441,7 @@ impl RaftLogStorage<C> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().map(on_its_own).collect();
+        let entries: Vec<Entry> = entries.into_iter().map(detach_payload).collect();
         {
             let mut s = self.shared.state();
             if let Some(first) = entries.first().map(|e| e.log_id.index())
@@ -487,7 +487,7 @@ impl RaftLogStorage<C> for LogStore {
         let upto = position(&upto);
         self.shared.state().purge(upto);
         self.submit(Op::Purge(upto))?;
-        self.shared.pool.nudge();
+        self.shared.pool.notify_purge();
         Ok(())
     }
 }

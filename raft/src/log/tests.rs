@@ -15,8 +15,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, OptionalSend, StorageError};
 use proptest::prelude::*;
 
+mod corruption;
 mod crash;
-mod damage;
 mod faults;
 mod regressions;
 mod retention;
@@ -38,7 +38,7 @@ fn options() -> LogOptions {
         segment_bytes: SEGMENT,
         cache_bytes: 20_000,
         read_bytes: 30_000,
-        wait_for_room: false,
+        wait_for_space: false,
     }
 }
 
@@ -295,7 +295,7 @@ fn truncation_and_purge_survive() {
 }
 
 #[test]
-fn recycled_segments_show_nothing_of_their_former_life() {
+fn recycled_segments_expose_no_old_records() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -326,7 +326,7 @@ fn recycled_segments_show_nothing_of_their_former_life() {
 
 // ---- corruption ----
 
-fn damaged(r: Result<LogStore, LogError>) -> (String, u64) {
+fn expect_corrupt(r: Result<LogStore, LogError>) -> (String, u64) {
     match r.err() {
         Some(LogError::Damaged { path, offset, .. }) => (path.display().to_string(), offset),
         other => panic!("must be refused as damaged, got {other:?}"),
@@ -334,7 +334,7 @@ fn damaged(r: Result<LogStore, LogError>) -> (String, u64) {
 }
 
 #[test]
-fn damage_in_the_middle_is_refused_by_name_and_offset() {
+fn corruption_in_the_middle_is_reported_with_file_and_offset() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -351,7 +351,7 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
                 let bad = disk.crash(|| true);
                 bad.corrupt(&name, |b| b[(offset + within) as usize] ^= 0x10);
                 assert_eq!(
-                    damaged(open(&bad)),
+                    expect_corrupt(open(&bad)),
                     (format!("sim/{name}"), offset),
                     "byte {within} of record {nth}"
                 );
@@ -359,17 +359,17 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
         }
         let bad = disk.crash(|| true);
         bad.corrupt(&segment::file_name(2), |b| b[60] ^= 1);
-        assert_eq!(damaged(open(&bad)).1, 12);
+        assert_eq!(expect_corrupt(open(&bad)).1, 12);
         // Missing segments.
         use super::disk::Disk;
         for sequence in [1, 2] {
             let bad = disk.crash(|| true);
             bad.remove(&segment::file_name(sequence)).unwrap();
-            assert_eq!(damaged(open(&bad)).0, format!("sim/{}", segment::file_name(sequence)));
+            assert_eq!(expect_corrupt(open(&bad)).0, format!("sim/{}", segment::file_name(sequence)));
         }
         let bad = disk.crash(|| true);
         bad.remove("vote").unwrap();
-        assert_eq!(damaged(open(&bad)).0, "sim/vote");
+        assert_eq!(expect_corrupt(open(&bad)).0, "sim/vote");
         // Another version.
         let bad = disk.crash(|| true);
         bad.corrupt(&segment::file_name(1), |b| b[8] = 9);
@@ -400,7 +400,7 @@ fn vote_slots() {
             b[60] ^= 1;
             b[4096 + 60] ^= 1;
         });
-        assert_eq!(damaged(open(&bad)), ("sim/vote".to_string(), 12));
+        assert_eq!(expect_corrupt(open(&bad)), ("sim/vote".to_string(), 12));
         // A torn save leaves the old vote or the new one.
         for syncs in 0..2 {
             let disk = disk.crash(|| true);
@@ -449,19 +449,19 @@ fn a_full_disk_refuses_and_recovers() {
         until("a spare", || disk.list_spares()).await;
         disk.set_full(true);
         let mut i = 1;
-        while log.room_for(5000).is_ok() {
+        while log.check_space(5000).is_ok() {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;
             assert!(i < 100);
             // Once the spare is in use, wait for the preparer to discover that it can't create another.
-            until("a spare, or none", || disk.list_spares() || log.room_for(u64::MAX).is_err()).await;
+            until("a spare, or none", || disk.list_spares() || log.check_space(u64::MAX).is_err()).await;
         }
         // The reserve still accepts records other than proposals.
         append(&mut log, vec![command(1, i, 4000)]).await.unwrap();
         i += 1;
         assert!(log.failed().is_none());
         disk.set_full(false);
-        until("room", || log.room_for(5000).is_ok()).await;
+        until("room", || log.check_space(5000).is_ok()).await;
         for _ in 0..20 {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;
@@ -670,8 +670,8 @@ fn every_prefix_of_an_unsynced_write_opens() {
             let mut log = open(&crashed).unwrap();
             let entries = all(&mut log).await;
             assert!(entries.iter().enumerate().all(|(i, e)| e.log_id.index() == i as u64));
-            let whole = (sectors as usize * 512).saturating_sub(488) / record::size(700);
-            assert!(entries.len() > whole.min(7), "{sectors} sectors, {} entries", entries.len());
+            let complete = (sectors as usize * 512).saturating_sub(488) / record::size(700);
+            assert!(entries.len() > complete.min(7), "{sectors} sectors, {} entries", entries.len());
             close(log).await;
         }
     });
@@ -680,7 +680,7 @@ fn every_prefix_of_an_unsynced_write_opens() {
 /// Regression: a leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may
 /// hold.
 #[test]
-fn an_entry_keeps_nothing_of_the_buffer_that_it_came_in() {
+fn an_entry_does_not_retain_its_receive_buffer() {
     struct Received {
         bytes: Vec<u8>,
         _held: Arc<()>,
@@ -697,7 +697,7 @@ fn an_entry_keeps_nothing_of_the_buffer_that_it_came_in() {
     run(async {
         let mut log = open(&SimDisk::default()).unwrap();
         append(&mut log, vec![entry]).await.unwrap();
-        assert_eq!(data(&log.at_hand(0, at(1, 0)).unwrap()[0]), [7; 10]);
+        assert_eq!(data(&log.cached_entries(0, at(1, 0)).unwrap()[0]), [7; 10]);
         assert_eq!(Arc::strong_count(&held), 1);
         close(log).await;
     });

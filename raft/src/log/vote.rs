@@ -71,7 +71,7 @@ pub(crate) fn encode(owner: &Owner, slot: &Slot) -> [u8; SLOT_BYTES] {
 /// Decodes one slot; offsets in the fault are relative to the slot.
 pub(crate) fn decode(bytes: &[u8], owner: Option<&Owner>) -> Result<Slot, Fault> {
     let Some(b) = bytes.first_chunk::<SLOT_BYTES>() else {
-        return Err(Fault::damaged(0, "vote slot too short"));
+        return Err(Fault::corrupt(0, "vote slot too short"));
     };
     let u64_at = |at: usize| {
         let mut n = [0; 8];
@@ -79,11 +79,11 @@ pub(crate) fn decode(bytes: &[u8], owner: Option<&Owner>) -> Result<Slot, Fault>
         u64::from_le_bytes(n)
     };
     if b[0..8] != MAGIC {
-        return Err(Fault::damaged(0, "no vote magic"));
+        return Err(Fault::corrupt(0, "no vote magic"));
     }
     let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
     if u32::from_le_bytes([b[12], b[13], b[14], b[15]]) != slot_crc(b) {
-        return Err(Fault::damaged(12, "vote slot checksum mismatch"));
+        return Err(Fault::corrupt(12, "vote slot checksum mismatch"));
     }
     if version != VERSION {
         return Err(Fault::version("vote file", version, VERSION));
@@ -136,7 +136,7 @@ impl VoteFile {
     pub(crate) fn open(file: Arc<dyn DiskFile>, owner: Owner) -> Result<Self, VoteError> {
         let len = file.len()?;
         if len != FILE_BYTES {
-            return Err(VoteError::Fault(Fault::damaged(
+            return Err(VoteError::Fault(Fault::corrupt(
                 len,
                 format!("vote file is {len} bytes, not {FILE_BYTES}"),
             )));
@@ -170,7 +170,7 @@ impl VoteFile {
                 return Err(VoteError::Fault(Fault::version("vote file", a, VERSION)));
             }
             let fault = faults.into_iter().next();
-            let fault = fault.unwrap_or_else(|| Fault::damaged(0, "no vote slot"));
+            let fault = fault.unwrap_or_else(|| Fault::corrupt(0, "no vote slot"));
             return Err(VoteError::Fault(Fault {
                 reason: format!("both vote slots are bad: {}", fault.reason),
                 ..fault

@@ -14,7 +14,7 @@
 //!
 //! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
 //! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]). A leader
-//! rarely gets there, as proposals are refused earlier ([`Shared::room_for`]). A follower can't refuse its leader: the
+//! rarely gets there, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its leader: the
 //! others form a majority without it, and it catches up later. If the log is closed first, or may not wait, the append
 //! fails with [`std::io::ErrorKind::StorageFull`].
 
@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 use super::Shared;
 use super::record::{self, Header, Kind};
 use super::segment::{self, DATA_START, Owner, SegmentHeader};
-use super::state::{Place, Segment};
+use super::state::{Location, Segment};
 use super::vote::VoteFile;
 use crate::types::{C, Entry, Vote, position};
 use crate::{LogPosition, encode};
@@ -71,19 +71,19 @@ pub(crate) enum Op {
     Probe(Ack),
     /// Does what the writer does after [`IDLE_MARK_DELAY`], at once; for tests.
     #[cfg(test)]
-    Rest(Ack),
+    Idle(Ack),
 }
 
 /// What to do once the current batch is durable.
-enum Done {
+enum Completion {
     Flushed(IOFlushed<C>),
     Ack(Ack),
     Purged,
 }
 
 /// An update of the entry locations, applied in order once the batch is durable.
-enum Move {
-    Push(u64, Place),
+enum LocationChange {
+    Push(u64, Location),
     Base(u64),
     Purge(u64),
 }
@@ -114,8 +114,8 @@ pub(crate) struct Writer {
     next: u64,
     purge_segment: u64,
     buf: Vec<u8>,
-    moves: Vec<Move>,
-    done: Vec<Done>,
+    location_changes: Vec<LocationChange>,
+    done: Vec<Completion>,
     /// Records were written since the last mark record.
     unmarked: bool,
 }
@@ -139,7 +139,7 @@ impl Writer {
             next: tail.next,
             purge_segment: tail.purge_segment,
             buf: Vec::new(),
-            moves: Vec::new(),
+            location_changes: Vec::new(),
             done: Vec::new(),
             unmarked: tail.unmarked,
         }
@@ -158,24 +158,24 @@ impl Writer {
                 },
                 Err(RecvTimeoutError::Timeout) => {
                     let result = self.in_batch(Writer::mark);
-                    self.settle(result);
+                    self.complete_batch(result);
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if self.in_batch(|writer| writer.turn(first)) {
+            if self.in_batch(|writer| writer.run_batch(first)) {
                 break;
             }
         }
         if self.unmarked && self.check().is_ok() {
             let result = self.mark();
-            self.settle(result);
+            self.complete_batch(result);
         }
         // Fail the operations that are still queued, so that their callers don't hang.
         while let Some(op) = self.next_op() {
             let gone = Err(io::Error::other("the log is closed"));
             let result = self.handle(op, gone);
-            self.settle(result);
+            self.complete_batch(result);
         }
         self.shared.pool.close();
     }
@@ -199,7 +199,7 @@ impl Writer {
     }
 
     /// Processes one operation and those queued behind it as a batch. Returns true if the log was closed.
-    fn turn(&mut self, first: Op) -> bool {
+    fn run_batch(&mut self, first: Op) -> bool {
         let mut closing = false;
         let mut next = Some(first);
         let mut result = self.check();
@@ -211,7 +211,7 @@ impl Writer {
             }
         }
         let result = result.and_then(|()| self.flush());
-        self.settle(result);
+        self.complete_batch(result);
         closing
     }
 
@@ -219,7 +219,7 @@ impl Writer {
     #[cfg(feature = "simulation")]
     pub(crate) fn catch_up(&mut self) {
         while let Some(op) = self.next_op() {
-            self.turn(op);
+            self.run_batch(op);
         }
     }
 
@@ -228,7 +228,7 @@ impl Writer {
     pub(crate) fn idle(&mut self) {
         if self.unmarked && self.check().is_ok() {
             let result = self.mark();
-            self.settle(result);
+            self.complete_batch(result);
         }
     }
 
@@ -242,33 +242,33 @@ impl Writer {
         match op {
             Op::Append(entries, flushed) => {
                 let result = if ok { entries.iter().try_for_each(|e| self.append(e)) } else { so_far };
-                self.done.push(Done::Flushed(flushed));
+                self.done.push(Completion::Flushed(flushed));
                 result
             }
             Op::Vote(vote, ack) => {
                 let result = so_far.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
-                self.done.push(Done::Ack(ack));
+                self.done.push(Completion::Ack(ack));
                 result
             }
             Op::Base(next, ack) => {
                 let result = if ok { self.base(next) } else { so_far };
-                self.done.extend(ack.map(Done::Ack));
+                self.done.extend(ack.map(Completion::Ack));
                 result
             }
             Op::Purge(upto) => {
                 let result = if ok { self.purge(upto) } else { so_far };
-                self.done.push(Done::Purged);
+                self.done.push(Completion::Purged);
                 result
             }
             Op::Close => so_far,
             #[cfg(test)]
             Op::Probe(ack) => {
-                self.done.push(Done::Ack(ack));
+                self.done.push(Completion::Ack(ack));
                 so_far
             }
             #[cfg(test)]
-            Op::Rest(ack) => {
-                self.done.push(Done::Ack(ack));
+            Op::Idle(ack) => {
+                self.done.push(Completion::Ack(ack));
                 let result = so_far.and_then(|()| self.flush());
                 if self.unmarked { result.and_then(|()| self.mark()) } else { result }
             }
@@ -292,7 +292,7 @@ impl Writer {
 
     fn base(&mut self, next: u64) -> io::Result<()> {
         self.put(Kind::Base, LogPosition { index: next, ..LogPosition::default() }, &[])?;
-        self.moves.push(Move::Base(next));
+        self.location_changes.push(LocationChange::Base(next));
         self.next = next;
         Ok(())
     }
@@ -300,7 +300,7 @@ impl Writer {
     fn purge(&mut self, upto: LogPosition) -> io::Result<()> {
         self.put(Kind::Purge, upto, &[])?;
         self.purge_segment = self.active.sequence;
-        self.moves.push(Move::Purge(upto.index));
+        self.location_changes.push(LocationChange::Purge(upto.index));
         self.next = self.next.max(upto.index + 1);
         Ok(())
     }
@@ -334,9 +334,9 @@ impl Writer {
         if kind.is_entry() {
             let offset = u32::try_from(offset / record::ALIGN as u64);
             let offset = offset.map_err(|_| io::Error::other("segment too long"))?;
-            self.moves.push(Move::Push(
+            self.location_changes.push(LocationChange::Push(
                 position.index,
-                Place { segment: self.active.sequence as u32, offset, len },
+                Location { segment: self.active.sequence as u32, offset, len },
             ));
         }
         Ok(())
@@ -358,23 +358,23 @@ impl Writer {
             self.buf.clear();
             self.buf.shrink_to(RETAINED_BUFFER_BYTES);
         }
-        if self.moves.is_empty() {
+        if self.location_changes.is_empty() {
             return Ok(());
         }
         let mut state = self.shared.state();
-        for m in self.moves.drain(..) {
+        for m in self.location_changes.drain(..) {
             match m {
-                Move::Base(next) => state.places.rebase(next),
-                Move::Purge(upto) => state.places.purge(upto),
-                Move::Push(index, place) => {
-                    if !state.places.push(index, place) {
+                LocationChange::Base(next) => state.locations.rebase(next),
+                LocationChange::Purge(upto) => state.locations.purge(upto),
+                LocationChange::Push(index, location) => {
+                    if !state.locations.push(index, location) {
                         return Err(io::Error::other(format!("entry {index} written out of order")));
                     }
                 }
             }
         }
-        let next = state.places.next();
-        state.written(next, self.shared.cache_bytes);
+        let next = state.locations.next();
+        state.evict_written(next, self.shared.cache_bytes);
         Ok(())
     }
 
@@ -387,7 +387,7 @@ impl Writer {
         let spare = loop {
             match self.shared.pool.take(DATA_START + size + PURGE_RESERVE_BYTES)? {
                 Some(spare) => break spare,
-                None => self.purge_meanwhile(keep_from)?,
+                None => self.purge_while_waiting(keep_from)?,
             }
         };
         let header = SegmentHeader {
@@ -412,11 +412,11 @@ impl Writer {
 
     /// Called when there is no space for the next segment, and all earlier operations are durable. Runs a queued purge
     /// out of order if it frees a segment.
-    fn purge_meanwhile(&mut self, keep_from: u64) -> io::Result<()> {
+    fn purge_while_waiting(&mut self, keep_from: u64) -> io::Result<()> {
         self.backlog.extend(self.queue.try_iter());
         let upto = {
             let state = self.shared.state();
-            let next = state.places.next().min(keep_from);
+            let next = state.locations.next().min(keep_from);
             // A purge that is queued after a truncation may cover entries that aren't written yet.
             let before = self.backlog.iter().take_while(|op| !matches!(op, Op::Base(..)));
             let purges = before.filter_map(|op| match op {
@@ -425,8 +425,8 @@ impl Writer {
             });
             let upto = purges.filter(|upto| upto.index < next).max_by_key(|upto| upto.index);
             let segment_after = |upto: LogPosition| {
-                let place = state.places.get(upto.index + 1);
-                place.map_or(self.active.sequence as u32, |place| place.segment)
+                let location = state.locations.get(upto.index + 1);
+                location.map_or(self.active.sequence as u32, |location| location.segment)
             };
             let oldest = state.segments.front().map(|segment| segment.sequence as u32);
             upto.filter(|upto| oldest != Some(segment_after(*upto)))
@@ -442,29 +442,29 @@ impl Writer {
     }
 
     /// Completes all operations of the batch with its result.
-    fn settle(&mut self, result: io::Result<()>) {
+    fn complete_batch(&mut self, result: io::Result<()>) {
         self.shared.set_tail(self.active.bytes.saturating_sub(self.synced));
         if let Err(e) = &result {
             self.fail(e);
         } else {
-            let durable = self.shared.state().places.next().saturating_sub(1);
+            let durable = self.shared.state().locations.next().saturating_sub(1);
             self.shared.flushed.send_if_modified(|f| std::mem::replace(f, durable) != durable);
         }
         for done in std::mem::take(&mut self.done) {
             let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
             match done {
-                Done::Flushed(f) => f.io_completed(result),
+                Completion::Flushed(f) => f.io_completed(result),
                 // The caller may have given up waiting; that does no harm.
-                Done::Ack(a) => drop(a.send(result)),
-                Done::Purged if result.is_ok() => self.retire(),
-                Done::Purged => {}
+                Completion::Ack(a) => drop(a.send(result)),
+                Completion::Purged if result.is_ok() => self.retire(),
+                Completion::Purged => {}
             }
         }
     }
 
     fn fail(&mut self, e: &io::Error) {
         self.buf.clear();
-        self.moves.clear();
+        self.location_changes.clear();
         self.unmarked = false;
         let mut state = self.shared.state();
         if state.failed.is_none() {
@@ -476,7 +476,7 @@ impl Writer {
     /// Retires segments without live entries, oldest first.
     fn retire(&mut self) {
         let mut state = self.shared.state();
-        let live = state.places.first_segment();
+        let live = state.locations.first_segment();
         while let Some(oldest) = state.segments.front() {
             let needed = oldest.sequence >= self.purge_segment || live == Some(oldest.sequence as u32);
             if needed || oldest.sequence == self.active.sequence {

@@ -84,7 +84,7 @@ async fn apply(machine: &mut Machine, entries: std::ops::Range<u64>) -> io::Resu
 async fn begin(dir: &std::path::Path) -> (LogStore, Machine, Arc<Target>) {
     let owner = Owner { cluster: [1; 16], node: 1 };
     let (segment_bytes, cache_bytes, read_bytes) = (1 << 20, 1 << 20, 1 << 20);
-    let options = LogOptions { owner, segment_bytes, cache_bytes, read_bytes, wait_for_room: false };
+    let options = LogOptions { owner, segment_bytes, cache_bytes, read_bytes, wait_for_space: false };
     let mut log = log::open(dir, options).unwrap();
     let (flushed, wait) = C::oneshot();
     log.append((0..10).map(entry), IOFlushed::signal(flushed)).await.unwrap();

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::workload::{Book, LogImage, Rng, Run, durable_votes, seed, workload};
+use super::workload::{LogImage, Model, Rng, Run, durable_votes, seed, workload};
 use super::*;
 use crate::log::simdisk::Change;
 
@@ -45,7 +45,7 @@ fn images(disk: &SimDisk, rng: &mut Rng) -> Vec<SimDisk> {
 }
 
 /// Runs the workload, and returns its disk changes and its model.
-async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
+async fn recorded(rng: &mut Rng) -> (Vec<Change>, Model) {
     let disk = SimDisk::default();
     disk.record();
     let mut run = Run::start(&disk);
@@ -55,11 +55,11 @@ async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
     }
     run.close().await;
     assert_eq!(disk.violations(), Vec::<String>::new());
-    (disk.recorded(), run.book)
+    (disk.recorded(), run.model)
 }
 
 /// Checks that the log accepts more writes, and that they survive another power cut.
-async fn goes_on(image: &SimDisk, mut log: LogStore, found: &LogImage) {
+async fn assert_usable(image: &SimDisk, mut log: LogStore, found: &LogImage) {
     let next = found.next();
     append(&mut log, vec![command(99, next, 700), command(99, next + 1, 5)]).await.unwrap();
     let vote = Vote::new_committed(99, 2);
@@ -79,7 +79,7 @@ async fn goes_on(image: &SimDisk, mut log: LogStore, found: &LogImage) {
 fn every_power_cut_leaves_what_was_acknowledged() {
     run(async {
         let mut rng = Rng::new(seed());
-        let (changes, book) = recorded(&mut rng).await;
+        let (changes, model) = recorded(&mut rng).await;
         // Many points leave the same image, which must satisfy all of them.
         let mut cuts: HashMap<u64, (SimDisk, Vec<usize>)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
@@ -99,9 +99,9 @@ fn every_power_cut_leaves_what_was_acknowledged() {
             let recovery = disk.recorded();
             let mut found = LogImage::default();
             for k in &known {
-                found = book.check(&mut log, &book.known[*k]).await;
+                found = model.check(&mut log, &model.known[*k]).await;
             }
-            goes_on(&disk, log, &found).await;
+            assert_usable(&disk, log, &found).await;
             if n % 12 == 0 {
                 // The power fails again while the log is being opened.
                 let mut again = Vec::new();
@@ -109,7 +109,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
                 for image in again {
                     let mut log = open_small(&image).unwrap();
                     for k in &known {
-                        book.check(&mut log, &book.known[*k]).await;
+                        model.check(&mut log, &model.known[*k]).await;
                     }
                     close(log).await;
                 }
@@ -124,7 +124,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
 fn what_a_killed_process_left_is_durable_once_it_was_read() {
     run(async {
         let mut rng = Rng::new(seed());
-        let (changes, book) = recorded(&mut rng).await;
+        let (changes, model) = recorded(&mut rng).await;
         let mut kills: HashMap<(u64, u64), (SimDisk, usize)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             let names = disk.contents();
@@ -144,7 +144,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             let killed = disk.fork();
             disk.record();
             let mut log = open_small(&disk).unwrap();
-            let found = book.check(&mut log, &book.known[noted]).await;
+            let found = model.check(&mut log, &model.known[noted]).await;
             let vote = log.read_vote().await.unwrap();
             assert_eq!(durable_votes(&disk), [vote; 2]);
             disk.note(1);
@@ -171,7 +171,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             for (at, image) in cuts {
                 let mut log = open_small(&image).unwrap();
                 if at == 0 {
-                    book.check(&mut log, &book.known[noted]).await;
+                    model.check(&mut log, &model.known[noted]).await;
                 } else {
                     let (image, now) = (LogImage::of(&mut log).await, log.read_vote().await.unwrap());
                     assert!(image == longer || at < 3 && image == found, "{at}: {image:?}\n{found:?}");

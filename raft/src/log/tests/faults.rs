@@ -19,7 +19,7 @@ fn is_final(site: &Site) -> bool {
 }
 
 /// Asserts that the store has failed, and acknowledges nothing.
-async fn is_dead(run: &mut Run) {
+async fn assert_failed(run: &mut Run) {
     let Some(mut log) = run.log.clone() else { return };
     let flushed = *log.flushed().borrow();
     assert!(log.failed().is_some());
@@ -40,40 +40,40 @@ async fn every_operation(fault: Fault) {
         let disk = SimDisk::default();
         disk.fail(fault.sites, n, fault.once, fault.kind, fault.lost);
         let mut run = Run::start(&disk);
-        assert!(run.log.is_some() || !disk.struck().is_empty());
+        assert!(run.log.is_some() || !disk.triggered().is_empty());
         for step in &steps {
             let done = run.step(step).await;
             run.settled().await;
-            let struck = disk.struck();
-            if done.is_err() || struck.iter().any(is_final) {
-                assert!(!struck.is_empty(), "an error from nowhere: {done:?}");
-                is_dead(&mut run).await;
+            let triggered = disk.triggered();
+            if done.is_err() || triggered.iter().any(is_final) {
+                assert!(!triggered.is_empty(), "an error from nowhere: {done:?}");
+                assert_failed(&mut run).await;
                 break;
             }
         }
         run.close().await;
-        let struck = disk.heal();
-        if struck.is_empty() {
+        let triggered = disk.heal();
+        if triggered.is_empty() {
             assert!(n > 10, "nothing failed");
             return;
         }
-        let known = run.book.now();
+        let known = run.model.now();
         let mut cuts = vec![disk.crash(|| false), disk.crash(|| true)];
         cuts.extend((0..2).map(|_| disk.crash(|| rng.below(2) == 0)));
         for cut in cuts {
             let mut log = open_small(&cut).unwrap_or_else(|e| panic!("{n}: {e}"));
-            run.book.check(&mut log, &known).await;
+            run.model.check(&mut log, &known).await;
             close(log).await;
         }
         // Restart the process without a power cut: whatever the log then shows must be durable.
         let mut log = open_small(&disk).unwrap_or_else(|e| panic!("{n}: {e}"));
-        let found = run.book.check(&mut log, &known).await;
+        let found = run.model.check(&mut log, &known).await;
         let vote = log.read_vote().await.unwrap();
-        assert_eq!(durable_votes(&disk), [vote; 2], "{n} {struck:?}");
+        assert_eq!(durable_votes(&disk), [vote; 2], "{n} {triggered:?}");
         let after = disk.crash(|| false);
         close(log).await;
-        let mut log = open_small(&after).unwrap_or_else(|e| panic!("{n} {struck:?}: {e}"));
-        assert_eq!(LogImage::of(&mut log).await, found, "{n} {struck:?}");
+        let mut log = open_small(&after).unwrap_or_else(|e| panic!("{n} {triggered:?}: {e}"));
+        assert_eq!(LogImage::of(&mut log).await, found, "{n} {triggered:?}");
         assert_eq!(log.read_vote().await.unwrap(), vote);
         close(log).await;
         assert_eq!(disk.violations(), Vec::<String>::new());
@@ -112,12 +112,12 @@ fn every_rename_and_every_removal_fails() {
 
 /// A follower can't refuse its leader's entries, so appends wait on a full disk and complete once there is space.
 #[test]
-fn appends_wait_for_room_on_a_full_disk() {
+fn appends_wait_for_space_on_a_full_disk() {
     // Once with normal segments, and once with an oversized one.
     for size in [900, 2 * SMALL as usize] {
         run(async {
             let disk = SimDisk::default();
-            let options = LogOptions { segment_bytes: SMALL, wait_for_room: true, ..options() };
+            let options = LogOptions { segment_bytes: SMALL, wait_for_space: true, ..options() };
             let open =
                 |disk: &SimDisk| super::super::open::open_on(Arc::new(disk.clone()), options.clone(), None);
             let log = open(&disk).unwrap();
@@ -135,7 +135,7 @@ fn appends_wait_for_room_on_a_full_disk() {
                 let mut voter = log.clone();
                 let vote = tokio::spawn(async move { voter.save_vote(&Vote::new(2 + round, 1)).await });
                 until("it waits for room", || log.is_waiting()).await;
-                assert!(log.room_for(1).is_err() && log.failed().is_none());
+                assert!(log.check_space(1).is_err() && log.failed().is_none());
                 assert!(!vote.is_finished(), "it comes after what was appended before it");
                 if gives_up {
                     close(log).await;
@@ -153,7 +153,7 @@ fn appends_wait_for_room_on_a_full_disk() {
                     done.await.unwrap().unwrap();
                 }
                 vote.await.unwrap().unwrap();
-                assert!(!log.is_waiting() && log.room_for(1).is_ok());
+                assert!(!log.is_waiting() && log.check_space(1).is_ok());
                 assert_eq!(log.last().unwrap().index, from + 11);
             }
         });

@@ -15,7 +15,7 @@ async fn filled(disk: &SimDisk, n: u64) -> LogStore {
     log
 }
 
-async fn holds(log: &mut LogStore, range: std::ops::Range<u64>) {
+async fn assert_indexes(log: &mut LogStore, range: std::ops::Range<u64>) {
     let found: Vec<_> = all(log).await.iter().map(|e| e.log_id.index()).collect();
     assert_eq!(found, range.collect::<Vec<_>>());
 }
@@ -27,7 +27,7 @@ fn segments(disk: &SimDisk) -> Vec<u64> {
 /// A purged segment whose file could be neither renamed nor removed was skipped: later ones were retired, and the gap
 /// was reported as corruption at the next start.
 #[test]
-fn a_segment_that_can_not_be_given_up_leaves_no_gap() {
+fn a_failed_retirement_leaves_no_gap() {
     run(async {
         let disk = SimDisk::default();
         let mut log = filled(&disk, 30).await;
@@ -37,7 +37,7 @@ fn a_segment_that_can_not_be_given_up_leaves_no_gap() {
         assert!(!disk.heal().is_empty());
         assert!(segments(&disk).windows(2).all(|w| w[0] + 1 == w[1]), "{:?}", segments(&disk));
         let mut other = open_small(&disk.crash(|| true)).unwrap();
-        holds(&mut other, 26..30).await;
+        assert_indexes(&mut other, 26..30).await;
         close(other).await;
         // It is tried again, at the latest when the log is closed.
         close(log).await;
@@ -65,13 +65,13 @@ fn spares_do_not_pile_up_when_names_can_not_be_synced() {
         log.settled().await;
         let files = disk.files_made();
         // The sync that failed was that of the spare, or the segment's, and there is a spare.
-        until("no more attempts", || log.makes_no_more()).await;
+        until("no more attempts", || log.is_preparer_done()).await;
         assert_eq!(disk.files_made(), files);
         assert!(log.failed().is_some());
         assert!(append(&mut log, vec![command(1, 5, 900)]).await.is_err());
         close(log).await;
         let mut log = open_small(&disk.crash(|| false)).unwrap();
-        holds(&mut log, 0..acked).await;
+        assert_indexes(&mut log, 0..acked).await;
         close(log).await;
     });
 }
@@ -88,12 +88,12 @@ fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
         // Fill the first segment, and then the spare.
         append(&mut log, vec![command(1, 1, rest)]).await.unwrap();
         append(&mut log, vec![command(1, 2, rest + used)]).await.unwrap();
-        log.rest().await.unwrap();
+        log.run_idle().await.unwrap();
         assert_eq!(log.failed(), None);
         log.save_vote(&Vote::new(7, 1)).await.unwrap();
         close(log).await;
         let mut log = open_small(&disk).unwrap();
-        holds(&mut log, 0..3).await;
+        assert_indexes(&mut log, 0..3).await;
         close(log).await;
     });
 }
@@ -101,7 +101,7 @@ fn an_idle_log_does_not_fail_for_a_mark_on_a_full_disk() {
 /// On a full disk a purge and an append after it failed the log, if the append needed a segment that the purge had not
 /// freed yet.
 #[test]
-fn a_full_disk_waits_for_what_a_purge_gives_back() {
+fn a_full_disk_waits_for_purged_segments() {
     run(async {
         let disk = SimDisk::default();
         let mut log = filled(&disk, 12).await;
@@ -110,7 +110,7 @@ fn a_full_disk_waits_for_what_a_purge_gives_back() {
         loop {
             // Let the preparer discover that the disk is full.
             log.settled().await;
-            if log.room_for(LogStore::record_bytes(900)).is_err() {
+            if log.check_space(LogStore::record_bytes(900)).is_err() {
                 break;
             }
             append(&mut log, vec![command(1, next, 900)]).await.unwrap();
@@ -133,7 +133,7 @@ async fn waiting(
     n: u64,
     sizes: &[usize],
 ) -> (LogStore, tokio::task::JoinHandle<io::Result<()>>) {
-    let options = LogOptions { segment_bytes: SMALL, wait_for_room: true, ..options() };
+    let options = LogOptions { segment_bytes: SMALL, wait_for_space: true, ..options() };
     let log = super::super::open::open_on(Arc::new(disk.clone()), options, None).unwrap();
     log.settled().await;
     disk.fill_up();
@@ -146,7 +146,7 @@ async fn waiting(
 
 /// A purge that would have freed space was queued forever behind the append that waited for that space.
 #[test]
-fn a_purge_makes_room_for_the_append_that_waits() {
+fn a_purge_frees_space_for_a_waiting_append() {
     // Once with normal segments, and once with an oversized one, for which files must be deleted.
     for sizes in [vec![900; 12], vec![3 * SMALL as usize]] {
         run(async {
@@ -159,13 +159,13 @@ fn a_purge_makes_room_for_the_append_that_waits() {
             let done = tokio::time::timeout(TEST_TIMEOUT, append);
             done.await.expect("the purge makes room").unwrap().unwrap();
             let next = 30 + sizes.len() as u64;
-            holds(&mut log, 26..next).await;
+            assert_indexes(&mut log, 26..next).await;
             assert!(!log.is_waiting());
             let crashed = disk.crash(|| false);
             close(log).await;
             for disk in [crashed, disk] {
                 let mut log = open_small(&disk).unwrap();
-                holds(&mut log, 26..next).await;
+                assert_indexes(&mut log, 26..next).await;
                 assert_eq!(log.purged(), Some(at(1, 25)));
                 close(log).await;
             }
@@ -193,12 +193,12 @@ fn a_purge_does_not_overtake_a_truncation() {
         waiting.await.unwrap().unwrap();
         truncate.await.unwrap().unwrap();
         again.await.unwrap().unwrap();
-        holds(&mut log, 22..24).await;
+        assert_indexes(&mut log, 22..24).await;
         let crashed = disk.crash(|| false);
         close(log).await;
         for disk in [crashed, disk] {
             let mut log = open_small(&disk).unwrap();
-            holds(&mut log, 22..24).await;
+            assert_indexes(&mut log, 22..24).await;
             assert_eq!((log.purged(), log.last()), (Some(at(2, 21)), Some(at(2, 23))));
             close(log).await;
         }
@@ -224,7 +224,7 @@ fn a_flip_in_a_truncation_or_purge_at_the_end_is_refused() {
             // Three entries and a mark before it.
             let offset = DATA_START as usize + 3 * record::size(900) + record::size(0);
             disk.corrupt(&segment::file_name(1), |b| b[offset + 40] ^= 1);
-            assert_eq!(damaged(open_small(&disk)).1, offset as u64);
+            assert_eq!(expect_corrupt(open_small(&disk)).1, offset as u64);
         });
     }
 }
@@ -232,7 +232,7 @@ fn a_flip_in_a_truncation_or_purge_at_the_end_is_refused() {
 /// After a crash nothing followed the last write, until the next one: a flipped bit in it passed for a torn write,
 /// even though it had been read, and counted as durable, in the meantime.
 #[test]
-fn what_was_found_after_a_crash_is_soon_marked() {
+fn recovered_records_get_a_mark() {
     run(async {
         let disk = SimDisk::default();
         let log = filled(&disk, 3).await;
@@ -244,13 +244,13 @@ fn what_was_found_after_a_crash_is_soon_marked() {
         close(log).await;
         let last = DATA_START as usize + 2 * record::size(900);
         again.corrupt(&segment::file_name(1), |b| b[last + 100] ^= 1);
-        assert_eq!(damaged(open_small(&again)).1, last as u64);
+        assert_eq!(expect_corrupt(open_small(&again)).1, last as u64);
     });
 }
 
 /// Segments that were purged but not yet retired before a crash stayed until the next purge.
 #[test]
-fn what_a_crash_kept_from_being_given_up_goes_at_the_next_start() {
+fn purged_segments_are_retired_after_a_crash() {
     run(async {
         let disk = SimDisk::default();
         let mut log = filled(&disk, 30).await;
@@ -261,7 +261,7 @@ fn what_a_crash_kept_from_being_given_up_goes_at_the_next_start() {
         close(log).await;
         assert_eq!(segments(&crashed).len(), 8);
         let mut log = open_small(&crashed).unwrap();
-        holds(&mut log, 26..30).await;
+        assert_indexes(&mut log, 26..30).await;
         log.settled().await;
         assert_eq!(segments(&crashed), [7, 8]);
         close(log).await;
@@ -306,19 +306,19 @@ fn nothing_of_a_torn_write_comes_back() {
         close(log).await;
         let torn = disk.image(|_, sector| sector > 0, 0);
         let mut log = open_small(&torn).unwrap();
-        holds(&mut log, 0..0).await;
+        assert_indexes(&mut log, 0..0).await;
         append(&mut log, vec![command(2, 0, size)]).await.unwrap();
         let crashed = torn.crash(|| false);
         close(log).await;
         let mut log = open_small(&crashed).unwrap();
-        holds(&mut log, 0..1).await;
+        assert_indexes(&mut log, 0..1).await;
         close(log).await;
     });
 }
 
 /// Many places compute the last index plus one, which must not overflow.
 #[test]
-fn an_index_that_no_entry_can_follow_is_damage() {
+fn the_maximum_index_is_corruption() {
     use super::super::record::{Header, Kind, put};
     use super::super::segment::{SegmentHeader, file_name};
     use super::super::vote::{FILE_BYTES, FILE_NAME, VoteFile};
@@ -380,8 +380,8 @@ fn a_log_that_begins_late_is_read_at_once_and_never_opened() {
             let last = FIRST + entries - 1;
             append(&mut log, (FIRST..=last).map(|index| command(1, index, 100)).collect()).await.unwrap();
             assert_eq!(all(&mut log).await.len(), entries as usize);
-            assert!(log.read_some(0, FIRST).await.unwrap().is_empty());
-            assert_eq!(log.read_some(last, u64::MAX).await.unwrap().len(), 1);
+            assert!(log.read_batch(0, FIRST).await.unwrap().is_empty());
+            assert_eq!(log.read_batch(last, u64::MAX).await.unwrap().len(), 1);
             close(log).await;
         });
         let refused = open(&disk).map(drop).unwrap_err();
@@ -392,7 +392,7 @@ fn a_log_that_begins_late_is_read_at_once_and_never_opened() {
 
 /// Deleting the first segment of an unpurged log leaves a hole, which must be detected.
 #[test]
-fn a_first_segment_that_is_gone_is_missed() {
+fn a_missing_first_segment_is_detected() {
     let disk = SimDisk::default();
     run(async { close(filled(&disk, 20).await).await });
     let first = *segments(&disk).iter().min().unwrap();
@@ -404,7 +404,7 @@ fn a_first_segment_that_is_gone_is_missed() {
 
 /// Each write modified only part of its last block. If that block wasn't cached, every commit waited for it to be read.
 #[test]
-fn an_append_changes_blocks_in_whole() {
+fn appends_write_full_blocks() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();

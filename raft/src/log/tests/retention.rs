@@ -5,7 +5,7 @@ use crate::log::disk::Disk;
 
 /// Computes `purge_point` by trying every index. `entries` maps an index to its segment and to the bytes from it to the
 /// end.
-fn by_trial(entries: &BTreeMap<u64, (u64, u64)>, active: u64, durable: u64, retain: u64) -> Option<u64> {
+fn brute_force(entries: &BTreeMap<u64, (u64, u64)>, active: u64, durable: u64, retain: u64) -> Option<u64> {
     let (first, oldest) = entries.iter().next().map(|(i, e)| (*i, e.0))?;
     let segment_after = |i: u64| entries.get(&(i + 1)).map_or(active, |e| e.0);
     let bytes_after = |i: u64| entries.get(&(i + 1)).map_or(0, |e| e.1);
@@ -46,7 +46,7 @@ proptest! {
     #[test]
     fn purge_point_and_bytes_are_what_the_files_say(
         steps in proptest::collection::vec((0usize..3000, 0u8..12), 1..60),
-        asked in proptest::collection::vec((0u64..70, 0u64..80_000), 12),
+        queries in proptest::collection::vec((0u64..70, 0u64..80_000), 12),
     ) {
         run(async {
             let disk = SimDisk::default();
@@ -84,8 +84,8 @@ proptest! {
                     let expected = entries.get(&(i + 1).max(first)).map_or(0, |e| e.1);
                     assert_eq!(log.bytes_after(i), expected, "after {i}");
                 }
-                for (durable, retain) in asked.iter().copied().chain([(u64::MAX, 0), (next, 0), (0, 0)]) {
-                    let expected = by_trial(&entries, active, durable, retain);
+                for (durable, retain) in queries.iter().copied().chain([(u64::MAX, 0), (next, 0), (0, 0)]) {
+                    let expected = brute_force(&entries, active, durable, retain);
                     assert_eq!(log.purge_point(durable, retain), expected, "{durable} {retain} {entries:?}");
                 }
                 close(log).await;

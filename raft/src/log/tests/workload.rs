@@ -79,7 +79,7 @@ impl LogImage {
 
 /// The numbers of records and votes that were acknowledged, and submitted, at one point of the run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct Progress {
     pub(super) acked: usize,
     pub(super) begun: usize,
     votes_acked: usize,
@@ -88,20 +88,20 @@ pub(super) struct Known {
 }
 
 /// The history of a run.
-pub(super) struct Book {
+pub(super) struct Model {
     /// The expected log after each number of records.
     pub(super) images: Vec<LogImage>,
     votes: Vec<Option<Vote>>,
-    pub(super) known: Vec<Known>,
+    pub(super) known: Vec<Progress>,
 }
 
-impl Book {
-    pub(super) fn now(&self) -> Known {
+impl Model {
+    pub(super) fn now(&self) -> Progress {
         *self.known.last().unwrap()
     }
 
     /// Checks an open log against the progress at one point of the run, and returns its content.
-    pub(super) async fn check(&self, log: &mut LogStore, known: &Known) -> LogImage {
+    pub(super) async fn check(&self, log: &mut LogStore, known: &Progress) -> LogImage {
         let found = LogImage::of(log).await;
         let allowed = &self.images[known.acked..=known.begun];
         assert!(allowed.contains(&found), "{known:?}\nallowed: {allowed:#?}\nfound: {found:#?}");
@@ -127,41 +127,41 @@ pub(super) struct Run {
     pub(super) disk: SimDisk,
     /// `None` if it could not be opened.
     pub(super) log: Option<LogStore>,
-    pub(super) book: Book,
+    pub(super) model: Model,
     term: u64,
 }
 
 impl Run {
     /// Opens the log; that may fail on a faulty disk.
     pub(super) fn start(disk: &SimDisk) -> Run {
-        let book =
-            Book { images: vec![LogImage::default()], votes: vec![None], known: vec![Known::default()] };
-        Run { disk: disk.clone(), log: open_small(disk).ok(), book, term: 1 }
+        let model =
+            Model { images: vec![LogImage::default()], votes: vec![None], known: vec![Progress::default()] };
+        Run { disk: disk.clone(), log: open_small(disk).ok(), model, term: 1 }
     }
 
-    fn know(&mut self, change: impl FnOnce(&mut Known)) {
-        let mut known = self.book.now();
+    fn update_progress(&mut self, change: impl FnOnce(&mut Progress)) {
+        let mut known = self.model.now();
         change(&mut known);
-        self.disk.note(self.book.known.len());
-        self.book.known.push(known);
+        self.disk.note(self.model.known.len());
+        self.model.known.push(known);
     }
 
     fn begin(&mut self, records: Vec<Record>) {
         for r in records {
-            let next = self.book.images[self.book.images.len() - 1].with(&r);
-            self.book.images.push(next);
+            let next = self.model.images[self.model.images.len() - 1].with(&r);
+            self.model.images.push(next);
         }
-        let begun = self.book.images.len() - 1;
-        self.know(|k| k.begun = begun);
+        let begun = self.model.images.len() - 1;
+        self.update_progress(|k| k.begun = begun);
     }
 
     /// Records that everything submitted so far is durable.
     fn acked(&mut self) {
-        self.know(|k| (k.acked, k.votes_acked) = (k.begun, k.votes_begun));
+        self.update_progress(|k| (k.acked, k.votes_acked) = (k.begun, k.votes_begun));
     }
 
     pub(super) fn now(&self) -> &LogImage {
-        &self.book.images[self.book.images.len() - 1]
+        &self.model.images[self.model.images.len() - 1]
     }
 
     /// Does one step. An error must come from the disk.
@@ -177,7 +177,7 @@ impl Run {
                 append(&mut log, numbered().map(|(i, size)| command(term, i, size)).collect()).await?;
             }
             Step::Truncate(n) => {
-                let fixed = now.purged.map(|p| p.index).max(self.book.now().committed);
+                let fixed = now.purged.map(|p| p.index).max(self.model.now().committed);
                 let keep = now.next().saturating_sub(*n).max(fixed.map_or(0, |i| i + 1));
                 if keep >= now.next() {
                     return Ok(());
@@ -193,7 +193,7 @@ impl Run {
                 let Some((upto, _)) = upto.copied() else { return Ok(()) };
                 self.begin(vec![Record::Purge(upto)]);
                 // Only what is committed is purged.
-                self.know(|k| k.committed = k.committed.max(Some(upto.index)));
+                self.update_progress(|k| k.committed = k.committed.max(Some(upto.index)));
                 log.purge(log_id(upto)).await?;
                 // A purge isn't awaited; the next acknowledged operation covers it.
                 return Ok(());
@@ -201,14 +201,14 @@ impl Run {
             Step::Vote => {
                 self.term += 1;
                 let vote = Vote::new(self.term, self.term % 3);
-                self.book.votes.push(Some(vote));
-                let begun = self.book.votes.len() - 1;
-                self.know(|k| k.votes_begun = begun);
+                self.model.votes.push(Some(vote));
+                let begun = self.model.votes.len() - 1;
+                self.update_progress(|k| k.votes_begun = begun);
                 log.save_vote(&vote).await?;
             }
             Step::Commit => {
                 let last = now.last();
-                self.know(|k| k.committed = last.map(|p| p.index).max(k.committed));
+                self.update_progress(|k| k.committed = last.map(|p| p.index).max(k.committed));
                 log.save_committed(last.map(log_id)).await?;
                 return Ok(());
             }

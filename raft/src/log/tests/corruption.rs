@@ -3,43 +3,43 @@
 //! Flips every byte of every header, and samples of the rest. A flip is indistinguishable from a torn write only in the
 //! last write before a crash, as long as no mark record follows it.
 
-use super::workload::{Book, LogImage, Rng, Run, Step, seed, workload};
+use super::workload::{LogImage, Model, Rng, Run, Step, seed, workload};
 use super::*;
 
 /// The offsets at which to flip a bit, each with the offset of the record or header that must be reported.
-fn places(content: &[u8], rng: &mut Rng) -> (Vec<(usize, u64)>, u64) {
-    let mut places: Vec<(usize, u64)> = (0..128).map(|at| (at, 0)).collect();
-    places.extend((0..4).map(|_| (128 + rng.index(DATA_START as usize - 128), 0)));
+fn offsets(content: &[u8], rng: &mut Rng) -> (Vec<(usize, u64)>, u64) {
+    let mut offsets: Vec<(usize, u64)> = (0..128).map(|at| (at, 0)).collect();
+    offsets.extend((0..4).map(|_| (128 + rng.index(DATA_START as usize - 128), 0)));
     let seed = segment::SegmentHeader::decode(content, None).unwrap().seed;
     let (mut at, mut last_write) = (DATA_START as usize, DATA_START);
     while let Ok((h, payload)) = record::read(content.get(at..).unwrap_or_default(), seed) {
-        places.extend((at..at + record::HEADER_BYTES).map(|i| (i, at as u64)));
+        offsets.extend((at..at + record::HEADER_BYTES).map(|i| (i, at as u64)));
         let rest = record::size(payload.len()) - record::HEADER_BYTES;
         if rest > 0 {
             let of_payload = [0, rng.index(rest), rng.index(rest), rest - 1];
-            places.extend(of_payload.map(|i| (at + record::HEADER_BYTES + i, at as u64)));
+            offsets.extend(of_payload.map(|i| (at + record::HEADER_BYTES + i, at as u64)));
         }
         at += record::size(payload.len());
         last_write = h.synced;
     }
     if at < content.len() {
-        places.extend((0..4).map(|_| (at + rng.index(content.len() - at), at as u64)));
+        offsets.extend((0..4).map(|_| (at + rng.index(content.len() - at), at as u64)));
     }
-    (places, last_write)
+    (offsets, last_write)
 }
 
 /// Flips bits throughout the log, and checks the result against the model. `unmarked` is set if no mark follows the
 /// last write, to the number of records before that write.
-async fn flip_everywhere(disk: &SimDisk, book: &Book, unmarked: Option<usize>, rng: &mut Rng) {
-    let known = book.now();
+async fn flip_everywhere(disk: &SimDisk, model: &Model, unmarked: Option<usize>, rng: &mut Rng) {
+    let known = model.now();
     assert_eq!(known.acked, known.begun);
-    let whole = &book.images[known.acked];
+    let complete = &model.images[known.acked];
     let files = disk.contents();
     let last = files.keys().rfind(|n| n.ends_with(".seg")).unwrap().clone();
     let (mut flips, mut refused, mut cut) = (0, 0, 0);
     for (name, content) in files.iter().filter(|(n, _)| n.ends_with(".seg")) {
-        let (places, last_write) = places(content, rng);
-        for (at, start) in places {
+        let (offsets, last_write) = offsets(content, rng);
+        for (at, start) in offsets {
             let bad = disk.fork();
             bad.corrupt(name, |b| b[at] ^= 1 << rng.below(8));
             flips += 1;
@@ -53,12 +53,12 @@ async fn flip_everywhere(disk: &SimDisk, book: &Book, unmarked: Option<usize>, r
                 Err(e) => panic!("flip at {at} of {name}: {e}"),
                 Ok(mut log) => {
                     let found = LogImage::of(&mut log).await;
-                    if found != *whole {
+                    if found != *complete {
                         let in_last_write = *name == last && at as u64 >= last_write;
                         let before = unmarked.filter(|_| in_last_write);
                         let before =
                             before.unwrap_or_else(|| panic!("flip at {at} of {name} changed the log"));
-                        assert!(book.images[before..known.acked].contains(&found), "flip at {at} of {name}");
+                        assert!(model.images[before..known.acked].contains(&found), "flip at {at} of {name}");
                         cut += 1;
                     }
                     close(log).await;
@@ -72,7 +72,7 @@ async fn flip_everywhere(disk: &SimDisk, book: &Book, unmarked: Option<usize>, r
         let bad = disk.fork();
         bad.corrupt("vote", |b| b[at] ^= 1 << rng.below(8));
         let mut log = open_small(&bad).unwrap();
-        book.check(&mut log, &known).await;
+        model.check(&mut log, &known).await;
         close(log).await;
     }
 }
@@ -88,7 +88,7 @@ fn a_bit_that_flips_in_a_closed_log_is_refused() {
         }
         run.step(&Step::Reopen).await.unwrap();
         run.close().await;
-        flip_everywhere(&disk.crash(|| false), &run.book, None, &mut rng).await;
+        flip_everywhere(&disk.crash(|| false), &run.model, None, &mut rng).await;
     });
 }
 
@@ -105,8 +105,8 @@ fn a_bit_that_flips_after_a_crash_is_refused_except_in_the_last_write() {
             run.step(&Step::Append(sizes)).await.unwrap();
         }
         let crashed = disk.crash(|| false);
-        let before = run.book.now().acked - 3;
+        let before = run.model.now().acked - 3;
         run.close().await;
-        flip_everywhere(&crashed, &run.book, Some(before), &mut rng).await;
+        flip_everywhere(&crashed, &run.model, Some(before), &mut rng).await;
     });
 }
