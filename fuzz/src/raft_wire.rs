@@ -4,7 +4,7 @@
 //! frames come out as by the lengths that stand there, and no length takes memory before its bytes have come.
 
 use crate::encode;
-use crate::wire_buffer::{Buffer, EAGER};
+use crate::wire_buffer::{Buffer, PREALLOCATE_BYTES};
 use crate::wire_codec::{self as codec, Call, HELLO_BYTES};
 use crate::wire_pack::{Unpacked, Unpacker};
 use bytes::Bytes;
@@ -30,12 +30,16 @@ pub fn run(data: &[u8]) {
             codec::read_append_result(b).ok().map(|result| codec::append_result(result.as_ref()).to_vec())
         }),
         5 => exact(&bytes, true, |b| {
-            let answer = codec::read_vote_answer(b).ok()?;
-            Some(answer.map_or_else(codec::stopped_answer, |answer| codec::vote_answer(&answer)).to_vec())
+            let answer = codec::read_vote_response(b).ok()?;
+            Some(answer.map_or_else(codec::stopped_response, |answer| codec::vote_response(&answer)).to_vec())
         }),
         6 => exact(&bytes, true, |b| {
-            let answer = codec::read_transfer_answer(b).ok()?;
-            Some(answer.map_or_else(codec::stopped_answer, |answer| codec::transfer_answer(&answer)).to_vec())
+            let answer = codec::read_transfer_response(b).ok()?;
+            Some(
+                answer
+                    .map_or_else(codec::stopped_response, |answer| codec::transfer_response(&answer))
+                    .to_vec(),
+            )
         }),
         7 => exact(&bytes, true, |b| {
             let stored = encode::read_membership(b).ok()?;
@@ -48,9 +52,9 @@ pub fn run(data: &[u8]) {
         10 => packed(&bytes),
         _ => {
             let ends =
-                !matches!(codec::read_snapshot_answer(bytes.clone()), Ok(codec::SnapshotAnswer::Failed(_)));
+                !matches!(codec::read_snapshot_reply(bytes.clone()), Ok(codec::SnapshotReply::Failed(_)));
             exact(&bytes, ends, |b| {
-                codec::read_snapshot_answer(b).ok().map(|answer| codec::snapshot_answer(&answer).to_vec())
+                codec::read_snapshot_reply(b).ok().map(|answer| codec::snapshot_reply(&answer).to_vec())
             });
         }
     }
@@ -116,7 +120,7 @@ fn frames(data: &[u8]) {
     'stream: for chunk in stream.chunks(usize::from(size) + 1) {
         let missing = buffer.wanted(max).map_or(chunk.len(), |wanted| buffer.missing(wanted));
         buffer.push(chunk, missing);
-        assert!(buffer.capacity() <= 2 * EAGER + stream.len());
+        assert!(buffer.capacity() <= 2 * PREALLOCATE_BYTES + stream.len());
         loop {
             match buffer.frame(max) {
                 Ok(Some(frame)) => found.push(frame),

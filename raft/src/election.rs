@@ -26,7 +26,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::{Notify, watch};
 
 use crate::history::History;
-use crate::machine::{Core, look};
+use crate::machine::{Core, read_core_state};
 use crate::net::link::Links;
 use crate::net::probe;
 use crate::timing::Timing;
@@ -56,32 +56,32 @@ pub(crate) struct Elections {
     timing: Arc<Timing>,
     status: watch::Receiver<RaftStatus>,
     history: Arc<History>,
-    stands: AtomicBool,
-    heard: Mutex<Heard>,
+    may_campaign: AtomicBool,
+    contact: Mutex<LeaderContact>,
     /// Wakes the timer when this node's slot has moved earlier.
-    sooner: Notify,
+    reschedule: Notify,
 }
 
 /// The last contact with the leader.
-struct Heard {
+struct LeaderContact {
     /// When the leader's last message arrived; initially, when this node started.
     at: Instant,
     from: Option<SocketAddr>,
     /// The term whose leader is known to be down.
-    gone: Option<u64>,
+    dead_term: Option<u64>,
     /// Slots that candidates with a shorter log have used up since then.
-    lost_turns: u32,
+    forfeited_slots: u32,
     /// When this node last led with a quorum; initially, when it started.
-    led: Instant,
+    last_led: Instant,
     /// The last tick, and since when ticks have run without a stall. Silence during a stall says nothing about the
     /// leader.
-    looked: Instant,
-    awake: Instant,
+    last_tick: Instant,
+    awake_since: Instant,
 }
 
-impl Heard {
-    fn was_paused(&self) -> bool {
-        self.looked.elapsed() > STALL_THRESHOLD
+impl LeaderContact {
+    fn was_stalled(&self) -> bool {
+        self.last_tick.elapsed() > STALL_THRESHOLD
     }
 }
 
@@ -95,14 +95,14 @@ impl Elections {
         history: Arc<History>,
     ) -> Self {
         let now = Instant::now();
-        let heard = Mutex::new(Heard {
+        let contact = Mutex::new(LeaderContact {
             at: now,
             from: None,
-            gone: None,
-            lost_turns: 0,
-            led: now,
-            looked: now,
-            awake: now,
+            dead_term: None,
+            forfeited_slots: 0,
+            last_led: now,
+            last_tick: now,
+            awake_since: now,
         });
         Elections {
             node,
@@ -111,47 +111,47 @@ impl Elections {
             timing,
             status,
             history,
-            stands: AtomicBool::new(true),
-            heard,
-            sooner: Notify::new(),
+            may_campaign: AtomicBool::new(true),
+            contact,
+            reschedule: Notify::new(),
         }
     }
 
-    fn last_heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn contact(&self) -> MutexGuard<'_, LeaderContact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets whether this node may campaign.
-    pub(crate) fn stand(&self, stand: bool) {
-        self.stands.store(stand, Ordering::Relaxed);
+    pub(crate) fn set_may_campaign(&self, enabled: bool) {
+        self.may_campaign.store(enabled, Ordering::Relaxed);
     }
 
     /// Records a message from the leader of `term`.
-    pub(crate) fn heard(&self, term: u64, from: SocketAddr) {
+    pub(crate) fn record_leader_message(&self, term: u64, from: SocketAddr) {
         if term < self.status.borrow().term {
             return;
         }
-        let mut heard = self.last_heard();
-        heard.at = Instant::now();
-        heard.from = Some(from);
-        heard.gone = heard.gone.filter(|gone| *gone != term);
-        heard.lost_turns = 0;
+        let mut contact = self.contact();
+        contact.at = Instant::now();
+        contact.from = Some(from);
+        contact.dead_term = contact.dead_term.filter(|dead_term| *dead_term != term);
+        contact.forfeited_slots = 0;
     }
 
     /// Records a pre-vote request from a candidate whose log is shorter than this node's.
-    pub(crate) fn candidate_lags(&self) {
-        let mut heard = self.last_heard();
-        heard.lost_turns = heard.lost_turns.saturating_add(1);
-        self.sooner.notify_one();
+    pub(crate) fn record_lagging_candidate(&self) {
+        let mut contact = self.contact();
+        contact.forfeited_slots = contact.forfeited_slots.saturating_add(1);
+        self.reschedule.notify_one();
     }
 
     /// Returns the live leader, or how long this node has been without one.
     pub(crate) fn leader(&self) -> Result<NodeId, Duration> {
         let status = self.status.borrow();
-        let is_led = self.is_led(&status);
-        let heard = self.last_heard();
+        let has_live_leader = self.has_live_leader(&status);
+        let contact = self.contact();
         let silence = if status.state == ServerState::Leader {
-            let silence = status.silence_of_quorum();
+            let silence = status.time_since_quorum_ack();
             match silence.filter(|silence| *silence > self.timing.patience()) {
                 None => return Ok(self.node),
                 Some(silence) => silence,
@@ -159,24 +159,24 @@ impl Elections {
         } else {
             match status.leader {
                 // Right after a restart, the core still reports the previous leader.
-                Some(leader) if is_led && heard.from.is_some() => return Ok(leader),
-                _ => heard.at.max(heard.led).elapsed(),
+                Some(leader) if has_live_leader && contact.from.is_some() => return Ok(leader),
+                _ => contact.at.max(contact.last_led).elapsed(),
             }
         };
-        Err(if heard.was_paused() { Duration::ZERO } else { silence.min(heard.awake.elapsed()) })
+        Err(if contact.was_stalled() { Duration::ZERO } else { silence.min(contact.awake_since.elapsed()) })
     }
 
     /// Whether this node follows a live leader, as far as it knows.
-    fn is_led(&self, status: &RaftStatus) -> bool {
-        let heard = self.last_heard();
+    fn has_live_leader(&self, status: &RaftStatus) -> bool {
+        let contact = self.contact();
         status.leader.is_some_and(|leader| leader != self.node)
-            && heard.gone != Some(status.term)
-            && heard.at.elapsed() < self.timing.patience()
+            && contact.dead_term != Some(status.term)
+            && contact.at.elapsed() < self.timing.patience()
     }
 
     /// Whether to pass a candidate's vote request to the core. False if this node has a live leader. Otherwise ends
     /// that leader's lease first.
-    pub(crate) async fn lets_stand(&self, candidate: NodeId) -> bool {
+    pub(crate) async fn admit_candidate(&self, candidate: NodeId) -> bool {
         let term = {
             let status = self.status.borrow();
             if status.state == ServerState::Leader {
@@ -184,9 +184,9 @@ impl Elections {
             }
             if status.leader == Some(candidate) {
                 // A leader never requests votes, so this one has restarted.
-                self.last_heard().gone = Some(status.term);
+                self.contact().dead_term = Some(status.term);
             }
-            if self.is_led(&status) {
+            if self.has_live_leader(&status) {
                 return false;
             }
             status.term
@@ -198,7 +198,7 @@ impl Elections {
     /// Ends the lease of the leader of `term`. openraft does that only for a leadership transfer, so this fakes a
     /// transfer to no node.
     async fn end_lease(&self, term: u64) {
-        let Ok(vote) = look(&self.core, |state| *state.vote_ref()).await else { return };
+        let Ok(vote) = read_core_state(&self.core, |state| *state.vote_ref()).await else { return };
         if vote.is_committed() && vote.leader_id().term == term {
             // Fails only if the core has stopped.
             let _ = self.core.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await;
@@ -209,64 +209,64 @@ impl Elections {
     pub(crate) async fn run(self: Arc<Self>) {
         let key = |s: &RaftStatus| (s.term, s.leader, s.state, s.voters.len());
         let mut status = self.status.clone();
-        let mut turns = Turns::default();
+        let mut schedule = Schedule::default();
         loop {
             let now = status.borrow_and_update().clone();
             if now.running.is_err() {
                 return;
             }
-            let pause = self.look(&now, &mut turns).await;
-            let pause = pause.min(MAX_TICK_INTERVAL);
+            let delay = self.tick(&now, &mut schedule).await;
+            let delay = delay.min(MAX_TICK_INTERVAL);
             let changed = status.wait_for(|s| key(s) != key(&now) || s.running.is_err());
             tokio::select! {
                 changed = changed => if changed.is_err() {
                     return;
                 },
-                () = self.sooner.notified() => {}
-                () = tokio::time::sleep(pause) => {}
+                () = self.reschedule.notified() => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
     /// Sends a heartbeat, probes the leader or campaigns, as needed. Returns the delay until the next tick.
-    async fn look(&self, status: &RaftStatus, turns: &mut Turns) -> Duration {
+    async fn tick(&self, status: &RaftStatus, schedule: &mut Schedule) -> Duration {
         {
-            let (now, mut heard) = (Instant::now(), self.last_heard());
-            if heard.was_paused() {
-                heard.awake = now;
+            let (now, mut contact) = (Instant::now(), self.contact());
+            if contact.was_stalled() {
+                contact.awake_since = now;
             }
-            heard.looked = now;
+            contact.last_tick = now;
         }
         if status.state == ServerState::Leader {
-            *turns = Turns::default();
-            let silence = status.silence_of_quorum().unwrap_or_default();
+            *schedule = Schedule::default();
+            let silence = status.time_since_quorum_ack().unwrap_or_default();
             if let Some(at) = Instant::now().checked_sub(silence) {
-                self.last_heard().led = at;
+                self.contact().last_led = at;
             }
             let _ = self.core.trigger().heartbeat().await;
             return self.timing.heartbeat;
         }
-        if !self.stands.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
+        if !self.may_campaign.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
             return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {
             let _ = self.core.trigger().elect(true).await;
             return SINGLE_VOTER_RETRY_DELAY;
         }
-        if self.is_led(status) {
-            *turns = Turns::default();
+        if self.has_live_leader(status) {
+            *schedule = Schedule::default();
             return self.watch_leader(status).await;
         }
-        if !self.history.may_stand() {
+        if !self.history.may_campaign() {
             return MAX_TICK_INTERVAL;
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
-            && self.last_heard().gone != Some(status.term);
+            && self.contact().dead_term != Some(status.term);
         // A leader that is merely silent may come back.
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
         let slot = VOTE_SYNC_TIME + 2 * self.timing.round_trip();
-        let due = turns.due(Instant::now(), status, grace, slot);
-        let due = due.saturating_sub(slot * turns.skipped(status, self.last_heard().lost_turns));
+        let due = schedule.due(Instant::now(), status, grace, slot);
+        let due = due.saturating_sub(slot * schedule.skipped(status, self.contact().forfeited_slots));
         if !due.is_zero() {
             return due;
         }
@@ -278,14 +278,14 @@ impl Elections {
         );
         self.end_lease(status.term).await;
         let _ = self.core.trigger().elect(true).await;
-        turns.has_stood(Instant::now(), status, slot)
+        schedule.record_campaign(Instant::now(), status, slot)
     }
 
     /// Probes the leader's port when heartbeats are late, to detect early that its process has exited.
     async fn watch_leader(&self, status: &RaftStatus) -> Duration {
         let (silence, from) = {
-            let heard = self.last_heard();
-            (heard.at.elapsed(), heard.from)
+            let contact = self.contact();
+            (contact.at.elapsed(), contact.from)
         };
         let late = 2 * (self.timing.heartbeat + self.timing.round_trip());
         if silence < late {
@@ -296,14 +296,14 @@ impl Elections {
         if !probe::refuses(from, PROBE_INTERVAL + 2 * self.timing.round_trip()).await {
             return PROBE_INTERVAL;
         }
-        let mut heard = self.last_heard();
+        let mut contact = self.contact();
         // Unless a message has arrived during the probe.
-        if heard.at.elapsed() >= late {
-            heard.gone = Some(status.term);
-            drop(heard);
+        if contact.at.elapsed() >= late {
+            contact.dead_term = Some(status.term);
+            drop(contact);
             tracing::info!(leader = status.leader, %from, "the leader's process has ended: its port refuses packets");
             // Requests to it fail now, instead of when the connection times out.
-            status.leader.into_iter().for_each(|leader| self.links.lost(leader));
+            status.leader.into_iter().for_each(|leader| self.links.disconnect(leader));
         }
         Duration::ZERO
     }
@@ -311,13 +311,13 @@ impl Elections {
 
 /// When this node campaigns next.
 #[derive(Debug, Default)]
-struct Turns {
+struct Schedule {
     /// The term for which the time was computed, and the time.
     due: Option<(u64, Instant)>,
     attempts: u32,
 }
 
-impl Turns {
+impl Schedule {
     /// The time until this node's slot. `grace` elapses before the first slot.
     fn due(&mut self, now: Instant, status: &RaftStatus, grace: Duration, slot: Duration) -> Duration {
         let rank = rank(status);
@@ -328,7 +328,7 @@ impl Turns {
                 let elected = now + slot * (round(status) + rank);
                 before.map_or(elected, |(_, due)| due.max(elected))
             }
-            _ => now + grace + slot * rank + part_of(slot / 4),
+            _ => now + grace + slot * rank + jitter(slot / 4),
         };
         self.due = Some((status.term, due));
         due.saturating_duration_since(now)
@@ -340,11 +340,11 @@ impl Turns {
     }
 
     /// Records a campaign, and returns the backoff until the next one.
-    fn has_stood(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
-        let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + part_of(slot);
+    fn record_campaign(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
+        let delay = slot * round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + jitter(slot);
         self.attempts += 1;
-        self.due = Some((status.term, now + pause));
-        pause
+        self.due = Some((status.term, now + delay));
+        delay
     }
 }
 
@@ -360,7 +360,7 @@ fn rank(status: &RaftStatus) -> u32 {
 }
 
 /// A random fraction of a duration.
-fn part_of(time: Duration) -> Duration {
+fn jitter(time: Duration) -> Duration {
     use std::hash::{BuildHasher, RandomState};
     time * (RandomState::new().hash_one(0) as u16).into() / u32::from(u16::MAX)
 }
@@ -393,39 +393,41 @@ mod tests {
     }
 
     #[test]
-    fn voters_take_turns_and_leave_each_other_time() {
+    fn voters_campaign_in_separate_slots() {
         let now = Instant::now();
-        let first = |node, leader| Turns::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
-        let turns = [1, 3, 4, 5].map(|node| first(node, Some(2)));
-        assert!(turns[0] <= SLOT / 4, "the first waits for nobody: {turns:?}");
-        assert!(turns.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{turns:?}");
+        let first =
+            |node, leader| Schedule::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
+        let schedule = [1, 3, 4, 5].map(|node| first(node, Some(2)));
+        assert!(schedule[0] <= SLOT / 4, "the first waits for nobody: {schedule:?}");
+        assert!(schedule.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{schedule:?}");
     }
 
     #[test]
-    fn turns_of_voters_with_shorter_logs_are_skipped_in_the_first_round() {
-        let mut turns = Turns::default();
-        assert_eq!([0, 1, 9].map(|lost| turns.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
-        assert_eq!(turns.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
-        turns.has_stood(Instant::now(), &status(4, Some(2), 7), SLOT);
-        assert_eq!(turns.skipped(&status(4, Some(2), 7), 1), 0);
+    fn slots_of_lagging_voters_are_skipped_in_the_first_round() {
+        let mut schedule = Schedule::default();
+        assert_eq!([0, 1, 9].map(|lost| schedule.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
+        assert_eq!(schedule.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
+        schedule.record_campaign(Instant::now(), &status(4, Some(2), 7), SLOT);
+        assert_eq!(schedule.skipped(&status(4, Some(2), 7), 1), 0);
     }
 
     /// Regression: the old leader had no schedule yet, and campaigned immediately.
     #[test]
-    fn who_takes_the_lead_over_is_given_time_by_the_old_leader() {
-        let mut turns = Turns::default();
-        assert_eq!(turns.due(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT), 5 * SLOT);
+    fn the_old_leader_waits_for_its_successor() {
+        let mut schedule = Schedule::default();
+        assert_eq!(schedule.due(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT), 5 * SLOT);
     }
 
     #[test]
-    fn a_candidate_is_given_time_and_attempts_become_rarer() {
+    fn campaigns_wait_for_a_candidate_and_back_off() {
         let now = Instant::now();
-        let mut turns = Turns::default();
-        assert!(turns.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
+        let mut schedule = Schedule::default();
+        assert!(schedule.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
         // Node 2 campaigns.
-        assert_eq!(turns.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
-        let pauses: Vec<_> = (0..8).map(|_| turns.has_stood(now, &status(3, None, 8), SLOT)).collect();
-        assert!(pauses[0] >= 5 * SLOT && pauses[2] >= 20 * SLOT, "{pauses:?}");
-        assert!(pauses[7] <= 81 * SLOT, "{pauses:?}");
+        assert_eq!(schedule.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
+        let delays: Vec<_> =
+            (0..8).map(|_| schedule.record_campaign(now, &status(3, None, 8), SLOT)).collect();
+        assert!(delays[0] >= 5 * SLOT && delays[2] >= 20 * SLOT, "{delays:?}");
+        assert!(delays[7] <= 81 * SLOT, "{delays:?}");
     }
 }

@@ -18,8 +18,8 @@ use crate::history::file::Record;
 use crate::log::record::{self, Header, Kind};
 use crate::log::segment::{Owner, SegmentHeader};
 use crate::log::vote;
-use crate::net::codec::{self, Call, SnapshotAnswer, StreamKind};
-use crate::recovered::{self, Line};
+use crate::net::codec::{self, Call, SnapshotReply, StreamKind};
+use crate::recovered::{self, RecoveryRecord};
 use crate::types::{Entry, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{ClusterKey, LogPosition, Peer};
 
@@ -182,38 +182,41 @@ fn golden_frames() {
     let read = codec::read_append(kept.into()).unwrap();
     assert_eq!((read.vote, read.entries.len(), read.prev_log_id), (vote, 3, Some(log_id(at(8)))));
 
-    let answers = [
+    let responses = [
         codec::append_result(Some(&Ok(Some(log_id(AT))))),
         codec::append_result(Some(&Ok(None))),
         codec::append_result(Some(&Err(StreamAppendError::Conflict(log_id(AT))))),
         codec::append_result(Some(&Err(StreamAppendError::HigherVote(vote)))),
         codec::append_result(None),
     ];
-    let kept = golden("raft-1-append-results", &framed(answers.iter().map(|answer| answer.to_vec())));
-    for (frame, answer) in split(&kept).into_iter().zip(&answers) {
-        assert_eq!(codec::append_result(codec::read_append_result(frame).unwrap().as_ref()), answer);
+    let kept = golden("raft-1-append-results", &framed(responses.iter().map(|response| response.to_vec())));
+    for (frame, response) in split(&kept).into_iter().zip(&responses) {
+        assert_eq!(codec::append_result(codec::read_append_result(frame).unwrap().as_ref()), response);
     }
-    let answers =
-        [codec::vote_answer(&VoteResponse::new(vote, Some(log_id(AT)), true)), codec::stopped_answer()];
-    let kept = golden("raft-1-vote-answers", &framed(answers.iter().map(|answer| answer.to_vec())));
+    let responses =
+        [codec::vote_response(&VoteResponse::new(vote, Some(log_id(AT)), true)), codec::stopped_response()];
+    let kept = golden("raft-1-vote-answers", &framed(responses.iter().map(|response| response.to_vec())));
     let read: Vec<_> =
-        split(&kept).into_iter().map(|frame| codec::read_vote_answer(frame).unwrap()).collect();
-    assert!(read[0].as_ref().is_some_and(|answer| answer.vote_granted && answer.vote == vote));
+        split(&kept).into_iter().map(|frame| codec::read_vote_response(frame).unwrap()).collect();
+    assert!(read[0].as_ref().is_some_and(|response| response.vote_granted && response.vote == vote));
     assert!(read[1].is_none());
-    let answers = [
-        codec::transfer_answer(&Ok(())),
-        codec::transfer_answer(&Err(TransferLeaderError::VoteChanged {
+    let responses = [
+        codec::transfer_response(&Ok(())),
+        codec::transfer_response(&Err(TransferLeaderError::VoteChanged {
             expected: vote,
             actual: Vote::new(4, 3),
         })),
-        codec::transfer_answer(&Err(TransferLeaderError::LogNotFlushed {
+        codec::transfer_response(&Err(TransferLeaderError::LogNotFlushed {
             expected: Some(log_id(AT)),
             actual: None,
         })),
     ];
-    let kept = golden("raft-1-transfer-answers", &framed(answers.iter().map(|answer| answer.to_vec())));
-    for (frame, answer) in split(&kept).into_iter().zip(&answers) {
-        assert_eq!(codec::transfer_answer(&codec::read_transfer_answer(frame).unwrap().unwrap()), answer);
+    let kept = golden("raft-1-transfer-answers", &framed(responses.iter().map(|response| response.to_vec())));
+    for (frame, response) in split(&kept).into_iter().zip(&responses) {
+        assert_eq!(
+            codec::transfer_response(&codec::read_transfer_response(frame).unwrap().unwrap()),
+            response
+        );
     }
 
     let meta = SnapshotMeta {
@@ -224,20 +227,20 @@ fn golden_frames() {
     let kept = golden("raft-1-snapshot-offer", &codec::offer(&vote, &snapshot).concat());
     let (found, read) = codec::read_offer(kept.into()).unwrap();
     assert_eq!((found, read.meta, read.snapshot), (vote, meta, snapshot.snapshot));
-    let answers =
-        [SnapshotAnswer::AtWork, SnapshotAnswer::Installed(vote), SnapshotAnswer::Failed("no room".into())];
-    let encoded = answers.iter().map(|answer| codec::snapshot_answer(answer).to_vec());
+    let responses =
+        [SnapshotReply::InProgress, SnapshotReply::Installed(vote), SnapshotReply::Failed("no room".into())];
+    let encoded = responses.iter().map(|response| codec::snapshot_reply(response).to_vec());
     let kept = golden("raft-1-snapshot-answers", &framed(encoded));
-    for (frame, answer) in split(&kept).into_iter().zip(answers) {
-        assert_eq!(codec::read_snapshot_answer(frame).unwrap(), answer);
+    for (frame, response) in split(&kept).into_iter().zip(responses) {
+        assert_eq!(codec::read_snapshot_reply(frame).unwrap(), response);
     }
 }
 
 #[test]
 fn golden_recoveries() {
-    let line = |index, without: &[u64]| Line {
+    let line = |index, abandoned_ids: &[u64]| RecoveryRecord {
         at: LogPosition { index, ..AT },
-        without: without.iter().copied().collect(),
+        abandoned_ids: abandoned_ids.iter().copied().collect(),
     };
     let lines = vec![line(41, &[1, 3]), line(97, &[4])];
     let kept = golden("recovered-1", recovered::encode(&lines).as_bytes());

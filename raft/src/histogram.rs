@@ -29,8 +29,8 @@ impl<const N: usize> Histogram<N> {
 
     /// Counts a value.
     pub fn add(&self, value: u64) {
-        let place = self.bounds.iter().zip(&self.counts).find(|(bound, _)| value <= **bound);
-        place.map_or(&self.above, |(_, count)| count).fetch_add(1, Relaxed);
+        let slot = self.bounds.iter().zip(&self.counts).find(|(bound, _)| value <= **bound);
+        slot.map_or(&self.above, |(_, count)| count).fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
     }
 

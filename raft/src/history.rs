@@ -85,7 +85,7 @@ impl History {
         (self.log.last() < Some(acknowledged)).then_some(acknowledged)
     }
 
-    pub(crate) fn may_stand(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         self.diverged.get().is_none() && self.lost().is_none()
     }
 
@@ -94,7 +94,7 @@ impl History {
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         let last = last.map(position);
         let is_long_enough = self.committed().is_none_or(|committed| {
-            last.is_some_and(|last| last.index >= committed.index && fit_one_log(last, committed))
+            last.is_some_and(|last| last.index >= committed.index && are_compatible(last, committed))
         });
         is_long_enough && last >= self.lost()
     }
@@ -132,7 +132,7 @@ impl History {
     }
 
     /// Records a rollback if the log lacks the entry that a heartbeat reports as acknowledged by this node.
-    pub(crate) async fn note_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
+    pub(crate) async fn record_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
         let has = self.log.position_at(acknowledged.index) == Some(acknowledged)
             || self.committed().is_some_and(|committed| committed.index >= acknowledged.index);
         // Check the log before the vote: a later leader may have truncated the entry.
@@ -162,7 +162,7 @@ impl History {
     }
 
     /// Stores boundaries of the committed history: those of the log before a purge, or those of an installed snapshot.
-    pub(crate) async fn keep_boundaries(&self, boundaries: &[LogPosition]) {
+    pub(crate) async fn store_boundaries(&self, boundaries: &[LogPosition]) {
         self.update(|record| record.boundaries = merge(&record.boundaries, boundaries)).await;
     }
 
@@ -193,7 +193,7 @@ impl History {
     }
 
     fn contradicts(&self, theirs: LogPosition, committed: LogPosition) -> bool {
-        if !fit_one_log(theirs, committed) {
+        if !are_compatible(theirs, committed) {
             return true;
         }
         if theirs.index >= committed.index {
@@ -203,7 +203,7 @@ impl History {
         let is_current = self.log.position_at(committed.index) == Some(committed);
         match self.log.position_at(theirs.index).filter(|_| is_current) {
             Some(ours) => ours != theirs,
-            None => self.record().boundaries.iter().any(|ours| !fit_one_log(theirs, *ours)),
+            None => self.record().boundaries.iter().any(|ours| !are_compatible(theirs, *ours)),
         }
     }
 
@@ -266,7 +266,7 @@ fn leader_of(at: LogPosition) -> (u64, NodeId) {
 }
 
 /// Whether one log can have both entries.
-fn fit_one_log(a: LogPosition, b: LogPosition) -> bool {
+fn are_compatible(a: LogPosition, b: LogPosition) -> bool {
     match a.index.cmp(&b.index) {
         Ordering::Less => leader_of(a) <= leader_of(b),
         Ordering::Equal => a == b,
@@ -326,7 +326,7 @@ mod tests {
             }
             prop_assert!(boundaries.len() < 2 * 7);
             let entry = LogPosition { term, ..*index.get(&log) };
-            let fits = boundaries.iter().chain(&purge_mark).all(|at| fit_one_log(entry, *at));
+            let fits = boundaries.iter().chain(&purge_mark).all(|at| are_compatible(entry, *at));
             prop_assert_eq!(fits, log.contains(&entry));
         }
     }

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::log::record::{self, Bad, Kind};
+use crate::log::record::{self, Kind, RecordError};
 use crate::log::segment::{self, SegmentHeader};
 use crate::log::vote;
 use crate::{LogPosition, NodeId};
@@ -131,7 +131,7 @@ impl Records {
     fn read(&mut self, offset: u64) -> io::Result<Option<RecordInfo>> {
         let mut head = vec![0; record::HEADER_BYTES.min((self.bytes - offset) as usize)];
         self.file.read_exact_at(&mut head, offset)?;
-        let fault = |kind, bad: Bad| RecordInfo {
+        let fault = |kind, bad: RecordError| RecordInfo {
             offset,
             kind,
             position: LogPosition::default(),
@@ -143,7 +143,7 @@ impl Records {
         };
         let (h, _) = match record::header(&head, self.seed) {
             Ok(h) => h,
-            Err(Bad::NoRecord) => return Ok(None),
+            Err(RecordError::NoRecord) => return Ok(None),
             Err(bad) => return Ok(Some(fault(RecordKind::Invalid, bad))),
         };
         let kind = match h.kind {
@@ -155,7 +155,7 @@ impl Records {
             Kind::Mark => RecordKind::Mark,
         };
         let size = record::size(h.len as usize);
-        let mut info = fault(kind, Bad::Payload);
+        let mut info = fault(kind, RecordError::Payload);
         (info.position, info.payload_bytes, info.synced) = (h.position, h.len, h.synced);
         info.committed = h.committed.checked_sub(1);
         if size as u64 <= self.bytes - offset {

@@ -10,7 +10,7 @@ use crate::types::Vote;
 use crate::{NodeId, Peer};
 
 /// This node's state as leader, as openraft reports it.
-pub(crate) struct Lead {
+pub(crate) struct LeaderView {
     pub(crate) vote: Vote,
     /// The voters: two groups in a joint configuration.
     pub(crate) groups: Vec<BTreeSet<NodeId>>,
@@ -19,9 +19,9 @@ pub(crate) struct Lead {
     pub(crate) is_newest: bool,
 }
 
-impl Lead {
+impl LeaderView {
     /// `None` if this node is not the leader.
-    pub(crate) fn of(core: &Core, log: &LogStore) -> Option<Lead> {
+    pub(crate) fn of(core: &Core, log: &LogStore) -> Option<LeaderView> {
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
         // After a restart, the stored vote still names this node as the leader.
@@ -29,7 +29,7 @@ impl Lead {
         let vote = Some(metrics.vote).filter(|vote| is_leader && log.follows(vote))?;
         let stored = &metrics.membership_config;
         let membership = stored.membership();
-        Some(Lead {
+        Some(LeaderView {
             vote,
             groups: membership.get_joint_config().clone(),
             peers: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),

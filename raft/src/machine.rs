@@ -25,8 +25,8 @@ use openraft::{EntryPayload, OptionalSend, RaftState};
 use tokio::sync::watch;
 
 use crate::log::LogStore;
-use crate::read::Told;
-use crate::types::{C, Entry, HandedOver, LogId, Snapshot, SnapshotMeta, StoredMembership, log_id, position};
+use crate::read::AnnouncedCommit;
+use crate::types::{Applied, C, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, log_id, position};
 use crate::{AppliedState, Committed, LogPosition, Payload, StateMachine, encode};
 
 /// The maximum number of entries in one batch.
@@ -48,13 +48,13 @@ pub(crate) type Core = openraft::Raft<C, Machine>;
 
 /// Reads the core's state, in a separate task. The task waits for the result even if the caller has given up, as
 /// openraft logs an error otherwise.
-pub(crate) async fn look<V: Send + 'static>(
+pub(crate) async fn read_core_state<V: Send + 'static>(
     core: &Core,
     at: impl FnOnce(&RaftState<C>) -> V + Send + 'static,
 ) -> Result<V, Fatal<C>> {
     let core = core.clone();
-    let looking = tokio::spawn(async move { core.with_raft_state(at).await });
-    looking.await.unwrap_or(Err(Fatal::Stopped))
+    let task = tokio::spawn(async move { core.with_raft_state(at).await });
+    task.await.unwrap_or(Err(Fatal::Stopped))
 }
 
 /// The adapter. Clones share it.
@@ -63,10 +63,10 @@ pub(crate) struct Machine {
     target: Arc<dyn StateMachine>,
     inner: Arc<Mutex<Inner>>,
     /// Held while entries are applied.
-    turn: Arc<Mutex<()>>,
+    apply_lock: Arc<Mutex<()>>,
     /// The last entry that openraft had applied.
-    passed: Arc<watch::Sender<Option<LogPosition>>>,
-    told: Arc<Told>,
+    core_applied: Arc<watch::Sender<Option<LogPosition>>>,
+    announced: Arc<AnnouncedCommit>,
 }
 
 impl Machine {
@@ -74,28 +74,28 @@ impl Machine {
     pub(crate) fn new(
         target: Arc<dyn StateMachine>,
         state: AppliedState,
-        told: Arc<Told>,
+        announced: Arc<AnnouncedCommit>,
     ) -> io::Result<Self> {
         let membership = match state.membership {
             Some(bytes) => encode::read_membership(bytes)?,
             None => StoredMembership::default(),
         };
-        let passed = Arc::new(watch::Sender::new(state.position));
+        let core_applied = Arc::new(watch::Sender::new(state.position));
         let inner = Arc::new(Mutex::new(Inner {
             applied: state.position,
             membership,
             is_installing: false,
             failed: None,
         }));
-        Ok(Machine { target, inner, turn: Arc::default(), passed, told })
+        Ok(Machine { target, inner, apply_lock: Arc::default(), core_applied, announced })
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().unwrap_or_else(|e| e.into_inner())
+    fn apply_lock(&self) -> MutexGuard<'_, ()> {
+        self.apply_lock.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// The last entry that was applied, or installed with a snapshot.
@@ -119,17 +119,17 @@ impl Machine {
 
     /// The highest index known to be committed, from the log or from what the state machine applied before the restart.
     async fn committed(&self, log: &LogStore) -> io::Result<Option<u64>> {
-        let said = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
+        let known = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
-        let newer = |index: &u64| Some(*index) > said && *index >= first && Some(*index) <= last;
+        let newer = |index: &u64| Some(*index) > known && *index >= first && Some(*index) <= last;
         for index in self.target.remembered().into_iter().filter(newer) {
             let entry = log.read_batch(index, index + 1).await?.into_iter().next();
-            if entry.is_some_and(|entry| self.target.remembers(&handed_over(entry))) {
-                tracing::info!(index, said, "the log holds entries that were applied before the start");
+            if entry.is_some_and(|entry| self.target.remembers(&to_committed(entry))) {
+                tracing::info!(index, known, "the log holds entries that were applied before the start");
                 return Ok(Some(index));
             }
         }
-        Ok(said)
+        Ok(known)
     }
 
     /// Applies the committed entries that aren't applied yet, a few megabytes at a time. openraft would apply 64 at
@@ -163,8 +163,8 @@ impl Machine {
 
     /// Applies the next entries up to `upto`, which are committed and durable here, if all are cached and the state
     /// machine has capacity. Otherwise openraft applies them later.
-    pub(crate) fn hand_over_early(&self, log: &LogStore, upto: LogPosition) {
-        let _turn = self.turn();
+    pub(crate) fn apply_early(&self, log: &LogStore, upto: LogPosition) {
+        let _guard = self.apply_lock();
         let next = match &*self.inner() {
             Inner { is_installing: false, failed: None, applied, .. } => applied.map_or(0, |at| at.index + 1),
             _ => return,
@@ -180,14 +180,14 @@ impl Machine {
         });
         let proposers: Vec<_> = proposers.collect();
         log.advance_committed(upto);
-        match self.hand_over(entries.into_iter().map(handed_over).collect()) {
-            Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.answer(*at)),
+        match self.apply_batch(entries.into_iter().map(to_committed).collect()) {
+            Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.notify(*at)),
             // openraft learns of the error when it applies these entries, and the node stops.
             Err(error) => self.inner().failed = Some(error),
         }
     }
 
-    fn hand_over(&self, batch: Vec<Committed>) -> io::Result<()> {
+    fn apply_batch(&self, batch: Vec<Committed>) -> io::Result<()> {
         let Some(last) = batch.last().map(|c| c.position) else { return Ok(()) };
         let mut membership = None;
         for c in &batch {
@@ -196,7 +196,7 @@ impl Machine {
             }
         }
         tracing::trace!(target: "quire_commit", "entry committed");
-        self.told.tell(Some(&log_id(last)));
+        self.announced.advance(Some(&log_id(last)));
         self.target.apply(batch)?;
         let mut s = self.inner();
         if let Some(membership) = membership {
@@ -208,7 +208,7 @@ impl Machine {
 }
 
 /// Converts an entry for the caller's state machine.
-pub(crate) fn handed_over(entry: Entry) -> Committed {
+pub(crate) fn to_committed(entry: Entry) -> Committed {
     let position = position(&entry.log_id);
     let payload = match entry.payload {
         EntryPayload::Blank => Payload::Blank,
@@ -238,12 +238,12 @@ impl RaftStateMachine<C> for Machine {
             let mut responders = Vec::new();
             for item in chunk {
                 let (entry, responder) = item?;
-                batch.push(handed_over(entry));
+                batch.push(to_committed(entry));
                 responders.extend(responder);
             }
             let last = batch.last().map(|entry| entry.position);
             {
-                let _turn = self.turn();
+                let _guard = self.apply_lock();
                 let applied = {
                     let mut s = self.inner();
                     if let Some(error) = s.failed.take() {
@@ -252,10 +252,10 @@ impl RaftStateMachine<C> for Machine {
                     s.applied.map(|at| at.index)
                 };
                 batch.retain(|entry| Some(entry.position.index) > applied);
-                self.hand_over(batch)?;
+                self.apply_batch(batch)?;
             }
-            self.passed.send_replace(last);
-            responders.into_iter().for_each(|r| r.send(HandedOver));
+            self.core_applied.send_replace(last);
+            responders.into_iter().for_each(|r| r.send(Applied));
         }
         Ok(())
     }
@@ -270,7 +270,7 @@ impl RaftStateMachine<C> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         {
-            let _turn = self.turn();
+            let _guard = self.apply_lock();
             self.inner().is_installing = true;
         }
         let at = meta.last_log_id.as_ref().map(position);
@@ -280,7 +280,7 @@ impl RaftStateMachine<C> for Machine {
         self.target.clone().install(state, snapshot).await?;
         let mut s = self.inner();
         (s.applied, s.membership, s.is_installing) = (at, membership, false);
-        self.passed.send_replace(at);
+        self.core_applied.send_replace(at);
         Ok(())
     }
 
@@ -299,14 +299,14 @@ impl RaftSnapshotBuilder<C> for Builder {
         let snapshot = self.0.snapshot()?.ok_or_else(|| io::Error::other("nothing is durable yet"))?;
         // openraft must not see a snapshot that is newer than what it has applied.
         let at = snapshot.meta.last_log_id.as_ref().map(LogId::index);
-        let passed = self
+        let core_applied = self
             .0
-            .passed
+            .core_applied
             .subscribe()
-            .wait_for(|passed| passed.map(|passed| passed.index) >= at)
+            .wait_for(|core_applied| core_applied.map(|core_applied| core_applied.index) >= at)
             .await
             .map(drop);
-        passed.map_err(io::Error::other)?;
+        core_applied.map_err(io::Error::other)?;
         Ok(snapshot)
     }
 }

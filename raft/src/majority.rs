@@ -5,14 +5,14 @@
 //! The count also finds the *spare* members: those whose responses arrive after a majority already has the entry. They
 //! get entries in batches (`net/appends.rs`). That decides when an entry is sent, never whether it is committed.
 //!
-//! [`Count`] is the sans-io logic; [`Majority`] feeds it.
+//! [`QuorumTracker`] is the sans-io logic; [`Majority`] feeds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use openraft::async_runtime::WatchReceiver;
 
-use crate::lead::{Lead, is_majority};
+use crate::lead::{LeaderView, is_majority};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine};
 use crate::net::link::Links;
@@ -21,43 +21,43 @@ use crate::{LogPosition, NodeId};
 
 /// Tracks which members have the entries of a leader's term.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Count {
+pub(crate) struct QuorumTracker {
     leader: NodeId,
     term: u64,
     /// The voters: two groups in a joint configuration.
     groups: Vec<BTreeSet<NodeId>>,
     /// For each member, the highest index of this term that it has acknowledged.
-    has: BTreeMap<NodeId, u64>,
+    matched: BTreeMap<NodeId, u64>,
     /// The highest index that this tracker has found to be committed.
     committed: u64,
     /// Members whose last response wasn't needed. The others always form a majority.
     spare: BTreeSet<NodeId>,
 }
 
-impl Count {
-    pub(crate) fn new(leader: NodeId, term: u64, groups: Vec<BTreeSet<NodeId>>) -> Count {
-        Count { leader, term, groups, has: BTreeMap::new(), committed: 0, spare: BTreeSet::new() }
+impl QuorumTracker {
+    pub(crate) fn new(leader: NodeId, term: u64, groups: Vec<BTreeSet<NodeId>>) -> QuorumTracker {
+        QuorumTracker { leader, term, groups, matched: BTreeMap::new(), committed: 0, spare: BTreeSet::new() }
     }
 
     /// Records that `member` has synced everything up to `at`, and the leader everything up to `durable`. Returns true,
     /// once, when that makes `at` committed and durable here.
-    pub(crate) fn has(&mut self, member: NodeId, at: LogPosition, durable: u64) -> bool {
+    pub(crate) fn record_match(&mut self, member: NodeId, at: LogPosition, durable: u64) -> bool {
         // An entry of an earlier term isn't committed by a majority alone: another leader may still replace
         // it.
         if (at.term, at.leader) != (self.term, self.leader) {
             return false;
         }
-        let is_progress = self.has.insert(member, at.index) < Some(at.index);
+        let is_progress = self.matched.insert(member, at.index) < Some(at.index);
         let has =
-            |id: &NodeId| *id == self.leader || self.has.get(id).is_some_and(|index| *index >= at.index);
+            |id: &NodeId| *id == self.leader || self.matched.get(id).is_some_and(|index| *index >= at.index);
         if is_progress {
             match is_majority(&self.groups, |id| *id != member && !self.spare.contains(id) && has(id)) {
                 true => self.spare.insert(member),
                 false => self.spare.remove(&member),
             };
         }
-        let is_news = at.index > self.committed && durable >= at.index;
-        if !is_news || self.groups.is_empty() || !is_majority(&self.groups, has) {
+        let is_new_commit = at.index > self.committed && durable >= at.index;
+        if !is_new_commit || self.groups.is_empty() || !is_majority(&self.groups, has) {
             return false;
         }
         self.committed = at.index;
@@ -72,7 +72,7 @@ pub(crate) struct Majority {
     links: Arc<Links>,
     core: OnceLock<Core>,
     /// The tracker, and the index of the membership that it was built from.
-    count: Mutex<Option<(Count, Option<u64>)>>,
+    count: Mutex<Option<(QuorumTracker, Option<u64>)>>,
 }
 
 impl Majority {
@@ -86,19 +86,19 @@ impl Majority {
     }
 
     /// Records a member's response: it has synced everything up to `at`.
-    pub(crate) fn answered(&self, member: NodeId, at: &LogId) {
+    pub(crate) fn record_match(&self, member: NodeId, at: &LogId) {
         let at = position(at);
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         let membership = self.log.last_membership();
-        let is_current = |(count, known): &(Count, Option<u64>)| {
+        let is_current = |(count, known): &(QuorumTracker, Option<u64>)| {
             (count.term, count.leader, *known) == (at.term, at.leader, membership)
         };
         if !count.as_ref().is_some_and(is_current) {
-            *count = self.begin(&at).map(|count| (count, membership));
+            *count = self.new_tracker(&at).map(|count| (count, membership));
         }
         let Some((count, _)) = &mut *count else { return };
         let was_spare = count.spare.contains(&member);
-        let is_committed = count.has(member, at, self.log.durable());
+        let is_committed = count.record_match(member, at, self.log.durable());
         // A member in eager mode gets each entry at once anyway, so count it as needed and let another one be spare.
         count.spare.retain(|id| !self.links.eager.of(*id).is_enabled());
         if was_spare && !count.spare.contains(&member) {
@@ -107,7 +107,7 @@ impl Majority {
             self.links.eager.of(member).wake();
         }
         if is_committed {
-            self.machine.hand_over_early(&self.log, at);
+            self.machine.apply_early(&self.log, at);
             self.links.eager.notify_committed(at);
         }
     }
@@ -121,25 +121,25 @@ impl Majority {
     }
 
     /// Records that a member has lost acknowledged entries, so that its earlier responses no longer count.
-    pub(crate) fn rolled_back(&self, member: NodeId) {
+    pub(crate) fn record_rollback(&self, member: NodeId) {
         if let Some((count, _)) = &mut *self.count.lock().unwrap_or_else(PoisonError::into_inner) {
-            count.has.remove(&member);
+            count.matched.remove(&member);
         }
     }
 
     /// Whether the next entries for a member may be delayed: it is spare, and `sent` is the end of the log.
-    pub(crate) fn can_spare(&self, member: NodeId, sent: Option<&LogId>) -> bool {
+    pub(crate) fn can_defer(&self, member: NodeId, sent: Option<&LogId>) -> bool {
         let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         count.as_ref().is_some_and(|(count, _)| count.spare.contains(&member))
             && sent.map(position) == self.log.last()
     }
 
     /// Builds a tracker for the term of `at`. `None` until openraft has reported this node's leadership.
-    fn begin(&self, at: &LogPosition) -> Option<Count> {
-        let lead = Lead::of(self.core.get()?, &self.log)?;
+    fn new_tracker(&self, at: &LogPosition) -> Option<QuorumTracker> {
+        let lead = LeaderView::of(self.core.get()?, &self.log)?;
         let leader = lead.vote.leader_id();
-        let is_it = lead.is_newest && (leader.term, leader.node_id) == (at.term, at.leader);
-        is_it.then(|| Count::new(leader.node_id, leader.term, lead.groups))
+        let is_same_leader = lead.is_newest && (leader.term, leader.node_id) == (at.term, at.leader);
+        is_same_leader.then(|| QuorumTracker::new(leader.node_id, leader.term, lead.groups))
     }
 }
 

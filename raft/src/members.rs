@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::machine::look;
+use crate::machine::read_core_state;
 use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
 use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
 
@@ -53,7 +53,7 @@ impl Raft {
         };
         let done = self.transfer_leader(to).await;
         if matches!(done, Err(RaftError::TimedOut(_))) {
-            tokio::spawn(insist(self.clone(), now.term));
+            tokio::spawn(retry_transfer(self.clone(), now.term));
         }
         done.map(|()| to)
     }
@@ -62,7 +62,7 @@ impl Raft {
     /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the membership.
     pub fn peer_moved(&self, id: NodeId, raft_addr: &str) {
         if self.status().peers.contains_key(&id) {
-            self.inner.links.moved(id, raft_addr);
+            self.inner.links.record_move(id, raft_addr);
         }
     }
 
@@ -70,7 +70,7 @@ impl Raft {
     /// configuration count, as the change may be undone.
     pub async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError> {
         self.wait_leading().await?;
-        let found = look(&self.inner.core, move |state| {
+        let found = read_core_state(&self.inner.core, move |state| {
             let memberships = [state.membership_state.effective(), state.membership_state.committed()];
             memberships.iter().any(|m| m.membership().get_node(&id).is_some())
         });
@@ -79,7 +79,7 @@ impl Raft {
 
     /// The time since the last message of the leader that this node knows; `None` if it knows none.
     pub async fn leader_heard(&self) -> Option<Duration> {
-        let found = look(&self.inner.core, |state| {
+        let found = read_core_state(&self.inner.core, |state| {
             let vote = state.vote_ref();
             vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
         });
@@ -100,7 +100,7 @@ impl Raft {
     /// Sets whether this node campaigns when it has no leader. True at start.
     pub fn stand_for_election(&self, stand: bool) {
         self.inner.core.runtime_config().elect(stand);
-        self.inner.elections.stand(stand);
+        self.inner.elections.set_may_campaign(stand);
     }
 
     /// Whether the cluster was recovered without this node id ([`crate::recover`]); it must never be used again.
@@ -110,7 +110,7 @@ impl Raft {
 }
 
 /// Retries a leadership transfer with the best successor, for as long as this node leads in `term`.
-async fn insist(raft: Raft, term: u64) {
+async fn retry_transfer(raft: Raft, term: u64) {
     loop {
         tokio::time::sleep(raft.inner.timing.patience()).await;
         let now = raft.status();

@@ -9,7 +9,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::log::LogStore;
-use crate::types::{C, Command, HandedOver, Proposer, position};
+use crate::types::{Applied, C, Command, Proposer, position};
 use crate::{LogPosition, ProposeError, Raft, ServerState};
 
 /// The interval between attempts to propose while the leader has no lease.
@@ -30,14 +30,15 @@ impl Raft {
         }
         let timeout = inner.config.limits.propose_timeout;
         let cost = size.clamp(1, inner.config.limits.inflight_bytes) as u32;
-        let room = tokio::time::timeout(timeout, inner.room.clone().acquire_many_owned(cost)).await;
-        let room =
-            room.map_err(|_| ProposeError::Overloaded)?.map_err(|e| ProposeError::Stopped(e.to_string()))?;
+        let capacity = tokio::time::timeout(timeout, inner.capacity.clone().acquire_many_owned(cost)).await;
+        let capacity = capacity
+            .map_err(|_| ProposeError::Overloaded)?
+            .map_err(|e| ProposeError::Stopped(e.to_string()))?;
         let bytes = LogStore::record_bytes(size);
-        let flight = Room::take(&inner.inflight, bytes, room);
+        let reservation = Reservation::take(&inner.inflight, bytes, capacity);
         inner.log.check_space(inner.inflight.load(Ordering::Relaxed)).map_err(ProposeError::DiskFull)?;
 
-        let mut flight = Some(flight);
+        let mut reservation = Some(reservation);
         let start = std::time::Instant::now();
         let unknown = |reason: String| ProposeError::Unknown { reason, position: None };
         while self.has_lost_quorum() {
@@ -47,34 +48,34 @@ impl Raft {
             tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
         loop {
-            let (responder, answer) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
-            let (proposer, handed_over) = Proposer::new();
+            let (responder, response) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
+            let (proposer, applied) = Proposer::new();
             let command = Command { bytes: command.clone(), proposer: Some(proposer) };
             let sent = inner.core.write(command).responder(responder).await;
             sent.map_err(|e| ProposeError::Stopped(e.to_string()))?;
-            let mut pending = Pending { answer: Some(answer), room: flight.take() };
-            let answered = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.answer());
-            let answered = tokio::select! {
+            let mut pending = Pending { response: Some(response), capacity: reservation.take() };
+            let result = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.response());
+            let result = tokio::select! {
                 biased;
-                Ok(at) = handed_over => {
-                    pending.answer = None;
+                Ok(at) = applied => {
+                    pending.response = None;
                     return Ok(at);
                 }
-                answered = answered => answered,
+                result = result => result,
             };
-            match answered {
+            match result {
                 Ok(Some(Ok(done))) => {
-                    let _: HandedOver = done.data;
+                    let _: Applied = done.data;
                     return Ok(position(&done.log_id));
                 }
                 Ok(Some(Err(ClientWriteError::ForwardToLeader(f)))) => {
                     // A new leader has no lease until a quorum has responded once.
-                    let young =
+                    let is_new_leader =
                         f.reason == ForwardReason::LeaseExpired && start.elapsed() < inner.timing.election();
-                    if !young || self.status().state != ServerState::Leader {
+                    if !is_new_leader || self.status().state != ServerState::Leader {
                         return Err(ProposeError::NotLeader { leader: self.leader_of(f) });
                     }
-                    flight = pending.room.take();
+                    reservation = pending.capacity.take();
                     tokio::time::sleep(LEASE_POLL_INTERVAL).await;
                 }
                 Ok(Some(Err(e))) => return Err(unknown(e.to_string())),
@@ -98,53 +99,53 @@ impl Raft {
 }
 
 /// A proposal's share of the in-flight byte limit, held until it is resolved.
-struct Room {
+struct Reservation {
     total: Arc<AtomicU64>,
     bytes: u64,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Room {
+impl Reservation {
     fn take(total: &Arc<AtomicU64>, bytes: u64, permit: OwnedSemaphorePermit) -> Self {
         total.fetch_add(bytes, Ordering::Relaxed);
-        Room { total: total.clone(), bytes, _permit: permit }
+        Reservation { total: total.clone(), bytes, _permit: permit }
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-type Answer = openraft::type_config::alias::OneshotReceiverOf<C, WriteResult>;
+type ResponseReceiver = openraft::type_config::alias::OneshotReceiverOf<C, WriteResult>;
 
 /// A proposal in flight. If the caller gives up, its reservation is kept until the proposal is resolved.
 struct Pending {
-    answer: Option<Answer>,
-    room: Option<Room>,
+    response: Option<ResponseReceiver>,
+    capacity: Option<Reservation>,
 }
 
 impl Pending {
     /// Waits for the result. Returns `None` if the core dropped the proposal.
-    async fn answer(&mut self) -> Option<WriteResult> {
-        let answer = match &mut self.answer {
+    async fn response(&mut self) -> Option<WriteResult> {
+        let response = match &mut self.response {
             Some(rx) => rx.await.ok(),
             None => None,
         };
-        self.answer = None;
-        answer
+        self.response = None;
+        response
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        if let (Some(answer), Some(room)) = (self.answer.take(), self.room.take())
+        if let (Some(response), Some(capacity)) = (self.response.take(), self.capacity.take())
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(async move {
-                let _ = answer.await;
-                drop(room);
+                let _ = response.await;
+                drop(capacity);
             });
         }
     }

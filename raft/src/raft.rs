@@ -18,7 +18,7 @@ use crate::admission::Admission;
 use crate::election::Elections;
 use crate::history::{History, refuse_diverged};
 use crate::log::{self, LogOptions, LogStore};
-use crate::machine::{self, Core, Machine, look};
+use crate::machine::{self, Core, Machine, read_core_state};
 use crate::majority::Majority;
 use crate::net::client::Factory;
 use crate::net::codec;
@@ -26,7 +26,7 @@ use crate::net::distance;
 use crate::net::endpoint::{self, Endpoint};
 use crate::net::link::{Lane, Link, Links};
 use crate::net::server::Server;
-use crate::read::Told;
+use crate::read::AnnouncedCommit;
 use crate::recover;
 use crate::status;
 use crate::timing::Timing;
@@ -71,7 +71,7 @@ pub(crate) struct Inner {
     recovered_at: u64,
     admission: Arc<Admission>,
     history: Arc<History>,
-    pub(crate) room: Arc<Semaphore>,
+    pub(crate) capacity: Arc<Semaphore>,
     pub(crate) inflight: Arc<AtomicU64>,
     pub(crate) status: watch::Receiver<RaftStatus>,
     /// The voter that most recently confirmed this node's leadership.
@@ -175,8 +175,8 @@ impl Raft {
         let (given_up, recovered_at) = recover::given_up(&config.dir, &log)?;
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);
         let bad_machine = |e: std::io::Error| StartError::StateMachine(e.to_string());
-        let told = Arc::<Told>::default();
-        let mut machine = Machine::new(machine, applied, told.clone()).map_err(bad_machine)?;
+        let announced = Arc::<AnnouncedCommit>::default();
+        let mut machine = Machine::new(machine, applied, announced.clone()).map_err(bad_machine)?;
         machine.replay(&log).await.map_err(bad_machine)?;
         // The state machine may know of later commits than the log, which must not truncate those either.
         if let Some(applied) = machine.applied().filter(|at| log.position_at(at.index) == Some(*at)) {
@@ -186,7 +186,8 @@ impl Raft {
         let known_term = log.term();
         let endpoint = Arc::new(endpoint::bind(&config).await?);
         let limits = &config.limits;
-        let links = Arc::new(Links::new(endpoint.clone(), config.node_id, config.election_max, told.clone()));
+        let links =
+            Arc::new(Links::new(endpoint.clone(), config.node_id, config.election_max, announced.clone()));
         let majority = Arc::new(Majority::new(log.clone(), machine.clone(), links.clone()));
         let factory = Factory {
             links: links.clone(),
@@ -254,7 +255,7 @@ impl Raft {
         }
         tokio::spawn(elections.clone().run());
         tokio::spawn(distance::measure(links.clone(), timing.clone(), status.clone()));
-        let room = Arc::new(Semaphore::new(limits.inflight_bytes));
+        let capacity = Arc::new(Semaphore::new(limits.inflight_bytes));
         let (inflight, admin) = (Arc::default(), tokio::sync::Mutex::new(()));
         let inner = Inner {
             config,
@@ -269,7 +270,7 @@ impl Raft {
             recovered_at,
             admission,
             history,
-            room,
+            capacity,
             inflight,
             status,
             follower: AtomicU64::default(),
@@ -292,7 +293,7 @@ impl Raft {
     /// trust.
     pub fn set_key(&self, key: &ClusterKey) -> Result<(), StartError> {
         self.inner.endpoint.set_key(&self.inner.config, key)?;
-        self.inner.links.end_untrusted();
+        self.inner.links.close_untrusted();
         Ok(())
     }
 
@@ -362,7 +363,7 @@ impl Raft {
     pub async fn add_learner(&self, id: NodeId, peer: Peer, wait_caught_up: Duration) -> RaftResult<()> {
         check_peer(&peer)?;
         {
-            let _one = self.inner.admin.lock().await;
+            let _guard = self.inner.admin.lock().await;
             // Connections learn the new address first, as the quorum for this change may need the member that
             // has moved. openraft itself keeps using the connections that it has.
             self.peer_moved(id, &peer.raft_addr);
@@ -385,7 +386,7 @@ impl Raft {
 
     /// Promotes a caught-up learner to a voter. Leader only.
     pub async fn promote(&self, id: NodeId) -> RaftResult<()> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         self.wait_leading().await?;
         let now = self.status();
         if now.voters.contains(&id) {
@@ -400,17 +401,17 @@ impl Raft {
 
     /// Demotes a voter to a learner. Leader only.
     pub async fn demote(&self, id: NodeId) -> RaftResult<()> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         self.wait_leading().await?;
         match self.status().voters.contains(&id) {
-            true => self.change_and(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
+            true => self.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
             false => Ok(()),
         }
     }
 
     /// Removes a member, voter or learner. Leader only. Its id must never be used again.
     pub async fn remove(&self, id: NodeId) -> RaftResult<()> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         self.wait_leading().await?;
         let now = self.status();
         if now.voters.contains(&id) {
@@ -436,22 +437,22 @@ impl Raft {
     /// The change is undone if it would remove this leader's vote, and completed otherwise. A node that loses its vote
     /// stays a learner, as the log doesn't say whether it was to be removed.
     pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         self.wait_leading().await?;
         // The metrics may still show a change that has just ended.
-        let groups = look(&self.inner.core, |state| {
+        let groups = read_core_state(&self.inner.core, |state| {
             state.membership_state.effective().membership().get_joint_config().clone()
         });
         let groups = timed(CORE_CALL_TIMEOUT, "membership", groups).await?.map_err(stopped)?;
         let Ok([old, new]) = <[_; 2]>::try_from(groups) else { return Ok(None) };
         let voters = if new.contains(&self.node_id()) { new } else { old };
-        self.change_and(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
+        self.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
         Ok(Some(voters))
     }
 
     /// Transfers leadership to a voter. Leader only. Returns when this node has seen the new leader.
     pub async fn transfer_leader(&self, to: NodeId) -> RaftResult<()> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         let now = self.status();
         if now.leader != Some(self.node_id()) {
             return Err(self.not_leader());
@@ -510,8 +511,8 @@ impl Raft {
     }
 
     /// Whether the round trip to any voter selected by the filter is longer than a commit between near nodes.
-    pub fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        self.inner.timing.is_far(is_meant)
+    pub fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
+        self.inner.timing.is_far(filter)
     }
 
     /// How long a leader or member may be silent before it is considered down.
@@ -532,7 +533,7 @@ impl Raft {
 
     /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't answer.
     pub async fn leader_contact(&self) -> Option<Duration> {
-        let modified = look(&self.inner.core, |state| state.vote_last_modified());
+        let modified = read_core_state(&self.inner.core, |state| state.vote_last_modified());
         let modified = timed(CORE_CALL_TIMEOUT, "leader contact", modified).await.ok()?.ok()??;
         Some(openraft::Instant::elapsed(&modified))
     }
@@ -558,7 +559,7 @@ impl Raft {
     /// there (it is what a member that lacks those entries will need). Returns once the purge has begun. A
     /// leader defers it while it replicates those entries.
     pub async fn purge(&self, upto: u64) -> RaftResult<()> {
-        let _one = self.inner.admin.lock().await;
+        let _guard = self.inner.admin.lock().await;
         if self.inner.log.purged().is_some_and(|p| p.index >= upto) {
             return Ok(());
         }
@@ -570,7 +571,7 @@ impl Raft {
         if durable.is_none_or(|d| d.index < upto) {
             return Err(RaftError::Refused(format!("can't purge up to {upto}: durable is {durable:?}")));
         }
-        self.inner.history.keep_boundaries(&self.inner.history.boundaries()).await;
+        self.inner.history.store_boundaries(&self.inner.history.boundaries()).await;
         let trigger = self.inner.core.trigger();
         timed(ADMIN_TIMEOUT, "purge", trigger.snapshot()).await?.map_err(stopped)?;
         self.wait_status(ADMIN_TIMEOUT, "purge", |s| s.snapshot_index >= Some(upto)).await?;
@@ -581,7 +582,7 @@ impl Raft {
     /// committed. If `from` was purged, the first entry has a higher index.
     pub async fn entries(&self, from: u64, end: u64) -> io::Result<Vec<Committed>> {
         let entries = self.inner.log.read_batch(from, end).await?;
-        Ok(entries.into_iter().map(machine::handed_over).collect())
+        Ok(entries.into_iter().map(machine::to_committed).collect())
     }
 
     /// The term of an entry, if the log has it.
@@ -702,7 +703,7 @@ impl Raft {
 
     /// Checks that the core responds. A hung or panicked core doesn't, whatever its status says.
     pub async fn ping(&self) -> RaftResult<()> {
-        timed(CORE_CALL_TIMEOUT, "ping", look(&self.inner.core, |_| ())).await?.map_err(stopped)
+        timed(CORE_CALL_TIMEOUT, "ping", read_core_state(&self.inner.core, |_| ())).await?.map_err(stopped)
     }
 
     /// Resolves when the core has stopped, by shutdown or by a failure; returns the reason. The process
@@ -755,11 +756,11 @@ impl Raft {
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, Peer>) -> RaftResult<()> {
-        self.change_and(change, false).await
+        self.change_membership(change, false).await
     }
 
     /// With `retain`, a voter that is removed stays as a learner.
-    async fn change_and(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
+    async fn change_membership(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let changing = self.inner.core.change_membership(change, retain);
         self.changed(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
     }
@@ -870,10 +871,13 @@ impl Raft {
         let metrics = self.inner.core.metrics().borrow_watched().running_state.clone();
         match metrics {
             Err(e) => e.to_string(),
-            Ok(()) => match tokio::time::timeout(CORE_CALL_TIMEOUT, look(&self.inner.core, |_| ())).await {
-                Ok(Err(e)) => e.to_string(),
-                _ => "the raft core dropped the request".into(),
-            },
+            Ok(()) => {
+                match tokio::time::timeout(CORE_CALL_TIMEOUT, read_core_state(&self.inner.core, |_| ())).await
+                {
+                    Ok(Err(e)) => e.to_string(),
+                    _ => "the raft core dropped the request".into(),
+                }
+            }
         }
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Nothing here waits for openraft's core, neither on the leader nor on the voters:
 //!
-//! - *What is committed*: the leader records the commit index in [`Told`] before it sends it to a node or passes the
+//! - *What is committed*: the leader records the commit index in [`AnnouncedCommit`] before it sends it to a node or passes the
 //!   entries to the state machine, so no client can have read a later entry.
 //! - *Whom a node follows* is in its log: a vote is written there before any other node learns of it.
 
@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use openraft::errors::LinearizableReadError;
 
-use crate::lead::{Lead, is_majority};
+use crate::lead::{LeaderView, is_majority};
 use crate::net::client::{self, Follows};
 use crate::net::link::Lane;
 use crate::raft::{RaftResult, stopped, timed};
@@ -36,11 +36,11 @@ const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The highest index that this process has announced as committed, to other nodes or to the state machine.
 #[derive(Debug, Default)]
-pub(crate) struct Told(AtomicU64);
+pub(crate) struct AnnouncedCommit(AtomicU64);
 
-impl Told {
+impl AnnouncedCommit {
     /// Advances the index. Must be called before the commit is announced.
-    pub(crate) fn tell(&self, committed: Option<&LogId>) {
+    pub(crate) fn advance(&self, committed: Option<&LogId>) {
         self.0.fetch_max(committed.map_or(0, |id| id.index()), Ordering::SeqCst);
     }
 
@@ -57,7 +57,7 @@ impl Raft {
         let Some(committed) = committed else { return self.first_barrier(deadline).await };
         // The longest wait for a leader without a quorum.
         let timeout = deadline.min(self.inner.timing.patience());
-        match tokio::time::timeout(timeout, self.is_followed(lead)).await {
+        match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),
             Err(_) => {
@@ -69,58 +69,58 @@ impl Raft {
     /// The highest index that another node, or a local app, can know to be committed. On a leader that has committed an
     /// entry of its term, no client can have read a later one.
     pub fn told(&self) -> u64 {
-        self.inner.links.told.index()
+        self.inner.links.announced.index()
     }
 
     /// The leader's state, and the last entry that it has announced as committed, if that is from its own term; before
     /// that, it may not know all committed entries. `None` if this node doesn't lead.
-    fn lead(&self) -> Option<(Lead, Option<u64>)> {
+    fn lead(&self) -> Option<(LeaderView, Option<u64>)> {
         // Read this first: entries that are committed later needn't be included.
-        let told = self.told();
-        let lead = Lead::of(&self.inner.core, &self.inner.log)?;
+        let announced = self.told();
+        let lead = LeaderView::of(&self.inner.core, &self.inner.log)?;
         let leader = lead.vote.leader_id();
-        let at = self.inner.log.position_at(told);
+        let at = self.inner.log.position_at(announced);
         let is_own = at.is_some_and(|at| (at.term, at.leader) == (leader.term, leader.node_id));
-        let committed = (lead.is_newest && is_own).then_some(told);
+        let committed = (lead.is_newest && is_own).then_some(announced);
         Some((lead, committed))
     }
 
     /// Waits until a majority of each group confirms that it follows this leader; false if a voter follows
     /// another one.
-    async fn is_followed(&self, lead: Lead) -> bool {
-        let Lead { vote, groups, peers, .. } = lead;
+    async fn confirm_quorum(&self, lead: LeaderView) -> bool {
+        let LeaderView { vote, groups, peers, .. } = lead;
         let is_voter = |id: &NodeId| groups.iter().any(|group| group.contains(id));
         let limit = self.inner.timing.core().heartbeat;
-        let ask = async |(id, peer): &(NodeId, Peer)| {
+        let confirm = async |(id, peer): &(NodeId, Peer)| {
             let link = self.inner.links.to(Some(*id), &peer.raft_addr, Lane::Control);
             loop {
-                match client::ask_follower(&link, vote, limit).await {
+                match client::confirm_leadership(&link, vote, limit).await {
                     Some(follows) => return (*id, follows),
                     None => tokio::time::sleep(CONFIRM_RETRY_DELAY).await,
                 }
             }
         };
-        let mut with = BTreeSet::from([self.node_id()]);
-        let has_all = |with: &BTreeSet<NodeId>| is_majority(&groups, |id| with.contains(id));
+        let mut confirmed = BTreeSet::from([self.node_id()]);
+        let has_all = |confirmed: &BTreeSet<NodeId>| is_majority(&groups, |id| confirmed.contains(id));
         let others = peers.iter().filter(|(id, _)| *id != self.node_id() && is_voter(id));
         let last = self.inner.follower.load(Ordering::Relaxed);
         let is_enough =
             !self.inner.timing.is_far(|_| true) && has_all(&BTreeSet::from([self.node_id(), last]));
         let (first, mut rest): (Vec<_>, Vec<_>) = others.partition(|(id, _)| !is_enough || *id == last);
-        let mut answers: FuturesUnordered<_> = first.into_iter().map(&ask).collect();
-        while !has_all(&with) {
-            let answer = tokio::select! {
+        let mut responses: FuturesUnordered<_> = first.into_iter().map(&confirm).collect();
+        while !has_all(&confirmed) {
+            let response = tokio::select! {
                 biased;
-                answer = answers.next() => answer,
+                response = responses.next() => response,
                 () = tokio::time::sleep(NEAR_RTT), if !rest.is_empty() => {
-                    answers.extend(rest.drain(..).map(&ask));
+                    responses.extend(rest.drain(..).map(&confirm));
                     continue;
                 }
             };
-            match answer {
+            match response {
                 Some((id, Follows::This)) => {
                     self.inner.follower.store(id, Ordering::Relaxed);
-                    with.insert(id);
+                    confirmed.insert(id);
                 }
                 Some((_, Follows::Another)) | None => return false,
             }

@@ -31,7 +31,7 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
 use crate::log::{self, LogOptions, LogStore, segment, vote};
-use crate::recovered::{self, Line};
+use crate::recovered::{self, RecoveryRecord};
 use crate::types::{Entry, Membership, StoredMembership, Vote, log_id, position};
 use crate::{AppliedState, LogError, LogPosition, NodeId, Peer, StartError, encode, history, inspect};
 
@@ -173,8 +173,8 @@ impl Recovery {
         let failed = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
 
         let mut lines = load(&dir)?;
-        lines.retain(|line| line.holds(&log));
-        lines.push(Line { at, without: plan.given_up().map(|(id, _)| id).collect() });
+        lines.retain(|line| line.is_complete(&log));
+        lines.push(RecoveryRecord { at, abandoned_ids: plan.given_up().map(|(id, _)| id).collect() });
         store(&dir, &lines)?;
 
         log.save_vote(&Vote::new_committed(at.term, me)).await.map_err(|e| failed(&e))?;
@@ -257,9 +257,9 @@ async fn last_membership(log: &LogStore, last: u64) -> io::Result<Option<StoredM
     Ok(found)
 }
 
-impl Line {
+impl RecoveryRecord {
     /// Whether the recovery was completed: its entry is in the log (or was purged from it).
-    fn holds(&self, log: &LogStore) -> bool {
+    fn is_complete(&self, log: &LogStore) -> bool {
         log.purged().is_some_and(|p| p.index >= self.at.index)
             || log.position_at(self.at.index) == Some(self.at)
     }
@@ -268,21 +268,21 @@ impl Line {
 /// Checks that the state machine's position is consistent with the log.
 pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
     let (purged, last) = (log.purged(), log.last());
-    let say = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
+    let describe = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
     if purged.map(|p| p.index) > applied.position.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log was purged up to {}: entries in between are lost; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(purged)
+            describe(applied.position),
+            describe(purged)
         )));
     }
     if !applied.ahead && applied.position.map(|p| p.index) > last.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log ends at {}: the log is not the one that state came from; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(last)
+            describe(applied.position),
+            describe(last)
         )));
     }
     let in_log = applied.position.and_then(|at| log.position_at(at.index));
@@ -290,8 +290,8 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log has {} there: the log is not the one that state came from; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(in_log)
+            describe(applied.position),
+            describe(in_log)
         )));
     }
     Ok(())
@@ -302,16 +302,16 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
 pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
     let mut lines = load(dir)?;
     let before = lines.len();
-    lines.retain(|line| line.holds(log));
+    lines.retain(|line| line.is_complete(log));
     if lines.len() < before {
         tracing::warn!("a recovery was begun, but not completed; this node is as it was before");
         store(dir, &lines)?;
     }
     let last = lines.last().map_or(0, |line| line.at.index);
-    Ok((lines.into_iter().flat_map(|line| line.without).collect(), last))
+    Ok((lines.into_iter().flat_map(|line| line.abandoned_ids).collect(), last))
 }
 
-fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
+fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
     let path = dir.join(FILE_NAME);
     let bytes = match std::fs::metadata(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -326,6 +326,6 @@ fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
     recovered::decode(&bytes).map_err(|fault| fault.at(path))
 }
 
-fn store(dir: &Path, lines: &[Line]) -> Result<(), LogError> {
+fn store(dir: &Path, lines: &[RecoveryRecord]) -> Result<(), LogError> {
     history::file::replace(dir, FILE_NAME, &recovered::encode(lines))
 }

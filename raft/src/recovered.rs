@@ -17,19 +17,19 @@ const VERSION: u32 = 1;
 
 /// One recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct RecoveryRecord {
     /// The entry that it appended. If the log lacks it, the recovery wasn't completed.
     pub(crate) at: LogPosition,
     /// The members that it abandoned.
-    pub(crate) without: BTreeSet<NodeId>,
+    pub(crate) abandoned_ids: BTreeSet<NodeId>,
 }
 
 /// Encodes the file.
-pub(crate) fn encode(lines: &[Line]) -> String {
+pub(crate) fn encode(lines: &[RecoveryRecord]) -> String {
     let mut text = format!("{HEAD}{VERSION}\n");
-    for Line { at, without } in lines {
+    for RecoveryRecord { at, abandoned_ids } in lines {
         text += &format!("entry {} {} {} without", at.term, at.leader, at.index);
-        without.iter().for_each(|id| text += &format!(" {id}"));
+        abandoned_ids.iter().for_each(|id| text += &format!(" {id}"));
         text.push('\n');
     }
     let crc = crc32fast::hash(text.as_bytes());
@@ -37,7 +37,7 @@ pub(crate) fn encode(lines: &[Line]) -> String {
 }
 
 /// Decodes the file.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<RecoveryRecord>, Fault> {
     let text = std::str::from_utf8(bytes)
         .map_err(|error| Fault::corrupt(error.valid_up_to() as u64, "this is no text"))?;
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
@@ -62,12 +62,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     }
 }
 
-fn line(text: &str) -> Option<Line> {
-    let (at, without) = text.strip_prefix("entry ")?.split_once(" without")?;
+fn line(text: &str) -> Option<RecoveryRecord> {
+    let (at, abandoned_ids) = text.strip_prefix("entry ")?.split_once(" without")?;
     let at: Vec<u64> = at.split(' ').map(|n| n.parse().ok()).collect::<Option<_>>()?;
     let [term, leader, index] = at[..] else { return None };
-    let without = without.split_whitespace().map(|id| id.parse().ok()).collect::<Option<_>>()?;
-    Some(Line { at: LogPosition { term, leader, index }, without })
+    let abandoned_ids = abandoned_ids.split_whitespace().map(|id| id.parse().ok()).collect::<Option<_>>()?;
+    Some(RecoveryRecord { at: LogPosition { term, leader, index }, abandoned_ids })
 }
 
 #[cfg(test)]
@@ -75,11 +75,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_reads_back_and_every_changed_byte_shows() {
+    fn the_file_round_trips_and_detects_corruption() {
         let at = |index| LogPosition { term: 7, leader: 1, index };
         let lines = vec![
-            Line { at: at(41), without: BTreeSet::from([2, 3]) },
-            Line { at: at(97), without: BTreeSet::from([4]) },
+            RecoveryRecord { at: at(41), abandoned_ids: BTreeSet::from([2, 3]) },
+            RecoveryRecord { at: at(97), abandoned_ids: BTreeSet::from([4]) },
         ];
         let text = encode(&lines).into_bytes();
         assert_eq!(decode(&text), Ok(lines));
@@ -94,7 +94,7 @@ mod tests {
 
     /// Regression: it was reported as corrupt, with the advice to remove the member.
     #[test]
-    fn a_newer_version_names_itself_and_the_way_out() {
+    fn a_newer_version_is_reported_with_its_remedy() {
         let text = encode(&[]).replace("version 1", "version 2");
         let fault = decode(text.as_bytes()).unwrap_err();
         assert!(

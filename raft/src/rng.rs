@@ -63,8 +63,8 @@ impl Rng {
 
     /// Shuffles a slice.
     pub fn shuffle<T>(&mut self, all: &mut [T]) {
-        for place in (1..all.len()).rev() {
-            all.swap(place, self.index(place + 1));
+        for slot in (1..all.len()).rev() {
+            all.swap(slot, self.index(slot + 1));
         }
     }
 }

@@ -82,7 +82,7 @@ pub struct RaftStatus {
 impl RaftStatus {
     /// Leader only: how long ago a quorum last acknowledged it. `None` if it is a quorum by itself, or was
     /// just elected.
-    pub(crate) fn silence_of_quorum(&self) -> Option<Duration> {
+    pub(crate) fn time_since_quorum_ack(&self) -> Option<Duration> {
         self.quorum_acked.filter(|_| self.voters.len() > 1).map(|at| at.elapsed())
     }
 

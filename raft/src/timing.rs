@@ -80,8 +80,8 @@ impl Timing {
     }
 
     /// Whether a round trip to one of these voters takes [`NEAR_RTT`] or longer.
-    pub(crate) fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        self.measured().round_trips.iter().any(|(id, round_trip)| is_meant(*id) && *round_trip >= NEAR_RTT)
+    pub(crate) fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
+        self.measured().round_trips.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
     }
 
     /// The longest round trip to a voter.
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn near_nodes_keep_the_configured_times_and_far_ones_get_longer_ones() {
+    fn timeouts_grow_with_the_round_trip() {
         let timing = timing(|_| {});
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
             timing.measure([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
@@ -175,11 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn times_given_by_hand_stay() {
-        let by_hand = timing(|config| config.adapts = false);
-        by_hand.measure([(2, Some(ms(300)))].into_iter());
-        assert_eq!((by_hand.election(), by_hand.patience()), (ms(500), ms(1000)));
-        assert!(by_hand.too_far().unwrap().contains("at least 900"));
+    fn explicit_timeouts_do_not_adapt() {
+        let explicit = timing(|config| config.adapts = false);
+        explicit.measure([(2, Some(ms(300)))].into_iter());
+        assert_eq!((explicit.election(), explicit.patience()), (ms(500), ms(1000)));
+        assert!(explicit.too_far().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));
             (config.election_min, config.election_max) = (ms(5000), ms(10_000));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_stays_as_far_as_it_was_and_who_left_is_forgotten() {
+    fn disconnected_voters_keep_their_rtt_and_removed_ones_are_forgotten() {
         let timing = timing(|_| {});
         timing.measure([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter());
         timing.measure([(2, Some(ms(6))), (3, None)].into_iter());

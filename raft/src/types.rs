@@ -22,14 +22,14 @@ pub(crate) struct Proposer(Mutex<Option<oneshot::Sender<LogPosition>>>);
 
 impl Proposer {
     pub(crate) fn new() -> (Arc<Proposer>, oneshot::Receiver<LogPosition>) {
-        let (answer, answered) = oneshot::channel();
-        (Arc::new(Proposer(Mutex::new(Some(answer)))), answered)
+        let (sender, receiver) = oneshot::channel();
+        (Arc::new(Proposer(Mutex::new(Some(sender)))), receiver)
     }
 
-    pub(crate) fn answer(&self, at: LogPosition) {
-        let answer = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    pub(crate) fn notify(&self, at: LogPosition) {
+        let sender = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         // The caller may have given up.
-        let _ = answer.map(|answer| answer.send(at));
+        let _ = sender.map(|sender| sender.send(at));
     }
 }
 
@@ -53,9 +53,9 @@ impl fmt::Display for Command {
 
 /// The response to an applied proposal. openraft supplies its position separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HandedOver;
+pub(crate) struct Applied;
 
-impl fmt::Display for HandedOver {
+impl fmt::Display for Applied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("handed over")
     }
@@ -70,7 +70,7 @@ impl fmt::Display for Peer {
 openraft::declare_raft_types!(
     pub(crate) C:
         D = Command,
-        R = HandedOver,
+        R = Applied,
         NodeId = NodeId,
         Node = Peer,
 );

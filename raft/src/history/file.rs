@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_history_reads_back_and_every_changed_byte_shows() {
+    fn the_history_round_trips_and_detects_corruption() {
         let at = |term, index| LogPosition { term, leader: 1, index };
         let record =
             Record { boundaries: vec![at(1, 1), at(1, 40), at(2, 41)], acknowledged: Some(at(2, 97)) };

@@ -103,7 +103,8 @@ impl Shared {
         if self.pool.is_waiting() {
             return Err(why);
         }
-        let room = self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
-        if bytes <= room { Ok(()) } else { Err(why) }
+        let available =
+            self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
+        if bytes <= available { Ok(()) } else { Err(why) }
     }
 }

@@ -81,7 +81,7 @@ pub(crate) struct Header {
 
 /// Why these bytes are not a live record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bad {
+pub(crate) enum RecordError {
     /// No marker for this seed: free space, or a torn header.
     NoRecord,
     /// A marker, but a wrong header checksum or impossible field.
@@ -90,12 +90,12 @@ pub(crate) enum Bad {
     Payload,
 }
 
-impl std::fmt::Display for Bad {
+impl std::fmt::Display for RecordError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Bad::NoRecord => "no record where one must be",
-            Bad::Header => "record header checksum mismatch",
-            Bad::Payload => "record payload checksum mismatch",
+            RecordError::NoRecord => "no record where one must be",
+            RecordError::Header => "record header checksum mismatch",
+            RecordError::Payload => "record payload checksum mismatch",
         })
     }
 }
@@ -150,15 +150,15 @@ fn u32_at(b: &[u8; HEADER_BYTES], at: usize) -> u32 {
 }
 
 /// Reads the header at the start of `bytes`, checking it but not the payload. Also returns the payload's checksum.
-pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), Bad> {
-    let Some(b) = bytes.first_chunk::<HEADER_BYTES>() else { return Err(Bad::NoRecord) };
+pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), RecordError> {
+    let Some(b) = bytes.first_chunk::<HEADER_BYTES>() else { return Err(RecordError::NoRecord) };
     if b[0..4] != marker(seed) {
-        return Err(Bad::NoRecord);
+        return Err(RecordError::NoRecord);
     }
     if u32_at(b, 4) != crc(seed, &b[8..]) {
-        return Err(Bad::Header);
+        return Err(RecordError::Header);
     }
-    let kind = Kind::from_u8(b[16]).ok_or(Bad::Header)?;
+    let kind = Kind::from_u8(b[16]).ok_or(RecordError::Header)?;
     let header = Header {
         kind,
         len: u32_at(b, 8),
@@ -170,11 +170,11 @@ pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), Bad> {
 }
 
 /// Reads the record at the start of `bytes`, fully checked.
-pub(crate) fn read(bytes: &[u8], seed: u64) -> Result<(Header, &[u8]), Bad> {
+pub(crate) fn read(bytes: &[u8], seed: u64) -> Result<(Header, &[u8]), RecordError> {
     let (h, check) = header(bytes, seed)?;
-    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + h.len as usize).ok_or(Bad::Payload)?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + h.len as usize).ok_or(RecordError::Payload)?;
     if crc(seed, payload) != check {
-        return Err(Bad::Payload);
+        return Err(RecordError::Payload);
     }
     Ok((h, payload))
 }
@@ -207,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trip_and_any_flipped_bit_shows(
+        fn records_round_trip_and_detect_flipped_bits(
             payload in proptest::collection::vec(any::<u8>(), 0..300), seed in 1u64.., bit in any::<proptest::sample::Index>(),
         ) {
             let seed = seed | 1;

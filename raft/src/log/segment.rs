@@ -36,7 +36,7 @@
 
 use std::path::PathBuf;
 
-use super::record::{self, ALIGN, Bad, Header};
+use super::record::{self, ALIGN, Header, RecordError};
 use crate::LogError;
 
 /// Where records start.
@@ -238,9 +238,9 @@ pub(crate) fn scan(
 }
 
 /// Decides whether the first bad record is corruption, or a torn write that must be zeroed.
-fn classify_tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
+fn classify_tail(rest: &[u8], bad_at: u64, seed: u64, bad: RecordError) -> Result<bool, Fault> {
     let marker = (seed as u32).to_le_bytes();
-    let mut torn = bad != Bad::NoRecord;
+    let mut torn = bad != RecordError::NoRecord;
     let mut at = ALIGN;
     while let Some(candidate) = rest.get(at..) {
         if candidate.len() < record::HEADER_BYTES {

@@ -264,13 +264,13 @@ impl SimDisk {
     }
 
     /// Limits the capacity to the space in use now.
-    pub(crate) fn fill_up(&self) {
+    pub(crate) fn limit_to_used_space(&self) {
         let mut s = self.lock();
         s.capacity = Some(s.used());
     }
 
     /// Removes the capacity limit.
-    pub(crate) fn empty(&self) {
+    pub(crate) fn remove_limit(&self) {
         self.lock().capacity = None;
     }
 
@@ -290,18 +290,18 @@ impl SimDisk {
 
     /// Applies recorded changes.
     #[cfg(feature = "simulation")]
-    pub(crate) fn make(&self, changes: &[Change]) {
+    pub(crate) fn apply_changes(&self, changes: &[Change]) {
         let mut s = self.lock();
         changes.iter().for_each(|c| s.change(c.clone()));
     }
 
-    /// Replays recorded changes on a copy of this disk. Calls `see` before the first change and after each one, with
+    /// Replays recorded changes on a copy of this disk. Calls `visit` before the first change and after each one, with
     /// the number of changes applied, the last note and the disk.
-    pub(crate) fn replay(&self, changes: &[Change], mut see: impl FnMut(usize, usize, &SimDisk)) {
+    pub(crate) fn replay(&self, changes: &[Change], mut visit: impl FnMut(usize, usize, &SimDisk)) {
         let disk = self.fork();
         let mut noted = 0;
         for n in 0..=changes.len() {
-            see(n, noted, &disk);
+            visit(n, noted, &disk);
             if let Some(c) = changes.get(n) {
                 disk.lock().change(c.clone());
                 if let Change::Note(n) = c {

@@ -115,7 +115,7 @@ impl Log {
         self.disk.record();
         let _ = self.write();
         let changes = self.disk.recorded();
-        interrupted(&before, power, draw, |busy| busy.make(&changes))
+        interrupted(&before, power, draw, |busy| busy.apply_changes(&changes))
     }
 
     /// Forbidden operations that the log has performed.

@@ -26,7 +26,7 @@ use super::segment::{self, DATA_START, Owner};
 use super::simdisk::{SimDisk, Site};
 use super::{LogOptions, LogStore, record};
 use crate::rng::Rng;
-use crate::types::{C, Entry, HandedOver, LogId, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
+use crate::types::{Applied, C, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{LogError, LogPosition};
 
 const OWNER: Owner = Owner { cluster: [3; 16], node: 1 };
@@ -147,7 +147,7 @@ impl RaftStateMachine<C> for MemMachine {
                 s.membership = StoredMembership::new(Some(entry.log_id), m);
             }
             if let Some(r) = responder {
-                r.send(HandedOver);
+                r.send(Applied);
             }
         }
         Ok(())
@@ -423,7 +423,7 @@ fn vote_slots() {
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn a_failed_sync_is_fatal() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -622,7 +622,7 @@ proptest! {
 
     /// A flipped bit anywhere in the log is refused or truncated, and never read as something else.
     #[test]
-    fn a_flipped_bit_never_shows(position in any::<proptest::sample::Index>(), bit in 0u8..8, clean in any::<bool>()) {
+    fn a_flipped_bit_is_never_returned(position in any::<proptest::sample::Index>(), bit in 0u8..8, clean in any::<bool>()) {
         run(async {
             let disk = SimDisk::default();
             let mut log = open(&disk).unwrap();

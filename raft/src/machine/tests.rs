@@ -95,15 +95,15 @@ async fn begin(dir: &std::path::Path) -> (LogStore, Machine, Arc<Target>) {
 }
 
 #[tokio::test]
-async fn openraft_leaves_out_what_was_handed_over_early() {
+async fn entries_applied_early_are_not_applied_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
-    machine.hand_over_early(&log, at(2));
+    machine.apply_early(&log, at(2));
     assert_eq!(target.got(), [0, 1, 2]);
     assert_eq!(log.committed(), Some(at(2)));
-    machine.hand_over_early(&log, at(1));
-    machine.hand_over_early(&log, LogPosition { term: 2, ..at(4) });
-    machine.hand_over_early(&log, at(10));
+    machine.apply_early(&log, at(1));
+    machine.apply_early(&log, LogPosition { term: 2, ..at(4) });
+    machine.apply_early(&log, at(10));
     assert_eq!(target.got(), [], "old, of another leader, and missing");
 
     apply(&mut machine, 0..2).await.unwrap();
@@ -112,36 +112,36 @@ async fn openraft_leaves_out_what_was_handed_over_early() {
     assert_eq!(target.got(), [3, 4]);
 
     target.is_full.store(true, Ordering::Relaxed);
-    machine.hand_over_early(&log, at(6));
+    machine.apply_early(&log, at(6));
     assert_eq!(target.got(), [], "there is no room");
     target.is_full.store(false, Ordering::Relaxed);
-    machine.hand_over_early(&log, at(6));
+    machine.apply_early(&log, at(6));
     assert_eq!(target.got(), [5, 6]);
     log.close(Duration::from_secs(60)).await;
 }
 
 #[tokio::test]
-async fn nothing_is_handed_over_early_while_a_snapshot_is_installed() {
+async fn nothing_is_applied_early_during_a_snapshot_install() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
     let early = machine.clone();
     let meta = SnapshotMeta { last_log_id: Some(log_id(at(3))), ..SnapshotMeta::default() };
     let mut installing = Box::pin(machine.install_snapshot(&meta, Bytes::new()));
     assert!((&mut installing).now_or_never().is_none());
-    early.hand_over_early(&log, at(5));
+    early.apply_early(&log, at(5));
     assert_eq!(target.got(), []);
     target.installed.notify_one();
     installing.await.unwrap();
-    early.hand_over_early(&log, at(5));
+    early.apply_early(&log, at(5));
     assert_eq!(target.got(), [4, 5]);
     log.close(Duration::from_secs(60)).await;
 }
 
 #[tokio::test]
-async fn openraft_learns_of_a_failure_and_of_no_snapshot_before_its_entries() {
+async fn snapshots_wait_for_openraft_and_early_failures_reach_it() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
-    machine.hand_over_early(&log, at(1));
+    machine.apply_early(&log, at(1));
     let mut builder = machine.get_snapshot_builder().await;
     let mut building = Box::pin(builder.build_snapshot());
     assert!((&mut building).now_or_never().is_none(), "openraft has yet to apply entry 1");
@@ -149,9 +149,9 @@ async fn openraft_learns_of_a_failure_and_of_no_snapshot_before_its_entries() {
     assert_eq!(building.await.unwrap().meta.last_log_id, Some(log_id(at(1))));
 
     target.is_broken.store(true, Ordering::Relaxed);
-    machine.hand_over_early(&log, at(2));
+    machine.apply_early(&log, at(2));
     target.is_broken.store(false, Ordering::Relaxed);
-    machine.hand_over_early(&log, at(3));
+    machine.apply_early(&log, at(3));
     assert_eq!(target.got(), [0, 1], "nothing follows a failure");
     assert!(apply(&mut machine, 2..3).await.unwrap_err().to_string().contains("broken"));
     log.close(Duration::from_secs(60)).await;

@@ -1,4 +1,4 @@
-//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`Count`]. Every
+//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`QuorumTracker`]. Every
 //! committed entry must be in the log of every later leader. Disabling any one rule must violate that.
 
 use super::*;
@@ -33,7 +33,7 @@ struct Node {
     /// Entries on disk.
     durable: usize,
     leads: bool,
-    count: Option<(Count, Vec<BTreeSet<NodeId>>)>,
+    count: Option<(QuorumTracker, Vec<BTreeSet<NodeId>>)>,
 }
 
 impl Node {
@@ -58,7 +58,7 @@ enum Message {
         from: NodeId,
         log: Vec<Entry>,
     },
-    Answer {
+    Response {
         from: NodeId,
         at: LogPosition,
     },
@@ -139,8 +139,8 @@ impl Cluster {
         self.append(id, Some(groups));
     }
 
-    /// Models the handling of a response by openraft and the network, and then [`Majority::answered`].
-    fn answered(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
+    /// Models the handling of a response by openraft and the network, and then [`Majority::record_match`].
+    fn on_response(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
         let without = self.without;
         let node = self.node(id);
         if !node.leads || node.log.get(at.index as usize - 1).is_none_or(|entry| entry.at != at) {
@@ -151,13 +151,15 @@ impl Cluster {
             groups.drain(..groups.len() - 1);
         }
         let term = node.term;
-        let is_current = |(_, known): &(Count, _)| *known == groups || without == Without::NewestMembership;
+        let is_current =
+            |(_, known): &(QuorumTracker, _)| *known == groups || without == Without::NewestMembership;
         if !node.count.as_ref().is_some_and(is_current) {
-            node.count = Some((Count::new(id, term, groups.clone()), groups));
+            node.count = Some((QuorumTracker::new(id, term, groups.clone()), groups));
         }
         let durable = if without == Without::OwnDisk { u64::MAX } else { node.durable as u64 };
-        let told = if without == Without::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
-        let is_committed = node.count.as_mut().is_some_and(|(count, _)| count.has(from, told, durable));
+        let reported = if without == Without::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
+        let is_committed =
+            node.count.as_mut().is_some_and(|(count, _)| count.record_match(from, reported, durable));
         if is_committed && at.index as usize > self.committed.len() {
             self.committed = self.node(id).log[..at.index as usize].to_vec();
         }
@@ -182,10 +184,10 @@ impl Cluster {
                     node.durable = node.log.len();
                 }
                 if let Some(last) = log.last() {
-                    self.messages.push((from, Message::Answer { from: to, at: last.at }));
+                    self.messages.push((from, Message::Response { from: to, at: last.at }));
                 }
             }
-            Message::Answer { from, at } => self.answered(to, from, at),
+            Message::Response { from, at } => self.on_response(to, from, at),
         }
     }
 
@@ -242,24 +244,24 @@ fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
 }
 
 #[test]
-fn what_a_majority_has_is_in_every_later_leaders_log() {
+fn committed_entries_survive_every_election() {
     let (lost, committed) = first_loss(Without::Nothing, 400);
     assert_eq!(lost, None);
     assert!(committed > 400, "only {committed} entries were committed");
 }
 
 #[test]
-fn no_rule_of_the_count_can_be_spared() {
+fn every_commit_rule_is_necessary() {
     use Without::{BothGroups, NewestMembership, OwnDisk, OwnTerm, TheirDisks};
     for without in [OwnTerm, OwnDisk, TheirDisks, BothGroups, NewestMembership] {
         assert!(first_loss(without, 20_000).0.is_some(), "nothing is lost without {without:?}");
     }
 }
 
-fn spare_after(voters: &[NodeId], answers: &[(NodeId, u64)]) -> Vec<NodeId> {
-    let mut count = Count::new(1, 1, vec![voters.iter().copied().collect()]);
-    for &(member, index) in answers {
-        count.has(member, LogPosition { term: 1, leader: 1, index }, index);
+fn spare_after(voters: &[NodeId], responses: &[(NodeId, u64)]) -> Vec<NodeId> {
+    let mut count = QuorumTracker::new(1, 1, vec![voters.iter().copied().collect()]);
+    for &(member, index) in responses {
+        count.record_match(member, LogPosition { term: 1, leader: 1, index }, index);
     }
     count.spare.into_iter().collect()
 }
@@ -282,12 +284,12 @@ fn members_are_spare_while_a_majority_answers_before_them() {
 fn the_members_that_are_not_spare_are_always_a_majority() {
     let mut rng = crate::rng::Rng::new(1);
     let groups = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 3, 4, 5, 6])];
-    let (mut count, mut has) = (Count::new(1, 1, groups.clone()), [0; 8]);
+    let (mut count, mut has) = (QuorumTracker::new(1, 1, groups.clone()), [0; 8]);
     for newest in 1..10_000 {
         let member = 2 + rng.below(6);
         let index = &mut has[member as usize];
         *index += rng.below(newest - *index + 1);
-        count.has(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
+        count.record_match(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
         assert!(is_majority(&groups, |id| !count.spare.contains(id)), "{count:?}");
     }
 }

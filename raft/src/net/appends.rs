@@ -31,7 +31,7 @@ use super::link::Link;
 use super::pack::Packer;
 use crate::NodeId;
 use crate::majority::Majority;
-use crate::read::Told;
+use crate::read::AnnouncedCommit;
 use crate::types::{C, LogId, Vote, log_id};
 
 /// The interval between appends to a spare member, and between commit updates to any member.
@@ -51,11 +51,11 @@ pub(crate) struct Member {
 }
 
 /// The sending half of the stream.
-pub(crate) struct Outlet {
+pub(crate) struct RequestSink {
     pub(crate) send: quinn::SendStream,
     /// Set if the peer supports packed appends.
     pub(crate) packer: Option<Packer>,
-    pub(crate) told: Arc<Told>,
+    pub(crate) announced: Arc<AnnouncedCommit>,
     /// The maximum number of bytes in flight.
     pub(crate) window: usize,
 }
@@ -64,25 +64,32 @@ pub(crate) struct Outlet {
 pub(crate) fn exchange<S>(
     member: Member,
     input: S,
-    outlet: Outlet,
-    answers: FrameReader,
+    sink: RequestSink,
+    responses: FrameReader,
     (stall_timeout, stalled): (Duration, Error),
 ) -> impl Stream<Item = Result<StreamAppendResult<C>, Error>>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
-    let flight = Arc::new(Flight::new(outlet.window));
-    let requests = Box::pin(write_requests(input, outlet, member.clone(), flight.clone()));
-    let pipe =
-        Pipe { member, answers, flight, requests: Some(requests), stall_timeout, next: None, ended: false };
-    stream::unfold((pipe, stalled), |(mut pipe, stalled)| async move {
-        let item = pipe.next(&stalled).await?;
-        Some((item, (pipe, stalled)))
+    let in_flight = Arc::new(Window::new(sink.window));
+    let requests = Box::pin(write_requests(input, sink, member.clone(), in_flight.clone()));
+    let appends = AppendStream {
+        member,
+        responses,
+        in_flight,
+        requests: Some(requests),
+        stall_timeout,
+        next: None,
+        ended: false,
+    };
+    stream::unfold((appends, stalled), |(mut appends, stalled)| async move {
+        let item = appends.next(&stalled).await?;
+        Some((item, (appends, stalled)))
     })
 }
 
 /// Flow control: the requests that await a response.
-struct Flight {
+struct Window {
     window: Semaphore,
     max: usize,
     state: Mutex<InFlight>,
@@ -90,34 +97,34 @@ struct Flight {
 
 struct InFlight {
     /// Unanswered requests, oldest first.
-    requests: VecDeque<Unanswered>,
+    requests: VecDeque<PendingRequest>,
     /// When a byte was last written or a response read.
     progress: Instant,
 }
 
 /// A request that awaits its response.
-struct Unanswered {
+struct PendingRequest {
     /// Its part of the window, in bytes.
     size: u32,
     /// Where the request came from.
-    asked: Asked,
+    origin: Origin,
 }
 
 /// Which of openraft's requests a response belongs to.
-enum Asked {
+enum Origin {
     /// openraft sent this request.
-    This,
+    Core,
     /// openraft sent this request, and before it a commit notice that was merged into it. The log id is what the
     /// response to that notice would have confirmed.
-    News(Option<LogId>),
+    MergedNotice(Option<LogId>),
     /// This module sent a commit notice, and openraft expects no response.
-    Nothing,
+    OwnNotice,
 }
 
-impl Flight {
+impl Window {
     fn new(window: usize) -> Self {
         let state = Mutex::new(InFlight { requests: VecDeque::new(), progress: Instant::now() });
-        Flight { window: Semaphore::new(window), max: window, state }
+        Window { window: Semaphore::new(window), max: window, state }
     }
 
     fn state(&self) -> MutexGuard<'_, InFlight> {
@@ -125,7 +132,7 @@ impl Flight {
     }
 
     /// Removes the oldest request, and frees its share of the window.
-    fn answered(&self) -> Option<Unanswered> {
+    fn pop_oldest(&self) -> Option<PendingRequest> {
         let mut s = self.state();
         s.progress = Instant::now();
         let request = s.requests.pop_front()?;
@@ -142,16 +149,17 @@ struct Sent {
     /// The commit position that the member has been sent.
     committed: Option<LogId>,
     /// When that position was sent.
-    told_at: Instant,
+    notified_at: Instant,
 }
 
 impl Sent {
     fn after(before: Option<&Sent>, req: &AppendEntriesRequest<C>) -> Sent {
         let last = req.entries.last().map(|entry| entry.log_id).or(req.prev_log_id);
         let committed = before.and_then(|sent| sent.committed).max(req.leader_commit);
-        let told_at =
-            before.filter(|sent| sent.committed == committed).map_or_else(Instant::now, |sent| sent.told_at);
-        Sent { vote: req.vote, last, committed, told_at }
+        let notified_at = before
+            .filter(|sent| sent.committed == committed)
+            .map_or_else(Instant::now, |sent| sent.notified_at);
+        Sent { vote: req.vote, last, committed, notified_at }
     }
 
     /// Removes the new commit position from an append if the member was notified within the batch interval. Returns the
@@ -159,12 +167,12 @@ impl Sent {
     fn withhold(&self, req: &mut AppendEntriesRequest<C>, now: Instant) -> Option<LogId> {
         let is_early = !req.entries.is_empty()
             && req.leader_commit > self.committed
-            && now < self.told_at + BATCH_INTERVAL;
+            && now < self.notified_at + BATCH_INTERVAL;
         is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
     /// A commit notice for entries up to `upto`, if the member was sent them and has not been notified yet.
-    fn news(&self, upto: LogId) -> Option<AppendEntriesRequest<C>> {
+    fn notice(&self, upto: LogId) -> Option<AppendEntriesRequest<C>> {
         let upto = Some(upto);
         (upto > self.committed && upto <= self.last).then(|| AppendEntriesRequest {
             vote: self.vote,
@@ -175,7 +183,7 @@ impl Sent {
     }
 
     /// Whether a request without entries tells the member nothing new.
-    fn knows(&self, req: &AppendEntriesRequest<C>) -> bool {
+    fn is_redundant(&self, req: &AppendEntriesRequest<C>) -> bool {
         self.committed.is_some() && req.leader_commit <= self.committed && req.prev_log_id == self.last
     }
 }
@@ -183,14 +191,14 @@ impl Sent {
 /// Writes requests until there are no more.
 async fn write_requests<S>(
     input: S,
-    outlet: Outlet,
+    sink: RequestSink,
     Member { id, eager, majority, .. }: Member,
-    flight: Arc<Flight>,
+    in_flight: Arc<Window>,
 ) -> Result<(), Error>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
-    let Outlet { mut send, mut packer, told, .. } = outlet;
+    let RequestSink { mut send, mut packer, announced, .. } = sink;
     let mut input = input.fuse();
     let mut committed = eager.subscribe();
     let mut sent = None::<Sent>;
@@ -199,26 +207,26 @@ where
         // The next append carries a withheld commit position. This deadline applies if none follows.
         let overdue = async {
             let (sent, upto) = sent.as_ref().zip(withheld)?;
-            tokio::time::sleep_until((sent.told_at + BATCH_INTERVAL + COMMIT_NOTICE_DELAY).into()).await;
-            sent.news(upto)
+            tokio::time::sleep_until((sent.notified_at + BATCH_INTERVAL + COMMIT_NOTICE_DELAY).into()).await;
+            sent.notice(upto)
         };
-        let (mut req, mut asked) = tokio::select! {
+        let (mut req, mut origin) = tokio::select! {
             biased;
             req = input.next() => match req {
-                Some(req) => (req, Asked::This),
+                Some(req) => (req, Origin::Core),
                 None => break,
             },
-            Some(news) = overdue => (news, Asked::Nothing),
+            Some(notice) = overdue => (notice, Origin::OwnNotice),
             Ok(()) = committed.changed() => {
                 let upto = committed.borrow_and_update().map(log_id);
-                match sent.as_ref().zip(upto).and_then(|(sent, upto)| sent.news(upto)) {
-                    Some(news) => (news, Asked::Nothing),
+                match sent.as_ref().zip(upto).and_then(|(sent, upto)| sent.notice(upto)) {
+                    Some(notice) => (notice, Origin::OwnNotice),
                     None => continue,
                 }
             }
         };
-        if req.entries.is_empty() && matches!(asked, Asked::This) {
-            let next = match sent.as_ref().is_some_and(|sent| sent.knows(&req)) {
+        if req.entries.is_empty() && matches!(origin, Origin::Core) {
+            let next = match sent.as_ref().is_some_and(|sent| sent.is_redundant(&req)) {
                 true => tokio::time::timeout(REDUNDANT_NOTICE_DELAY, input.next()).await.ok(),
                 false => {
                     eager.wait_unless_enabled(tokio::time::timeout(COMMIT_NOTICE_DELAY, input.next())).await
@@ -226,7 +234,7 @@ where
             };
             if let Some(Some(next)) = next {
                 debug_assert!(next.leader_commit >= req.leader_commit);
-                asked = Asked::News(std::mem::replace(&mut req, next).prev_log_id);
+                origin = Origin::MergedNotice(std::mem::replace(&mut req, next).prev_log_id);
             }
         }
         withheld = sent
@@ -234,27 +242,27 @@ where
             .filter(|_| !eager.is_enabled())
             .and_then(|sent| sent.withhold(&mut req, Instant::now()));
         let last = sent.insert(Sent::after(sent.as_ref(), &req)).last;
-        told.tell(req.leader_commit.as_ref());
+        announced.advance(req.leader_commit.as_ref());
         let mut body = codec::append(&req);
         if let Some(packer) = &mut packer {
             body = packer.pack(body).map_err(network)?;
         }
         let mut chunks = frame::framed(body);
-        let size = chunks.iter().map(|c| c.len()).sum::<usize>().min(flight.max) as u32;
-        flight.window.acquire_many(size).await.map_err(network)?.forget();
+        let size = chunks.iter().map(|c| c.len()).sum::<usize>().min(in_flight.max) as u32;
+        in_flight.window.acquire_many(size).await.map_err(network)?.forget();
         {
-            let mut s = flight.state();
-            s.requests.push_back(Unanswered { size, asked });
+            let mut s = in_flight.state();
+            s.requests.push_back(PendingRequest { size, origin });
             s.progress = Instant::now();
         }
         let mut rest = &mut chunks[..];
         while !rest.is_empty() {
             let written = send.write_chunks(rest).await.map_err(network)?;
-            flight.state().progress = Instant::now();
+            in_flight.state().progress = Instant::now();
             rest = &mut rest[written.chunks..];
         }
         tracing::trace!(target: "quire_commit", "append sent");
-        if !req.entries.is_empty() && majority.can_spare(id, last.as_ref()) {
+        if !req.entries.is_empty() && majority.can_defer(id, last.as_ref()) {
             eager
                 .wait_unless_enabled(tokio::time::timeout(BATCH_INTERVAL, std::future::pending::<()>()))
                 .await;
@@ -264,10 +272,10 @@ where
 }
 
 /// One append stream.
-struct Pipe {
+struct AppendStream {
     member: Member,
-    answers: FrameReader,
-    flight: Arc<Flight>,
+    responses: FrameReader,
+    in_flight: Arc<Window>,
     /// `None` once all requests are written.
     requests: Option<BoxFuture<'static, Result<(), Error>>>,
     stall_timeout: Duration,
@@ -276,13 +284,13 @@ struct Pipe {
     ended: bool,
 }
 
-impl Pipe {
+impl AppendStream {
     async fn next(&mut self, stalled: &Error) -> Option<Result<StreamAppendResult<C>, Error>> {
         if self.ended {
             return None;
         }
         let item = match self.next.take() {
-            Some(answer) => Some(Ok(answer)),
+            Some(response) => Some(Ok(response)),
             None => self.step(stalled).await,
         };
         self.ended = !matches!(item, Some(Ok(Ok(_))));
@@ -292,7 +300,7 @@ impl Pipe {
     async fn step(&mut self, stalled: &Error) -> Option<Result<StreamAppendResult<C>, Error>> {
         loop {
             let deadline = {
-                let s = self.flight.state();
+                let s = self.in_flight.state();
                 if s.requests.is_empty() {
                     // All written and all answered.
                     self.requests.as_ref()?;
@@ -305,8 +313,8 @@ impl Pipe {
             let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall_timeout);
             tokio::select! {
                 biased;
-                answer = self.answers.next(CALL_BYTES) => match self.answer(answer) {
-                    Ok(Some(answer)) => return Some(Ok(answer)),
+                response = self.responses.next(CALL_BYTES) => match self.handle_response(response) {
+                    Ok(Some(response)) => return Some(Ok(response)),
                     Ok(None) => {}
                     Err(error) => return Some(Err(error)),
                 },
@@ -317,7 +325,7 @@ impl Pipe {
                     }
                 }
                 () = tokio::time::sleep_until(wake.into()) => {
-                    let s = self.flight.state();
+                    let s = self.in_flight.state();
                     if !s.requests.is_empty() && s.progress.elapsed() >= self.stall_timeout {
                         return Some(Err(stalled.clone()));
                     }
@@ -327,19 +335,19 @@ impl Pipe {
     }
 
     /// Converts a response for openraft. Returns `None` for the response to this module's own commit notice.
-    fn answer(
+    fn handle_response(
         &mut self,
-        answer: Result<Option<bytes::Bytes>, frame::FrameError>,
+        response: Result<Option<bytes::Bytes>, frame::FrameError>,
     ) -> Result<Option<StreamAppendResult<C>>, Error> {
-        let body = answer.map_err(network)?.ok_or_else(|| network("the peer ended the append stream"))?;
-        if body == codec::LACKING {
-            self.member.link.lacks();
+        let body = response.map_err(network)?.ok_or_else(|| network("the peer ended the append stream"))?;
+        if body == codec::MISSING_CONTENT {
+            self.member.link.record_missing_content();
             return Err(network("the peer lacks what was left out of an entry, and gets all of it"));
         }
         let result = codec::read_append_result(body).map_err(network)?.ok_or_else(stopped)?;
         tracing::trace!(target: "quire_commit", "answer received");
         if let Ok(Some(at)) = &result {
-            self.member.majority.answered(self.member.id, at);
+            self.member.majority.record_match(self.member.id, at);
         }
         // openraft would send the log again at once. The member must first learn from a heartbeat what it has lost
         // (`history.rs`), so only the response to that resets its progress.
@@ -348,11 +356,11 @@ impl Pipe {
         {
             return Err(unreachable("the peer has lost entries that it had acknowledged"));
         }
-        let request = self.flight.answered().ok_or_else(|| network("an answer without a request"))?;
-        match (request.asked, &result) {
-            (Asked::Nothing, Ok(_)) => Ok(None),
+        let request = self.in_flight.pop_oldest().ok_or_else(|| network("an answer without a request"))?;
+        match (request.origin, &result) {
+            (Origin::OwnNotice, Ok(_)) => Ok(None),
             // The response to the merged request confirms the commit notice too.
-            (Asked::News(confirmed), Ok(_)) => {
+            (Origin::MergedNotice(confirmed), Ok(_)) => {
                 self.next = Some(result);
                 Ok(Some(Ok(confirmed)))
             }
@@ -383,35 +391,38 @@ mod tests {
     }
 
     #[test]
-    fn news_of_commits_is_withheld_from_appends_for_a_moment() {
+    fn commit_notices_are_batched() {
         let sent = Sent::after(None, &request(4, 5..6, 4));
         let withhold = |entries, later| {
             let mut req = request(5, entries, 5);
-            (sent.withhold(&mut req, sent.told_at + later), req.leader_commit)
+            (sent.withhold(&mut req, sent.notified_at + later), req.leader_commit)
         };
         assert_eq!(withhold(6..7, BATCH_INTERVAL / 2), (at(5), at(4)));
         assert_eq!(withhold(6..7, BATCH_INTERVAL), (None, at(5)));
         assert_eq!(withhold(0..0, BATCH_INTERVAL / 2), (None, at(5)), "a request that is only news");
-        assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).told_at, sent.told_at);
+        assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).notified_at, sent.notified_at);
     }
 
     #[test]
-    fn a_member_is_told_of_a_commit_once_and_after_the_entry() {
+    fn a_member_is_notified_once_and_after_the_entry() {
         let nothing = 0..0;
         let sent = Sent::after(None, &request(4, 5..8, 4));
-        let news = |upto| {
-            let request = sent.news(upto)?;
+        let notice = |upto| {
+            let request = sent.notice(upto)?;
             Some((request.prev_log_id, request.entries.len(), request.leader_commit))
         };
-        assert_eq!(at(8).and_then(news), None, "it lacks the entry");
-        assert_eq!(at(4).and_then(news), None, "it knows");
-        assert_eq!(at(6).and_then(news), Some((at(7), 0, at(6))));
+        assert_eq!(at(8).and_then(notice), None, "it lacks the entry");
+        assert_eq!(at(4).and_then(notice), None, "it knows");
+        assert_eq!(at(6).and_then(notice), Some((at(7), 0, at(6))));
 
-        let told = Sent::after(Some(&sent), &request(7, nothing.clone(), 6));
-        assert!(told.knows(&request(7, nothing.clone(), 6)) && told.knows(&request(7, nothing.clone(), 5)));
-        assert!(!told.knows(&request(7, nothing.clone(), 7)), "another commit");
-        assert!(!told.knows(&request(6, nothing, 6)), "another question");
+        let notified = Sent::after(Some(&sent), &request(7, nothing.clone(), 6));
+        assert!(
+            notified.is_redundant(&request(7, nothing.clone(), 6))
+                && notified.is_redundant(&request(7, nothing.clone(), 5))
+        );
+        assert!(!notified.is_redundant(&request(7, nothing.clone(), 7)), "another commit");
+        assert!(!notified.is_redundant(&request(6, nothing, 6)), "another question");
         // openraft's commit position lags behind the notice.
-        assert_eq!(Sent::after(Some(&told), &request(7, 8..9, 5)).committed, at(6));
+        assert_eq!(Sent::after(Some(&notified), &request(7, 8..9, 5)).committed, at(6));
     }
 }

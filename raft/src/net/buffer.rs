@@ -1,11 +1,11 @@
 //! Splits a byte stream into frames: a u32 length and that many bytes. Sans-io.
 //!
-//! It allocates memory for the bytes that have arrived and [`EAGER`] more, whatever length the peer claims.
+//! It allocates memory for the bytes that have arrived and [`PREALLOCATE_BYTES`] more, whatever length the peer claims.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 /// The maximum number of bytes to allocate ahead of the data.
-pub(crate) const EAGER: usize = 1 << 20;
+pub(crate) const PREALLOCATE_BYTES: usize = 1 << 20;
 /// The size of a frame's length prefix.
 const LENGTH: usize = 4;
 
@@ -26,7 +26,7 @@ impl Buffer {
     /// Adds bytes that have arrived. `missing` is how many are still expected, including these.
     pub(crate) fn push(&mut self, chunk: &[u8], missing: usize) {
         // One copy, into the buffer that the frame is later split from.
-        self.0.reserve(missing.min(EAGER.max(self.0.len())).max(chunk.len()));
+        self.0.reserve(missing.min(PREALLOCATE_BYTES.max(self.0.len())).max(chunk.len()));
         self.0.extend_from_slice(chunk);
     }
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_whatever_pieces_they_come_in() {
+    fn frames_are_reassembled_from_any_chunking() {
         let stream = [&9u32.to_le_bytes()[..], b"unanimous", &0u32.to_le_bytes(), &2u32.to_le_bytes(), b"ab"];
         let stream = stream.concat();
         for piece in 1..=stream.len() {
@@ -100,7 +100,7 @@ mod tests {
         );
         assert_eq!(buffer.length(1 << 30), Ok(Some(1 << 30)));
         buffer.push(b"x", (1 << 30) - 1);
-        assert!(buffer.capacity() <= 2 * EAGER, "{}", buffer.capacity());
+        assert!(buffer.capacity() <= 2 * PREALLOCATE_BYTES, "{}", buffer.capacity());
         assert_eq!(buffer.frame(1 << 30), Ok(None));
     }
 }

@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkV2};
 
-use super::appends::{self, Member, Outlet};
+use super::appends::{self, Member, RequestSink};
 use super::codec::{self, CALL_BYTES, Call, StreamKind};
 use super::eager::EagerMode;
 use super::link::{Lane, Link, Links};
@@ -21,7 +21,7 @@ use super::snapshot::{self, Offers, Sender};
 use crate::encode::Malformed;
 use crate::history::History;
 use crate::majority::Majority;
-use crate::read::Told;
+use crate::read::AnnouncedCommit;
 use crate::types::{C, Snapshot, Vote};
 use crate::{NodeId, Peer, RequestError, StateMachine};
 
@@ -50,7 +50,7 @@ pub(crate) struct Client {
     data: Option<Arc<Link>>,
     eager: Arc<EagerMode>,
     offers: Arc<Offers>,
-    told: Arc<Told>,
+    announced: Arc<AnnouncedCommit>,
     window: usize,
     stall_timeout: Duration,
     machine: Arc<dyn StateMachine>,
@@ -69,7 +69,7 @@ impl Factory {
             data: data.then(|| link(Lane::Data)),
             eager: self.links.eager.of(target),
             offers: self.links.offers.clone(),
-            told: self.links.told.clone(),
+            announced: self.links.announced.clone(),
             window: self.window,
             stall_timeout: self.stall_timeout,
             machine: self.machine.clone(),
@@ -116,16 +116,16 @@ impl Client {
         decode: fn(bytes::Bytes) -> Result<Option<T>, Malformed>,
     ) -> Result<T, Error> {
         let exchange = self.control.exchange(StreamKind::Call, codec::call(&call).into(), CALL_BYTES);
-        let answer = match tokio::time::timeout(timeout, exchange).await {
-            Ok(Ok(answer)) => answer,
+        let response = match tokio::time::timeout(timeout, exchange).await {
+            Ok(Ok(response)) => response,
             Ok(Err(RequestError::Unreachable(e))) => return Err(unreachable(e)),
             Ok(Err(e)) => return Err(network(e)),
             Err(_) => {
-                self.control.unanswered();
+                self.control.record_timeout();
                 return Err(self.timeout(action, timeout));
             }
         };
-        decode(answer).map_err(network)?.ok_or_else(stopped)
+        decode(response).map_err(network)?.ok_or_else(stopped)
     }
 
     async fn append(
@@ -133,12 +133,12 @@ impl Client {
         req: AppendEntriesRequest<C>,
         timeout: Duration,
     ) -> Result<StreamAppendResult<C>, Error> {
-        self.told.tell(req.leader_commit.as_ref());
+        self.announced.advance(req.leader_commit.as_ref());
         let result =
             self.call(Call::Append(req), RPCTypes::AppendEntries, timeout, codec::read_append_result).await?;
         // A heartbeat names an entry that the member has acknowledged.
         if matches!(result, Err(StreamAppendError::Conflict(_))) {
-            self.majority.rolled_back(self.target);
+            self.majority.record_rollback(self.target);
         }
         Ok(result)
     }
@@ -146,10 +146,10 @@ impl Client {
     /// Asks for a vote or a pre-vote. openraft has an election timer of its own, so this is where a node that must
     /// not lead is held back.
     async fn request_vote(&self, call: Call, timeout: Duration) -> Result<VoteResponse<C>, Error> {
-        if !self.history.may_stand() {
+        if !self.history.may_campaign() {
             return Err(unreachable("this node must not lead"));
         }
-        self.call(call, RPCTypes::Vote, timeout, codec::read_vote_answer).await
+        self.call(call, RPCTypes::Vote, timeout, codec::read_vote_response).await
     }
 }
 
@@ -180,12 +180,12 @@ impl RaftNetworkV2<C> for Client {
             let Some(data) = self.data.clone() else {
                 let this: &Self = self;
                 let timeout = option.soft_ttl();
-                let answers = input.then(move |req| this.append(req, timeout));
-                return Ok(Box::pin(answers) as BoxStream<'s, _>);
+                let responses = input.then(move |req| this.append(req, timeout));
+                return Ok(Box::pin(responses) as BoxStream<'s, _>);
             };
             let opened = tokio::time::timeout(self.stall_timeout, data.open_appends(&self.machine)).await;
             let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall_timeout))?;
-            let (send, answers, packer) = match opened {
+            let (send, responses, packer) = match opened {
                 Ok(stream) => stream,
                 Err(e) => {
                     // The core retries immediately, so delay the error.
@@ -195,11 +195,11 @@ impl RaftNetworkV2<C> for Client {
             };
             // Prioritize appends over forwarded requests on the same connection.
             let _ = send.set_priority(1);
-            let outlet = Outlet { send, packer, told: self.told.clone(), window: self.window };
+            let sink = RequestSink { send, packer, announced: self.announced.clone(), window: self.window };
             let (eager, majority) = (self.eager.clone(), self.majority.clone());
             let member = Member { id: self.target, link: data, eager, majority };
             let stalled = (self.stall_timeout, self.timeout(RPCTypes::AppendEntries, self.stall_timeout));
-            Ok(Box::pin(appends::exchange(member, input, outlet, answers, stalled)) as BoxStream<'s, _>)
+            Ok(Box::pin(appends::exchange(member, input, sink, responses, stalled)) as BoxStream<'s, _>)
         })
     }
 
@@ -217,7 +217,7 @@ impl RaftNetworkV2<C> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<C>, Error> {
         let timeout = option.soft_ttl();
-        self.call(Call::Transfer(req), RPCTypes::TransferLeader, timeout, codec::read_transfer_answer).await
+        self.call(Call::Transfer(req), RPCTypes::TransferLeader, timeout, codec::read_transfer_response).await
     }
 
     async fn full_snapshot(
@@ -243,13 +243,17 @@ pub(crate) enum Follows {
 }
 
 /// Checks once whether a voter follows the leader with this vote, using an empty heartbeat.
-pub(crate) async fn ask_follower(control: &Arc<Link>, vote: Vote, timeout: Duration) -> Option<Follows> {
+pub(crate) async fn confirm_leadership(
+    control: &Arc<Link>,
+    vote: Vote,
+    timeout: Duration,
+) -> Option<Follows> {
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let exchange =
         control.exchange(StreamKind::Call, codec::call(&Call::Append(heartbeat)).into(), CALL_BYTES);
-    let answer = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
-    match codec::read_append_result(answer).ok()?? {
+    let response = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
+    match codec::read_append_result(response).ok()?? {
         Ok(_) | Err(StreamAppendError::Conflict(_)) => Some(Follows::This),
         Err(StreamAppendError::HigherVote(_)) => Some(Follows::Another),
     }

@@ -225,7 +225,7 @@ pub(crate) fn read_call(body: Bytes) -> Result<Call, Malformed> {
 }
 
 /// The response to a packed append whose abridged commands can't be restored. It ends the stream.
-pub(crate) const LACKING: &[u8] = &[4];
+pub(crate) const MISSING_CONTENT: &[u8] = &[4];
 
 /// Encodes the response to an append. `None` means that the core has stopped.
 pub(crate) fn append_result(result: Option<&StreamAppendResult<C>>) -> Bytes {
@@ -261,7 +261,7 @@ pub(crate) fn read_append_result(body: Bytes) -> Result<Option<StreamAppendResul
     Ok(result)
 }
 
-pub(crate) fn vote_answer(v: &VoteResponse<C>) -> Bytes {
+pub(crate) fn vote_response(v: &VoteResponse<C>) -> Bytes {
     let mut b = BytesMut::with_capacity(48);
     b.put_u8(0);
     put_vote(&mut b, &v.vote);
@@ -271,11 +271,11 @@ pub(crate) fn vote_answer(v: &VoteResponse<C>) -> Bytes {
 }
 
 /// The response of a node whose core has stopped.
-pub(crate) fn stopped_answer() -> Bytes {
+pub(crate) fn stopped_response() -> Bytes {
     Bytes::from_static(&[1])
 }
 
-pub(crate) fn read_vote_answer(body: Bytes) -> Result<Option<VoteResponse<C>>, Malformed> {
+pub(crate) fn read_vote_response(body: Bytes) -> Result<Option<VoteResponse<C>>, Malformed> {
     let mut r = Reader::new(body, "vote answer");
     if r.flag()? {
         return r.end().map(|()| None);
@@ -287,7 +287,7 @@ pub(crate) fn read_vote_answer(body: Bytes) -> Result<Option<VoteResponse<C>>, M
     Ok(Some(VoteResponse::new(vote, last, granted)))
 }
 
-pub(crate) fn transfer_answer(t: &TransferLeaderResponse<C>) -> Bytes {
+pub(crate) fn transfer_response(t: &TransferLeaderResponse<C>) -> Bytes {
     let mut b = BytesMut::with_capacity(64);
     b.put_u8(0);
     match t {
@@ -306,19 +306,19 @@ pub(crate) fn transfer_answer(t: &TransferLeaderResponse<C>) -> Bytes {
     b.freeze()
 }
 
-pub(crate) fn read_transfer_answer(body: Bytes) -> Result<Option<TransferLeaderResponse<C>>, Malformed> {
+pub(crate) fn read_transfer_response(body: Bytes) -> Result<Option<TransferLeaderResponse<C>>, Malformed> {
     let mut r = Reader::new(body, "transfer answer");
     if r.flag()? {
         return r.end().map(|()| None);
     }
-    let answer = match r.u8()? {
+    let response = match r.u8()? {
         0 => Ok(()),
         1 => Err(TransferLeaderError::VoteChanged { expected: r.vote()?, actual: r.vote()? }),
         2 => Err(TransferLeaderError::LogNotFlushed { expected: get_opt(&mut r)?, actual: get_opt(&mut r)? }),
         _ => return Err(Malformed("transfer answer")),
     };
     r.end()?;
-    Ok(Some(answer))
+    Ok(Some(response))
 }
 
 /// The boundaries of the history that a snapshot comes from.
@@ -360,23 +360,23 @@ pub(crate) fn read_offer(body: Bytes) -> Result<(Vote, Snapshot), Malformed> {
 
 /// A member's reply to a snapshot offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SnapshotAnswer {
+pub(crate) enum SnapshotReply {
     /// The installation is under way.
-    AtWork,
+    InProgress,
     Installed(Vote),
     /// The installation failed for this reason.
     Failed(String),
 }
 
-pub(crate) fn snapshot_answer(answer: &SnapshotAnswer) -> Bytes {
+pub(crate) fn snapshot_reply(response: &SnapshotReply) -> Bytes {
     let mut b = BytesMut::new();
-    match answer {
-        SnapshotAnswer::AtWork => b.put_u8(0),
-        SnapshotAnswer::Installed(vote) => {
+    match response {
+        SnapshotReply::InProgress => b.put_u8(0),
+        SnapshotReply::Installed(vote) => {
             b.put_u8(1);
             put_vote(&mut b, vote);
         }
-        SnapshotAnswer::Failed(why) => {
+        SnapshotReply::Failed(why) => {
             b.put_u8(2);
             b.put_slice(why.as_bytes());
         }
@@ -384,16 +384,16 @@ pub(crate) fn snapshot_answer(answer: &SnapshotAnswer) -> Bytes {
     b.freeze()
 }
 
-pub(crate) fn read_snapshot_answer(body: Bytes) -> Result<SnapshotAnswer, Malformed> {
+pub(crate) fn read_snapshot_reply(body: Bytes) -> Result<SnapshotReply, Malformed> {
     let mut r = Reader::new(body, "snapshot answer");
-    let answer = match r.u8()? {
-        0 => SnapshotAnswer::AtWork,
-        1 => SnapshotAnswer::Installed(r.vote()?),
-        2 => return Ok(SnapshotAnswer::Failed(String::from_utf8_lossy(&r.rest()).into_owned())),
+    let response = match r.u8()? {
+        0 => SnapshotReply::InProgress,
+        1 => SnapshotReply::Installed(r.vote()?),
+        2 => return Ok(SnapshotReply::Failed(String::from_utf8_lossy(&r.rest()).into_owned())),
         _ => return Err(Malformed("snapshot answer")),
     };
     r.end()?;
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -402,7 +402,7 @@ mod tests {
 
     /// Found by fuzzing: the index after the previous entry's overflowed.
     #[test]
-    fn an_append_after_the_last_index_there_is_is_malformed() {
+    fn an_append_after_the_maximum_index_is_malformed() {
         let append = |index| {
             let prev_log_id = Some(log_id(LogPosition { term: 1, leader: 2, index }));
             let vote = Vote::new_committed(1, 2);

@@ -77,7 +77,7 @@ impl Endpoint {
     }
 
     /// Resolves once the current key no longer trusts the peer.
-    pub(crate) async fn distrusts(&self, connection: &quinn::Connection) {
+    pub(crate) async fn wait_until_untrusted(&self, connection: &quinn::Connection) {
         let mut changes = self.verifier.subscribe();
         // The sender lives as long as `self`.
         while self.trusts(connection) && changes.changed().await.is_ok() {}

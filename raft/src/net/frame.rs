@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use quinn::{RecvStream, SendStream};
 
-use super::buffer::{Buffer, EAGER};
+use super::buffer::{Buffer, PREALLOCATE_BYTES};
 
 /// A protocol violation, or the end of the stream.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ pub(crate) enum FrameError {
     Gone(String),
     /// This node lacks the content to restore an abridged append.
     #[error("this node lacks what was left out of an append")]
-    Lacking,
+    MissingContent,
 }
 
 impl From<crate::encode::Malformed> for FrameError {
@@ -44,7 +44,7 @@ impl FrameReader {
             if missing == 0 {
                 return Ok(true);
             }
-            match self.stream.read_chunk(missing.max(EAGER), true).await {
+            match self.stream.read_chunk(missing.max(PREALLOCATE_BYTES), true).await {
                 Ok(Some(chunk)) => self.buffer.push(&chunk.bytes, missing),
                 Ok(None) if self.buffer.is_empty() => return Ok(false),
                 Ok(None) => return Err(FrameError::Gone("stream ended within a frame".into())),
@@ -113,7 +113,7 @@ mod tests {
 
     /// Regression: both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
     #[tokio::test]
-    async fn a_request_and_its_answer_need_no_further_packet() {
+    async fn a_round_trip_sends_no_stop_sending_frame() {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::generate(dir.path().join("key")).unwrap();
         let peer = Peer { raft_addr: String::new(), http_addr: String::new() };
@@ -123,18 +123,18 @@ mod tests {
         let connecting = both.connect(endpoint.local_addr(), &node_name(1)).unwrap();
         let server = both.accept().await.unwrap().await.unwrap();
         let client = connecting.await.unwrap();
-        let say = async |mut stream: SendStream| {
+        let send = async |mut stream: SendStream| {
             write(&mut stream, vec![Bytes::from_static(b"word")]).await.unwrap();
             stream.finish().unwrap();
         };
-        let hear = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
+        let receive = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
         for _ in 0..3 {
-            let (question, answer) = client.open_bi().await.unwrap();
-            say(question).await;
+            let (outgoing, incoming) = client.open_bi().await.unwrap();
+            send(outgoing).await;
             let (reply, request) = server.accept_bi().await.unwrap();
-            hear(request).await;
-            say(reply).await;
-            hear(answer).await;
+            receive(request).await;
+            send(reply).await;
+            receive(incoming).await;
         }
         assert_eq!([client, server].map(|end| end.stats().frame_tx.stop_sending), [0, 0]);
     }

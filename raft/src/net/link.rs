@@ -19,7 +19,7 @@ use super::frame::{self, FrameError, FrameReader};
 use super::pack::Packer;
 use super::snapshot::Offers;
 use super::tls;
-use crate::read::Told;
+use crate::read::AnnouncedCommit;
 use crate::{Message, NodeId, RequestError, StateMachine};
 
 /// Consecutive timed-out calls after which a connection is closed.
@@ -60,7 +60,7 @@ pub(crate) struct Links {
     moved: Arc<Moved>,
     pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
-    pub(crate) told: Arc<Told>,
+    pub(crate) announced: Arc<AnnouncedCommit>,
 }
 
 /// A link to one peer, on one lane.
@@ -78,7 +78,7 @@ pub(crate) struct Link {
     connecting: tokio::sync::Mutex<Backoff>,
     unanswered: AtomicU32,
     /// When the peer last failed to restore an abridged command.
-    lacked: Mutex<Option<Instant>>,
+    missing_content_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -95,11 +95,11 @@ impl Links {
         endpoint: Arc<Endpoint>,
         node: NodeId,
         connect_timeout: Duration,
-        told: Arc<Told>,
+        announced: Arc<AnnouncedCommit>,
     ) -> Self {
         let (links, moved, offered) = (Mutex::default(), Arc::default(), Mutex::default());
         let (eager, offers) = (EagerMembers::default(), Arc::default());
-        Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, told }
+        Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, announced }
     }
 
     /// The link to `peer` (`None`: any member that answers there) at `addr`.
@@ -121,7 +121,7 @@ impl Links {
                 current: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 unanswered: AtomicU32::new(0),
-                lacked: Mutex::default(),
+                missing_content_at: Mutex::default(),
             })
         };
         links.entry((peer, addr.to_string(), lane)).or_insert_with(make).clone()
@@ -130,7 +130,7 @@ impl Links {
 
 impl Links {
     /// Records a member's address from a snapshot offer.
-    pub(crate) fn offered(&self, peer: NodeId, addr: &str) {
+    pub(crate) fn record_offered_address(&self, peer: NodeId, addr: &str) {
         let mut offered = self.offered.lock().unwrap_or_else(|e| e.into_inner());
         if offered.len() < MAX_LINKS {
             offered.insert(peer, addr.to_string());
@@ -144,7 +144,7 @@ impl Links {
 
     /// Records that a member has announced the address `addr`. All links to it then alternate between that and their
     /// original address: either may be the newer one, and TLS verifies the member's identity.
-    pub(crate) fn moved(&self, peer: NodeId, addr: &str) {
+    pub(crate) fn record_move(&self, peer: NodeId, addr: &str) {
         let before = self.moved.lock().unwrap_or_else(|e| e.into_inner()).insert(peer, addr.to_string());
         if before.as_deref() == Some(addr) {
             return;
@@ -159,27 +159,27 @@ impl Links {
     }
 
     /// Closes the connections to a peer whose process has exited, so that pending requests fail.
-    pub(crate) fn lost(&self, peer: NodeId) {
-        self.end(Some(peer), |_| true);
+    pub(crate) fn disconnect(&self, peer: NodeId) {
+        self.close_matching(Some(peer), |_| true);
     }
 
     /// Called when a peer connects. Closes the connections to its previous process, which would never respond.
-    pub(crate) fn met(&self, peer: NodeId, connection: &Connection) {
+    pub(crate) fn close_stale(&self, peer: NodeId, connection: &Connection) {
         let process = tls::certificate(connection);
-        self.end(Some(peer), |other| tls::certificate(other) != process);
+        self.close_matching(Some(peer), |other| tls::certificate(other) != process);
     }
 
     /// Closes connections to peers whose key was retired.
-    pub(crate) fn end_untrusted(&self) {
-        self.end(None, |connection| !self.endpoint.trusts(connection));
+    pub(crate) fn close_untrusted(&self) {
+        self.close_matching(None, |connection| !self.endpoint.trusts(connection));
     }
 
     /// Closes the connections to `peer` (`None`: any peer) that match the predicate.
-    fn end(&self, peer: Option<NodeId>, is_over: impl Fn(&Connection) -> bool) {
+    fn close_matching(&self, peer: Option<NodeId>, should_close: impl Fn(&Connection) -> bool) {
         let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
         for link in links.values().filter(|link| peer.is_none() || link.peer == peer) {
             let mut current = link.current.lock().unwrap_or_else(|e| e.into_inner());
-            if let Some(c) = current.take_if(|c| is_over(c)) {
+            if let Some(c) = current.take_if(|c| should_close(c)) {
                 c.close(0u32.into(), b"the process has ended");
             }
         }
@@ -267,7 +267,7 @@ impl Link {
         let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
         let connect = async |addr| {
             let connecting = endpoint.connect(addr, &self.server_name).map_err(|e| e.to_string())?;
-            connecting.await.map_err(|e| tls::why(&e))
+            connecting.await.map_err(|e| tls::describe_error(&e))
         };
         let stagger = CONNECT_STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
         let connected = first_success(addrs.into_iter().map(connect), stagger).await;
@@ -302,14 +302,14 @@ impl Link {
         machine: &Arc<dyn StateMachine>,
     ) -> Result<(SendStream, FrameReader, Option<Packer>), String> {
         let connection = self.connection().await?;
-        let is_packed = tls::takes_packed(&connection);
+        let is_packed = tls::supports_packed(&connection);
         let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
-        let (send, answers) = self.open_on(&connection, kind).await?;
+        let (send, responses) = self.open_on(&connection, kind).await?;
         let packer = is_packed.then(|| {
             let (link, machine) = (self.clone(), machine.clone());
             let abridge = move |command: &Bytes| {
-                let lacked = *link.lacked.lock().unwrap_or_else(|e| e.into_inner());
-                if lacked.is_some_and(|at| at.elapsed() < ABRIDGE_COOLDOWN) {
+                let missing_content_at = *link.missing_content_at.lock().unwrap_or_else(|e| e.into_inner());
+                if missing_content_at.is_some_and(|at| at.elapsed() < ABRIDGE_COOLDOWN) {
                     None
                 } else {
                     machine.abridge(command)
@@ -317,15 +317,15 @@ impl Link {
             };
             Packer::new(move || connection.rtt(), Box::new(abridge))
         });
-        Ok((send, answers, packer))
+        Ok((send, responses, packer))
     }
 
     /// Records that the peer could not restore an abridged command, which suspends abridging.
-    pub(crate) fn lacks(&self) {
-        *self.lacked.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
+    pub(crate) fn record_missing_content(&self) {
+        *self.missing_content_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
     }
 
-    /// Sends one frame and receives one. The caller applies the timeout, and reports it through [`Link::unanswered`].
+    /// Sends one frame and receives one. The caller applies the timeout, and reports it through [`Link::record_timeout`].
     pub(crate) async fn exchange(
         self: &Arc<Self>,
         kind: StreamKind,
@@ -343,14 +343,14 @@ impl Link {
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.
         let _ = send.finish();
-        let answer = recv.one(max).await.map_err(lost)?;
+        let response = recv.one(max).await.map_err(lost)?;
         self.unanswered.store(0, Ordering::Relaxed);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Records a timed-out call. After a few in a row, closes the connection without waiting for its idle timeout: the
     /// peer may have restarted.
-    pub(crate) fn unanswered(&self) {
+    pub(crate) fn record_timeout(&self) {
         if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_UNANSWERED_CALLS {
             let mut current = self.current.lock().unwrap_or_else(|e| e.into_inner());
             if let Some(c) = current.take() {

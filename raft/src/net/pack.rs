@@ -306,7 +306,7 @@ mod tests {
 
     /// Slightly changed pages compress well. Long appends, and appends to near peers, are sent unchanged.
     #[test]
-    fn appends_come_out_as_they_went_in() {
+    fn appends_round_trip() {
         let (mut far, mut near, mut unpacker) = (packer(true), packer(false), Unpacker::new().unwrap());
         let mut page: Vec<u8> = (0..8192u32).map(|n| ((n * n) >> 7) as u8).collect();
         let mut sent = Vec::new();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_peer_has_is_not_sent() {
+    fn known_content_is_abridged() {
         let command = [vec![7; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat();
         let append = vec![Bytes::from_static(b"head"), command.clone().into(), Bytes::from_static(b"tail")];
         let pieces: [&[u8]; 3] = [b"\0\x04\0\0\0head", b"\x01\x07\0\0\0\0\0\x03\0new", b"\0\x04\0\0\0tail"];
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_longer_than_it_says_or_than_it_may_be_is_refused() {
+    fn wrong_or_excessive_lengths_are_refused() {
         let packed = packer(true).pack(vec![vec![8; 100_000].into()]).unwrap().concat();
         let unpack = |packed: Vec<u8>, max| Unpacker::new().unwrap().unpack(packed.into(), max);
         assert!(matches!(unpack(packed.clone(), 100_000), Ok(Unpacked::Whole(all)) if all.len() == 100_000));

@@ -34,7 +34,7 @@ use crate::admission::Admission;
 use crate::election::Elections;
 use crate::history::{Contradiction, History};
 use crate::log::LogStore;
-use crate::machine::{Core, Machine, look};
+use crate::machine::{Core, Machine, read_core_state};
 use crate::types::{C, LogId, Vote, log_id, position};
 use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 
@@ -90,7 +90,7 @@ fn malformed(e: impl std::fmt::Display) -> FrameError {
     FrameError::Malformed(e.to_string())
 }
 
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     f: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
@@ -114,7 +114,7 @@ impl Server {
         let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
             Ok(Err(e)) if tls::is_refusal(&e) => {
-                return tracing::warn!(%addr, error = tls::why(&e), "connection refused");
+                return tracing::warn!(%addr, error = tls::describe_error(&e), "connection refused");
             }
             // The peer has exited meanwhile, or this node is shutting down.
             Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "connection given up"),
@@ -125,7 +125,7 @@ impl Server {
             return connection.close(PROTOCOL_ERROR_CODE.into(), b"certificate names no node");
         };
         tracing::info!(peer, %addr, "peer connected");
-        self.links.met(peer, &connection);
+        self.links.close_stale(peer, &connection);
         if self.given_up.contains(&peer) {
             tracing::warn!(
                 peer, %addr,
@@ -133,7 +133,7 @@ impl Server {
                  directory, and let the machine join under a new node id"
             );
         }
-        let mut distrusted = std::pin::pin!(self.links.endpoint.distrusts(&connection));
+        let mut distrusted = std::pin::pin!(self.links.endpoint.wait_until_untrusted(&connection));
         let reason = loop {
             let accepted = tokio::select! {
                 biased;
@@ -149,7 +149,7 @@ impl Server {
                     tokio::spawn(async move {
                         match server.stream((peer, addr), send, FrameReader::new(recv)).await {
                             Ok(()) => {}
-                            Err(error @ (FrameError::Gone(_) | FrameError::Lacking)) => {
+                            Err(error @ (FrameError::Gone(_) | FrameError::MissingContent)) => {
                                 tracing::debug!(peer, %error, "stream ended");
                             }
                             Err(FrameError::Malformed(e)) => {
@@ -171,7 +171,7 @@ impl Server {
         send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let (kind, from) = codec::read_hello(within(TRANSFER_TIMEOUT, recv.take()).await?)?;
+        let (kind, from) = codec::read_hello(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?)?;
         if from != peer {
             return Err(malformed(format!("the stream says it is from node {from}")));
         }
@@ -194,7 +194,7 @@ impl Server {
             }
             StreamKind::Request => self.request(peer, send, recv).await,
             StreamKind::Bulk => {
-                let _place = self.bulk.acquire().await.map_err(gone)?;
+                let _permit = self.bulk.acquire().await.map_err(gone)?;
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;
                 Ok(())
             }
@@ -205,7 +205,7 @@ impl Server {
     }
 
     /// Checks that a Raft message names its authenticated sender, and that this node accepts Raft messages.
-    pub(crate) fn hears(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
+    pub(crate) fn check_sender(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
         let claimed = vote.leader_id().node_id;
         if claimed != peer {
             return Err(malformed(format!("a message that speaks for node {claimed}")));
@@ -255,24 +255,24 @@ impl Server {
 
     /// Applies the entries of a commit notice (an append without entries) early, as a local client may be waiting. This
     /// node's log must match the leader's up to the notice's previous entry.
-    fn learn(&self, news: &AppendEntriesRequest<C>) {
-        let (Some(last), Some(committed)) = (&news.prev_log_id, &news.leader_commit) else { return };
+    fn apply_commit_notice(&self, notice: &AppendEntriesRequest<C>) {
+        let (Some(last), Some(committed)) = (&notice.prev_log_id, &notice.leader_commit) else { return };
         let has = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
-        if news.entries.is_empty()
+        if notice.entries.is_empty()
             && committed <= last
-            && self.log.follows(&news.vote)
+            && self.log.follows(&notice.vote)
             && has(last)
             && committed.index() <= self.log.durable()
             // openraft doesn't know of entries that were applied early, and would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
-            self.applier.hand_over_early(&self.log, position(committed));
+            self.applier.apply_early(&self.log, position(committed));
         }
     }
 
     /// Builds the refusal of a vote request.
     async fn refusal(&self) -> Result<VoteResponse<C>, RaftError<C>> {
-        let refusal = look(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
+        let refusal = read_core_state(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
         refusal.await.map_err(RaftError::Fatal)
     }
 
@@ -282,19 +282,19 @@ impl Server {
         mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let call = codec::read_call(within(TRANSFER_TIMEOUT, recv.one(CALL_BYTES)).await?)?;
-        let answer = match call {
+        let call = codec::read_call(with_timeout(TRANSFER_TIMEOUT, recv.one(CALL_BYTES)).await?)?;
+        let response = match call {
             Call::Append(req) => {
-                self.hears(&req.vote, peer)?;
+                self.check_sender(&req.vote, peer)?;
                 self.check_append(&req).await?;
                 if let Some(acknowledged) = &req.prev_log_id {
-                    self.history.note_acknowledged(&req.vote, position(acknowledged)).await;
+                    self.history.record_acknowledged(&req.vote, position(acknowledged)).await;
                 }
-                self.elections.heard(req.vote.leader_id().term, addr);
-                let is_question =
+                self.elections.record_leader_message(req.vote.leader_id().term, addr);
+                let is_read_probe =
                     req.entries.is_empty() && req.prev_log_id.is_none() && req.leader_commit.is_none();
-                if is_question && self.log.follows(&req.vote) {
-                    return answer_with(&mut send, codec::append_result(Some(&Ok(None)))).await;
+                if is_read_probe && self.log.follows(&req.vote) {
+                    return respond(&mut send, codec::append_result(Some(&Ok(None)))).await;
                 }
                 let prev = req.prev_log_id;
                 let last = req.entries.last().map(|e| e.log_id).or(prev);
@@ -304,36 +304,36 @@ impl Server {
                 }
             }
             Call::Vote(req) => {
-                self.hears(&req.vote, peer)?;
+                self.check_sender(&req.vote, peer)?;
                 // A leadership transfer was requested by the leader itself, so it is allowed while the leader is alive.
-                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
-                    && (req.leadership_transfer || self.elections.lets_stand(peer).await)
+                let response = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && (req.leadership_transfer || self.elections.admit_candidate(peer).await)
                 {
                     true => self.core.vote(req).await,
                     false => self.refusal().await,
                 };
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::vote_answer(&r))
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r))
             }
             Call::PreVote(req) => {
-                self.hears(&req.vote, peer)?;
+                self.check_sender(&req.vote, peer)?;
                 if req.last_log_id < self.log.last().map(log_id) {
-                    self.elections.candidate_lags();
+                    self.elections.record_lagging_candidate();
                 }
-                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
-                    && self.elections.lets_stand(peer).await
+                let response = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && self.elections.admit_candidate(peer).await
                 {
                     true => self.core.pre_vote(req).await,
                     false => self.refusal().await,
                 };
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::vote_answer(&r))
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r))
             }
             Call::Transfer(req) => {
-                self.hears(req.from_leader(), peer)?;
-                let answer = self.core.handle_transfer_leader(req).await;
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::transfer_answer(&r))
+                self.check_sender(req.from_leader(), peer)?;
+                let response = self.core.handle_transfer_leader(req).await;
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::transfer_response(&r))
             }
         };
-        answer_with(&mut send, answer).await
+        respond(&mut send, response).await
     }
 
     async fn appends(
@@ -359,25 +359,27 @@ impl Server {
                 async move {
                     let next = async {
                         let Some(len) = recv.length(max).await? else { return Ok(None) };
-                        let room = async |len: usize| {
-                            let room = window.clone().acquire_many_owned((len as u32).min(limit));
-                            room.await.map_err(gone)
+                        let reserve = async |len: usize| {
+                            let reserve = window.clone().acquire_many_owned((len as u32).min(limit));
+                            reserve.await.map_err(gone)
                         };
                         let (permit, body) = match &mut unpacker {
-                            None => (room(len).await?, within(TRANSFER_TIMEOUT, recv.one(max)).await?),
+                            None => {
+                                (reserve(len).await?, with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?)
+                            }
                             Some(unpacker) => {
-                                let packed = within(TRANSFER_TIMEOUT, recv.one(max)).await?;
-                                let permit = room(Unpacker::size(&packed, max)?).await?;
+                                let packed = with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?;
+                                let permit = reserve(Unpacker::size(&packed, max)?).await?;
                                 (permit, server.complete(unpacker.unpack(packed, max)?).await?)
                             }
                         };
                         let req = codec::read_append(body)?;
                         tracing::trace!(target: "quire_commit", "append received");
-                        server.hears(&req.vote, peer)?;
+                        server.check_sender(&req.vote, peer)?;
                         server.check_append(&req).await?;
-                        server.elections.heard(req.vote.leader_id().term, addr);
+                        server.elections.record_leader_message(req.vote.leader_id().term, addr);
                         held.lock().unwrap_or_else(|e| e.into_inner()).push_back(permit);
-                        server.learn(&req);
+                        server.apply_commit_notice(&req);
                         Ok(Some(req))
                     };
                     match next.await {
@@ -391,10 +393,10 @@ impl Server {
                 }
             })
         };
-        let mut answers = std::pin::pin!(self.core.stream_append(input));
+        let mut responses = std::pin::pin!(self.core.stream_append(input));
         // When this stream ends, also stop the reader, which may be waiting for the window.
         let _close = CloseOnDrop(window);
-        while let Some(result) = answers.next().await {
+        while let Some(result) = responses.next().await {
             held.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the log here");
@@ -403,18 +405,21 @@ impl Server {
                 }
             }
             let body = codec::append_result(result.as_ref().ok());
-            within(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
+            with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
             tracing::trace!(target: "quire_commit", "append answered");
         }
         let broken = broken.lock().unwrap_or_else(|e| e.into_inner()).take();
-        if let Some((FrameError::Lacking, _)) = &broken {
-            within(TRANSFER_TIMEOUT, frame::write(&mut send, vec![Bytes::from_static(codec::LACKING)]))
-                .await?;
+        if let Some((FrameError::MissingContent, _)) = &broken {
+            with_timeout(
+                TRANSFER_TIMEOUT,
+                frame::write(&mut send, vec![Bytes::from_static(codec::MISSING_CONTENT)]),
+            )
+            .await?;
         }
         let _ = send.finish();
         match broken {
             Some((error, _recv)) => {
-                if matches!(error, FrameError::Lacking) {
+                if matches!(error, FrameError::MissingContent) {
                     let _ = tokio::time::timeout(TRANSFER_TIMEOUT, send.stopped()).await;
                 }
                 Err(error)
@@ -433,7 +438,7 @@ impl Server {
         let completing = tokio::task::spawn_blocking(move || {
             abridged.complete(|command, max| machine.complete(command, max))
         });
-        completing.await.map_err(gone)?.ok_or(FrameError::Lacking)
+        completing.await.map_err(gone)?.ok_or(FrameError::MissingContent)
     }
 
     async fn request(
@@ -444,26 +449,26 @@ impl Server {
     ) -> Result<(), FrameError> {
         let read = async {
             let len = recv.length(self.request_bytes).await?.ok_or_else(|| gone("no request"))?;
-            let room = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
-            Ok((room, recv.one(self.request_bytes).await?))
+            let reserve = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
+            Ok((reserve, recv.one(self.request_bytes).await?))
         };
-        let (_room, body) = within(TRANSFER_TIMEOUT, read).await?;
+        let (_permit, body) = with_timeout(TRANSFER_TIMEOUT, read).await?;
         let ends = self.handler.ends_with_caller(&body);
         let handled = tokio::select! {
             biased;
             handled = tokio::time::timeout(HANDLER_TIMEOUT, self.handler.handle(peer, body)) => handled,
             _ = send.stopped(), if ends => return Ok(()),
         };
-        let answer = handled.map_err(|_| gone("the request took too long"))?;
-        if answer.len() > self.request_bytes {
-            return Err(gone(format!("an answer of {} bytes exceeds the limit", answer.len())));
+        let response = handled.map_err(|_| gone("the request took too long"))?;
+        if response.len() > self.request_bytes {
+            return Err(gone(format!("an answer of {} bytes exceeds the limit", response.len())));
         }
-        answer_with(&mut send, answer).await
+        respond(&mut send, response).await
     }
 }
 
-async fn answer_with(send: &mut SendStream, answer: Bytes) -> Result<(), FrameError> {
-    within(TRANSFER_TIMEOUT, frame::write(send, vec![answer])).await?;
+async fn respond(send: &mut SendStream, response: Bytes) -> Result<(), FrameError> {
+    with_timeout(TRANSFER_TIMEOUT, frame::write(send, vec![response])).await?;
     // Fails only if the peer is gone.
     let _ = send.finish();
     Ok(())

@@ -11,12 +11,10 @@ use openraft::network::RPCTypes;
 use openraft::raft::SnapshotResponse;
 use quinn::SendStream;
 
-use super::codec::{
-    self, SnapshotAnswer, StreamKind, offer, read_offer, read_snapshot_answer, snapshot_answer,
-};
+use super::codec::{self, SnapshotReply, StreamKind, offer, read_offer, read_snapshot_reply, snapshot_reply};
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Link;
-use super::server::{Server, gone, within};
+use super::server::{Server, gone, with_timeout};
 use super::tls;
 use crate::history::History;
 use crate::types::{C, Snapshot, Vote, position};
@@ -85,7 +83,7 @@ pub(crate) async fn send(
         let opening = async {
             let connection = link.connection().await?;
             let protocol = tls::version(&connection);
-            let kind = if protocol >= tls::BOUNDARIES {
+            let kind = if protocol >= tls::BOUNDARIES_SINCE {
                 StreamKind::SnapshotWithHistory
             } else {
                 StreamKind::Snapshot
@@ -104,20 +102,22 @@ pub(crate) async fn send(
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
-        if protocol >= tls::BOUNDARIES {
+        if protocol >= tls::BOUNDARIES_SINCE {
             let mut boundaries = history.boundaries();
             boundaries.retain(|at| Some(at.index) <= index);
             let boundaries = vec![codec::boundaries(&boundaries)];
-            within(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
+            with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
         }
-        within(TRANSFER_TIMEOUT, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
+        with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, offer(&vote, &snapshot)))
+            .await
+            .map_err(network)?;
         loop {
             let next = tokio::time::timeout(STALL_TIMEOUT, recv.one(MAX_RESPONSE_BYTES)).await;
-            let answer = read_snapshot_answer(next.map_err(|_| stalled())?.map_err(network)?);
-            match answer.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
-                SnapshotAnswer::AtWork => {}
-                SnapshotAnswer::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
-                SnapshotAnswer::Failed(why) => {
+            let response = read_snapshot_reply(next.map_err(|_| stalled())?.map_err(network)?);
+            match response.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
+                SnapshotReply::InProgress => {}
+                SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
+                SnapshotReply::Failed(why) => {
                     tracing::warn!(peer = target, why, "snapshot not installed; it is offered again");
                     return Err(Unreachable::from_string(why).into());
                 }
@@ -140,12 +140,12 @@ pub(crate) async fn receive(
 ) -> Result<(), FrameError> {
     let boundaries = match kind {
         StreamKind::SnapshotWithHistory => {
-            codec::read_boundaries(within(TRANSFER_TIMEOUT, recv.one(MAX_BOUNDARIES_BYTES)).await?)?
+            codec::read_boundaries(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_BOUNDARIES_BYTES)).await?)?
         }
         _ => Vec::new(),
     };
-    let (vote, snapshot) = read_offer(within(TRANSFER_TIMEOUT, recv.one(MAX_OFFER_BYTES)).await?)?;
-    server.hears(&vote, peer)?;
+    let (vote, snapshot) = read_offer(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_OFFER_BYTES)).await?)?;
+    server.check_sender(&vote, peer)?;
     // Check before fetching, as the state machine may use fetched data at once.
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
     server.check_committed(&vote, committed).await?;
@@ -153,17 +153,19 @@ pub(crate) async fn receive(
         && let Some(ours) = server.log.vote()
     {
         // The higher vote tells the sender that it no longer leads.
-        return finish(send, &SnapshotAnswer::Installed(ours)).await;
+        return finish(send, &SnapshotReply::Installed(ours)).await;
     }
     // Record the leader's address: a new member knows no peers yet, and the snapshot's membership may be too old to
     // list the leader.
     let known = snapshot.meta.last_membership.membership().get_node(&peer);
-    server.links.offered(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
+    server
+        .links
+        .record_offered_address(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
     let ours = server.clone();
     // In a separate task, so that a broken stream doesn't cancel the fetch or the installation.
     let mut work = tokio::spawn(async move {
         let server = ours;
-        let _one = server.receiving.lock().await;
+        let _guard = server.receiving.lock().await;
         let index = snapshot.meta.last_log_id.map(|l| l.index());
         tracing::info!(peer, index, "receiving a snapshot");
         let fetched = server.machine.clone().fetch(peer, snapshot.snapshot.clone()).await;
@@ -172,31 +174,31 @@ pub(crate) async fn receive(
         server.machine.abandon();
         let response = installed.map_err(|e| format!("installing it: {e}"))?;
         if response.vote == vote {
-            server.history.keep_boundaries(&boundaries).await;
+            server.history.store_boundaries(&boundaries).await;
         }
         Ok::<_, String>(response)
     });
-    let answer = loop {
+    let response = loop {
         tokio::select! {
             done = &mut work => break done.unwrap_or_else(|e| Err(e.to_string())),
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                let at_work = snapshot_answer(&SnapshotAnswer::AtWork);
-                within(STALL_TIMEOUT, frame::write(&mut send, vec![at_work])).await?;
+                let in_progress = snapshot_reply(&SnapshotReply::InProgress);
+                with_timeout(STALL_TIMEOUT, frame::write(&mut send, vec![in_progress])).await?;
             }
         }
     };
-    let answer = match answer {
-        Ok(response) => SnapshotAnswer::Installed(response.vote),
+    let response = match response {
+        Ok(response) => SnapshotReply::Installed(response.vote),
         Err(why) => {
             tracing::warn!(peer, why, "snapshot not received");
-            SnapshotAnswer::Failed(why.chars().take(MAX_REASON_CHARS).collect())
+            SnapshotReply::Failed(why.chars().take(MAX_REASON_CHARS).collect())
         }
     };
-    finish(send, &answer).await
+    finish(send, &response).await
 }
 
-async fn finish(mut send: SendStream, answer: &SnapshotAnswer) -> Result<(), FrameError> {
-    within(STALL_TIMEOUT, frame::write(&mut send, vec![snapshot_answer(answer)])).await?;
+async fn finish(mut send: SendStream, response: &SnapshotReply) -> Result<(), FrameError> {
+    with_timeout(STALL_TIMEOUT, frame::write(&mut send, vec![snapshot_reply(response)])).await?;
     send.finish().map_err(gone)
 }
 

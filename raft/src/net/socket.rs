@@ -174,12 +174,12 @@ mod tests {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         from.connect(to.local_addr().unwrap()).unwrap();
         let socket = Socket::new(to).unwrap();
-        let (mut room, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
+        let (mut buffer, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
         for packets in [5, 1, 2, 1] {
             (0..packets).for_each(|_| _ = from.send(b"packet").unwrap());
             let mut got = 0;
             while got < packets {
-                let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
+                let mut bufs = buffer.each_mut().map(|buffer| IoSliceMut::new(buffer));
                 let batch = poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta));
                 got += tokio::time::timeout(Duration::from_secs(60), batch).await.unwrap().unwrap();
             }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_sender_that_found_no_room_is_woken_when_there_is_some() {
+    async fn blocked_senders_wake_when_the_socket_is_writable() {
         let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
         let mut senders = [(); 2].map(|()| socket.clone().create_io_poller());
         // Loopback is never full.
@@ -196,8 +196,8 @@ mod tests {
             assert!(poll_fn(|cx| sender.as_mut().poll_writable(cx)).now_or_never().is_none());
         }
         for sender in &mut senders {
-            let room = poll_fn(|cx| sender.as_mut().poll_writable(cx));
-            tokio::time::timeout(Duration::from_secs(60), room).await.unwrap().unwrap();
+            let buffer = poll_fn(|cx| sender.as_mut().poll_writable(cx));
+            tokio::time::timeout(Duration::from_secs(60), buffer).await.unwrap().unwrap();
         }
         assert!(!socket.is_full.load(Ordering::Relaxed));
     }

@@ -36,9 +36,9 @@ use crate::{ClusterKey, NodeId};
 /// Each request declares the version that introduced it ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
 /// The protocol version that introduced packed appends.
-const PACKED: u8 = 2;
+const PACKED_SINCE: u8 = 2;
 /// The protocol version that added history boundaries (`history.rs`) to snapshot offers.
-pub(crate) const BOUNDARIES: u8 = 4;
+pub(crate) const BOUNDARIES_SINCE: u8 = 4;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.
@@ -64,8 +64,8 @@ fn text(e: impl std::fmt::Display) -> String {
 impl Tls {
     /// Builds the configurations for a node that speaks protocol versions up to `newest`.
     pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, String> {
-        let spoken = ALPN.iter().filter(|name| number_of(name) <= newest).map(|name| name.to_vec());
-        let spoken: Vec<Vec<u8>> = spoken.collect();
+        let protocols = ALPN.iter().filter(|name| version_of(name) <= newest).map(|name| name.to_vec());
+        let protocols: Vec<Vec<u8>> = protocols.collect();
         let validity = (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
         let authority = |seed: [u8; 32]| {
             let mut der = PKCS8_ED25519.to_vec();
@@ -108,7 +108,7 @@ impl Tls {
             .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.clone(), private())
             .map_err(text)?;
-        server.alpn_protocols.clone_from(&spoken);
+        server.alpn_protocols.clone_from(&protocols);
         server.send_tls13_tickets = 0;
         server.max_early_data_size = 0;
 
@@ -118,7 +118,7 @@ impl Tls {
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, private())
             .map_err(text)?;
-        client.alpn_protocols = spoken;
+        client.alpn_protocols = protocols;
         client.resumption = rustls::client::Resumption::disabled();
         client.enable_early_data = false;
         Ok(Tls { server: Arc::new(server), client: Arc::new(client), verifier })
@@ -129,7 +129,7 @@ impl Tls {
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
 /// Describes a connection error, with the remedy for a version mismatch.
-pub(crate) fn why(error: &quinn::ConnectionError) -> String {
+pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
     let versions = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     let code = match error {
         quinn::ConnectionError::ConnectionClosed(close) => Some(close.error_code),
@@ -159,19 +159,19 @@ pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
 }
 
 /// The protocol version of an ALPN name.
-fn number_of(name: &[u8]) -> u8 {
+fn version_of(name: &[u8]) -> u8 {
     name.last().map_or(0, |digit| digit.wrapping_sub(b'0'))
 }
 
 /// The version that both ends of a connection speak.
 pub(crate) fn version(connection: &quinn::Connection) -> u8 {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).map_or(0, |name| number_of(&name))
+    data.and_then(|data| data.protocol).map_or(0, |name| version_of(&name))
 }
 
 /// Whether a connection's peer supports packed appends.
-pub(crate) fn takes_packed(connection: &quinn::Connection) -> bool {
-    version(connection) >= PACKED
+pub(crate) fn supports_packed(connection: &quinn::Connection) -> bool {
+    version(connection) >= PACKED_SINCE
 }
 
 /// The verified certificate of a connection's peer. Each process of a node has its own.
@@ -200,13 +200,13 @@ mod tests {
         let tls = Tls::new(&key, 42, 4).unwrap();
         let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(number_of), [4, 3, 2, 1]);
+        assert_eq!(ALPN.map(version_of), [4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 
     /// Regression: each restart of a node filled the logs of the others with refusals.
     #[test]
-    fn a_peer_that_ends_is_not_one_that_is_refused() {
+    fn a_peer_shutdown_is_not_a_refusal() {
         use quinn::{ConnectionError, TransportErrorCode};
         let failed = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
         assert!(is_refusal(&failed(TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL))));

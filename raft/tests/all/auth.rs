@@ -16,9 +16,9 @@ use crate::common::*;
 
 /// Accepts any server certificate.
 #[derive(Debug)]
-struct Anyone;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -54,7 +54,7 @@ impl ServerCertVerifier for Anyone {
 }
 
 /// The certificate that a client presents.
-enum Shows {
+enum Credential {
     Nothing,
     /// A self-signed certificate.
     Own(&'static str),
@@ -68,33 +68,33 @@ enum Ca {
     /// As `raft/src/key.rs` derives it from this key.
     Cluster([u8; 32]),
     /// A CA with the cluster's name and a different key.
-    Namesake,
+    SameName,
     /// A cluster leaf certificate that is used as a CA.
     Leaf,
 }
 
-const EVER: (i32, i32) = (1975, 4096);
+const ALWAYS_VALID: (i32, i32) = (1975, 4096);
 
-fn issued(name: &'static str) -> Shows {
-    Shows::Issued(Ca::Cluster(KEY), vec![name, "cluster.quire"], EVER)
+fn issued(name: &'static str) -> Credential {
+    Credential::Issued(Ca::Cluster(KEY), vec![name, "cluster.quire"], ALWAYS_VALID)
 }
 
-fn client(shows: Shows, alpn: &str) -> quinn::Endpoint {
+fn client(credential: Credential, alpn: &str) -> quinn::Endpoint {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone));
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
     let leaf_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let named = |names: &[&str]| {
         rcgen::CertificateParams::new(names.iter().map(|name| name.to_string()).collect::<Vec<_>>()).unwrap()
     };
-    let chain = match shows {
-        Shows::Nothing => Vec::new(),
-        Shows::Own(name) => vec![named(&[name]).self_signed(&leaf_key).unwrap().der().clone()],
-        Shows::Borrowed(leaf) => vec![leaf.into()],
-        Shows::Issued(issuer, names, (from, to)) => {
+    let chain = match credential {
+        Credential::Nothing => Vec::new(),
+        Credential::Own(name) => vec![named(&[name]).self_signed(&leaf_key).unwrap().der().clone()],
+        Credential::Borrowed(leaf) => vec![leaf.into()],
+        Credential::Issued(issuer, names, (from, to)) => {
             let mut params = named(&names);
             (params.not_before, params.not_after) =
                 (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(to, 1, 1));
@@ -106,7 +106,7 @@ fn client(shows: Shows, alpn: &str) -> quinn::Endpoint {
                     let (ca, ca_key) = ca(key);
                     vec![sign(&params, ca, ca_key)]
                 }
-                Ca::Namesake => {
+                Ca::SameName => {
                     let own = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
                     vec![sign(&params, ca(KEY).0, own)]
                 }
@@ -212,27 +212,39 @@ async fn only_holders_of_the_key_get_an_answer() {
     let theirs = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
     drop(connection);
 
-    let cluster = |names: &[&'static str], valid| Shows::Issued(Ca::Cluster(KEY), names.to_vec(), valid);
-    for (what, shows, alpn) in [
-        ("no certificate", Shows::Nothing, "quire-raft/1"),
-        ("a certificate of its own", Shows::Own("node-9.quire"), "quire-raft/1"),
+    let cluster = |names: &[&'static str], valid| Credential::Issued(Ca::Cluster(KEY), names.to_vec(), valid);
+    for (what, credential, alpn) in [
+        ("no certificate", Credential::Nothing, "quire-raft/1"),
+        ("a certificate of its own", Credential::Own("node-9.quire"), "quire-raft/1"),
         (
             "another cluster's key",
-            Shows::Issued(Ca::Cluster([1; 32]), vec!["node-9.quire", "cluster.quire"], EVER),
+            Credential::Issued(Ca::Cluster([1; 32]), vec!["node-9.quire", "cluster.quire"], ALWAYS_VALID),
             "quire-raft/1",
         ),
-        ("a CA of the same name", Shows::Issued(Ca::Namesake, vec!["node-9.quire"], EVER), "quire-raft/1"),
-        ("a leaf that signs", Shows::Issued(Ca::Leaf, vec!["node-9.quire"], EVER), "quire-raft/1"),
+        (
+            "a CA of the same name",
+            Credential::Issued(Ca::SameName, vec!["node-9.quire"], ALWAYS_VALID),
+            "quire-raft/1",
+        ),
+        (
+            "a leaf that signs",
+            Credential::Issued(Ca::Leaf, vec!["node-9.quire"], ALWAYS_VALID),
+            "quire-raft/1",
+        ),
         ("an expired certificate", cluster(&["node-9.quire"], (1975, 2001)), "quire-raft/1"),
         ("one that isn't valid yet", cluster(&["node-9.quire"], (4000, 4096)), "quire-raft/1"),
-        ("one that names no node", cluster(&["example.org"], EVER), "quire-raft/1"),
-        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], EVER), "quire-raft/1"),
-        ("one that names node 0", cluster(&["node-0.quire"], EVER), "quire-raft/1"),
-        ("the node's own certificate, without its key", Shows::Borrowed(theirs[0].to_vec()), "quire-raft/1"),
+        ("one that names no node", cluster(&["example.org"], ALWAYS_VALID), "quire-raft/1"),
+        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], ALWAYS_VALID), "quire-raft/1"),
+        ("one that names node 0", cluster(&["node-0.quire"], ALWAYS_VALID), "quire-raft/1"),
+        (
+            "the node's own certificate, without its key",
+            Credential::Borrowed(theirs[0].to_vec()),
+            "quire-raft/1",
+        ),
         ("another protocol version", issued("node-9.quire"), "quire-raft/5"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
-        let answer = send(&client(shows, alpn), node.addr, &good).await;
+        let answer = send(&client(credential, alpn), node.addr, &good).await;
         assert!(answer.is_err(), "{what}: {answer:?}");
     }
     // The right CA, but another node's name in the stream: nothing of it is read.
@@ -245,7 +257,7 @@ async fn only_holders_of_the_key_get_an_answer() {
     );
 
     // A node with another key is refused too.
-    let mut other = config(2, &tmp.path().join("other"), free());
+    let mut other = config(2, &tmp.path().join("other"), any_port());
     other.key = ClusterKey::from_bytes([1; 32]);
     let other = start_with(other, Arc::default()).await.unwrap();
     let refused =

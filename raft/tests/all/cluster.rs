@@ -167,17 +167,17 @@ async fn purge_survives_restart() {
         n.raft.shutdown().await;
     }
     // A state machine that lost what was purged is refused.
-    let lost = start_with(config(nodes[0].id, &nodes[0].dir, free()), Default::default()).await;
+    let lost = start_with(config(nodes[0].id, &nodes[0].dir, any_port()), Default::default()).await;
     assert!(matches!(lost.err(), Some(StartError::StateMachine(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_locks_and_lonely_leaders() {
+async fn limits_locks_and_lost_quorum() {
     let tmp = tempfile::tempdir().unwrap();
     let nodes = steady_cluster(tmp.path()).await;
     let l = leader(&nodes).await;
 
-    let again = start_with(config(nodes[l].id, &nodes[l].dir, free()), Default::default()).await;
+    let again = start_with(config(nodes[l].id, &nodes[l].dir, any_port()), Default::default()).await;
     assert!(matches!(again.err(), Some(StartError::Log(LogError::Locked { .. }))));
     let too_large = nodes[l].raft.propose(Bytes::from(vec![0; (64 << 20) + 1])).await;
     assert!(matches!(too_large, Err(ProposeError::TooLarge { .. })));
@@ -187,9 +187,9 @@ async fn limits_locks_and_lonely_leaders() {
     for n in [a, b] {
         nodes[n].raft.shutdown().await;
     }
-    let foreign = start_with(config(77, &nodes[a].dir, free()), Default::default()).await.err().unwrap();
+    let foreign = start_with(config(77, &nodes[a].dir, any_port()), Default::default()).await.err().unwrap();
     assert!(matches!(&foreign, StartError::Log(LogError::Foreign { offset: 32, .. })), "{foreign}");
-    let mut other = config(nodes[a].id, &nodes[a].dir, free());
+    let mut other = config(nodes[a].id, &nodes[a].dir, any_port());
     other.key = ClusterKey::from_bytes([1; 32]);
     let foreign = start_with(other, Default::default()).await.err().unwrap();
     assert!(matches!(&foreign, StartError::Log(LogError::Foreign { offset: 16, .. })), "{foreign}");
@@ -296,7 +296,7 @@ async fn write_and_purge(leader: &Node) -> u64 {
 /// How many snapshots a new member needs, if the leader commits and purges while it gets the first one.
 async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
     let tmp = tempfile::tempdir().unwrap();
-    let mut config = config(1, &tmp.path().join("1"), free());
+    let mut config = config(1, &tmp.path().join("1"), any_port());
     config.limits.after_snapshot_bytes = after_snapshot_bytes;
     let first = start_with(config, Arc::default()).await.unwrap();
     first.raft.initialize(BTreeMap::from([(1, first.peer())])).await.unwrap();

@@ -174,7 +174,7 @@ pub(crate) fn config(id: NodeId, dir: &Path, addr: SocketAddr) -> RaftConfig {
     c
 }
 
-pub(crate) fn free() -> SocketAddr {
+pub(crate) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
@@ -197,7 +197,7 @@ impl Node {
     }
 
     async fn begin(id: NodeId, root: &Path, leader_timeout: Duration) -> Node {
-        let mut config = config(id, &root.join(id.to_string()), free());
+        let mut config = config(id, &root.join(id.to_string()), any_port());
         config.election_max = leader_timeout;
         start_with(config, Arc::default()).await.unwrap()
     }

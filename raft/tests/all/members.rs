@@ -13,7 +13,7 @@ use crate::common::*;
 /// Stops a node and starts it on another port.
 async fn move_away(node: &Node) -> Node {
     node.raft.shutdown().await;
-    let moved = start_with(node.config(free()), Arc::default()).await.unwrap();
+    let moved = start_with(node.config(any_port()), Arc::default()).await.unwrap();
     assert_ne!(moved.addr, node.addr);
     moved
 }
@@ -55,7 +55,7 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     let f = 1 - l;
     // Keep the moved node from being elected, which would also restore the quorum.
     nodes[f].raft.shutdown().await;
-    let moved = start_with(config(nodes[f].id, &nodes[f].dir, free()), Arc::default()).await.unwrap();
+    let moved = start_with(config(nodes[f].id, &nodes[f].dir, any_port()), Arc::default()).await.unwrap();
     moved.raft.stand_for_election(false);
     nodes[f] = moved;
     let (id, peer) = (nodes[f].id, nodes[f].peer());
@@ -79,7 +79,7 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
 /// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and must
 /// not get stuck if the voter dies during the transfer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handing_over_to_nobody() {
+async fn leadership_transfer_to_a_dead_voter() {
     let tmp = tempfile::tempdir().unwrap();
     let nodes = cluster(tmp.path()).await;
     let l = leader(&nodes).await;
@@ -236,7 +236,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
 
     // A crash after the file was written and before the entry was: as if nothing had been done.
     std::fs::copy(nodes[0].dir.join("recovered"), before.join("recovered")).unwrap();
-    let as_before = start_with(config(1, &before, free()), Arc::default()).await.unwrap();
+    let as_before = start_with(config(1, &before, any_port()), Arc::default()).await.unwrap();
     assert!(!as_before.raft.is_given_up(2));
     assert_eq!(as_before.raft.status().voters.len(), 3);
     let heard = as_before.raft.leader_heard().await;

@@ -121,7 +121,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
 /// An opened log's content may be reported to peers, so it must be durable, even if the previous process was killed
 /// between a write and its sync. It must survive a power cut at any later point.
 #[test]
-fn what_a_killed_process_left_is_durable_once_it_was_read() {
+fn opening_makes_unsynced_writes_durable() {
     run(async {
         let mut rng = Rng::new(seed());
         let (changes, model) = recorded(&mut rng).await;

@@ -14,7 +14,7 @@ struct Fault {
 }
 
 /// Whether a failure at this site must fail the store. Other failures discard a new spare or are retried.
-fn is_final(site: &Site) -> bool {
+fn is_fatal(site: &Site) -> bool {
     matches!(site, Site::Sync | Site::SyncNames | Site::Write)
 }
 
@@ -45,7 +45,7 @@ async fn every_operation(fault: Fault) {
             let done = run.step(step).await;
             run.settled().await;
             let triggered = disk.triggered();
-            if done.is_err() || triggered.iter().any(is_final) {
+            if done.is_err() || triggered.iter().any(is_fatal) {
                 assert!(!triggered.is_empty(), "an error from nowhere: {done:?}");
                 assert_failed(&mut run).await;
                 break;

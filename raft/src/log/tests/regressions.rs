@@ -136,7 +136,7 @@ async fn waiting(
     let options = LogOptions { segment_bytes: SMALL, wait_for_space: true, ..options() };
     let log = super::super::open::open_on(Arc::new(disk.clone()), options, None).unwrap();
     log.settled().await;
-    disk.fill_up();
+    disk.limit_to_used_space();
     let entries = (n..).zip(sizes).map(|(i, size)| command(1, i, *size)).collect();
     let mut ours = log.clone();
     let append = tokio::spawn(async move { append(&mut ours, entries).await });
@@ -189,7 +189,7 @@ fn a_purge_does_not_overtake_a_truncation() {
         until("the append", || log.last() == Some(at(2, 23))).await;
         log.purge(log_id(at(2, 21))).await.unwrap();
         assert!(log.is_waiting());
-        disk.empty();
+        disk.remove_limit();
         waiting.await.unwrap().unwrap();
         truncate.await.unwrap().unwrap();
         again.await.unwrap().unwrap();
@@ -295,7 +295,7 @@ fn a_bad_vote_slot_is_restored_before_the_good_one_is_written() {
 /// The bytes after a torn record are zeroed. Otherwise a new record of the same size would make the rest of the torn
 /// write valid again.
 #[test]
-fn nothing_of_a_torn_write_comes_back() {
+fn a_torn_write_is_never_resurrected() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open_small(&disk).unwrap();
@@ -371,7 +371,7 @@ fn a_segment_of_number_0_is_refused() {
 /// In an unpurged log that begins far above 0, a read from the start scanned every index before the first entry. Such a
 /// log has a hole and must be refused when reopened; that happened only after its first segment was retired.
 #[test]
-fn a_log_that_begins_late_is_read_at_once_and_never_opened() {
+fn a_log_with_a_leading_hole_is_read_quickly_and_refused_at_open() {
     const FIRST: u64 = 1 << 50;
     for entries in [300, 1] {
         let disk = SimDisk::default();

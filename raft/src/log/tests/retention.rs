@@ -44,7 +44,7 @@ proptest! {
 
     /// Compares with the files and with brute force, before and after a restart.
     #[test]
-    fn purge_point_and_bytes_are_what_the_files_say(
+    fn purge_points_and_sizes_match_the_files(
         steps in proptest::collection::vec((0usize..3000, 0u8..12), 1..60),
         queries in proptest::collection::vec((0u64..70, 0u64..80_000), 12),
     ) {
