@@ -147,7 +147,7 @@ class Scenarios:
 
     def test_a_file_of_no_node_stays_away(self):
         file = Path(self.root.name) / "plain.db"
-        self.assert_fails(self.start("write", file), "is no node's directory", "--data-dir")
+        self.assert_fails(self.start("write", file), "is not a node's database directory", "--data-dir")
         self.assertFalse(file.exists())
 
     def test_a_node_of_another_version_is_refused(self):

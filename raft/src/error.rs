@@ -37,7 +37,7 @@ pub enum LogError {
     },
     /// Bytes that were durable are corrupt or missing. This node must not start on them, nor on an older copy of the
     /// file, which lacks entries or votes that the node has acknowledged.
-    #[error("{path} at offset {offset}: damaged: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
+    #[error("{path} at offset {offset}: corrupt: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

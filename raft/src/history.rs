@@ -141,7 +141,7 @@ impl History {
                 tracing::warn!(
                     %acknowledged,
                     last = self.log.last().map(|last| last.index),
-                    "this node's log was rolled back: it lacks entries that it had acknowledged, and catches up"
+                    "this node's log was rolled back: it lacks entries that it had acknowledged, and is catching up"
                 );
             }
             return self

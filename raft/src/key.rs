@@ -144,7 +144,7 @@ impl ClusterKey {
     /// secret wins, and the other rotation fails.
     pub fn rotated(&self, new: KeySecret, phase: KeyPhase) -> Result<ClusterKey, &'static str> {
         if new < self.primary {
-            return Err("a later rotation has overtaken this one");
+            return Err("a later rotation has superseded this one");
         }
         let primary = if phase == KeyPhase::Trust { self.primary } else { new };
         let mut others: BTreeSet<_> = self.secrets().copied().chain([new]).collect();
@@ -172,7 +172,7 @@ impl ClusterKey {
             let mode = meta.mode() & 0o7777;
             return Err(fail(
                 path,
-                format!("its mode {mode:04o} lets others than its owner at it"),
+                format!("its mode {mode:04o} gives other users access"),
                 format!("run: chmod 600 {}", path.display()),
             ));
         }
@@ -191,7 +191,7 @@ impl ClusterKey {
         let path = path.as_ref();
         let mut key = [0; KEY_BYTES];
         let random = ring::rand::SystemRandom::new().fill(&mut key);
-        random.map_err(|_| fail(path, "the system has no random numbers", "try again"))?;
+        random.map_err(|_| fail(path, "the system's random number generator failed", "try again"))?;
         let key = ClusterKey::from_bytes(key);
         key.save(path)?;
         Ok(key)
@@ -200,7 +200,7 @@ impl ClusterKey {
     /// Writes the key to a new file, as [`ClusterKey::generate`] does.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), KeyError> {
         let path = path.as_ref();
-        let way_out = "choose a path in an existing directory with room, where no file of that name is";
+        let way_out = "choose a new file name in an existing directory with free space";
         store(path, |file| file.write_all(&self.encode())).map_err(|e| fail(path, e.to_string(), way_out))
     }
 

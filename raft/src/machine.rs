@@ -125,7 +125,7 @@ impl Machine {
         for index in self.target.remembered().into_iter().filter(newer) {
             let entry = log.read_batch(index, index + 1).await?.into_iter().next();
             if entry.is_some_and(|entry| self.target.remembers(&to_committed(entry))) {
-                tracing::info!(index, known, "the log holds entries that were applied before the start");
+                tracing::info!(index, known, "the log holds entries that were applied before the restart");
                 return Ok(Some(index));
             }
         }

@@ -48,7 +48,7 @@ impl Raft {
             Some(to) => to,
             None => match self.successor() {
                 Some(to) => to,
-                None => return refused("no other voter answers, so nobody could take the lead over".into()),
+                None => return refused("no other voter answers, so leadership can't be transferred".into()),
             },
         };
         let done = self.transfer_leader(to).await;
@@ -118,7 +118,7 @@ async fn retry_transfer(raft: Raft, term: u64) {
             return;
         }
         if let Some(to) = raft.successor() {
-            tracing::warn!(to, "nobody has taken the lead over yet; asking again");
+            tracing::warn!(to, "the leadership transfer has not completed; retrying");
             if raft.inner.core.trigger().transfer_leader(to).await.is_err() {
                 return;
             }

@@ -251,7 +251,7 @@ impl Raft {
         if !matches!(tokio::time::timeout(CORE_CALL_TIMEOUT, report).await, Ok(Ok(_))) {
             endpoint.close().await;
             links.clear();
-            return Err(StartError::Raft("the core doesn't report".into()));
+            return Err(StartError::Raft("the core reported no status in time".into()));
         }
         tokio::spawn(elections.clone().run());
         tokio::spawn(distance::measure(links.clone(), timing.clone(), status.clone()));
@@ -737,7 +737,7 @@ impl Raft {
         {
             // Best effort: without it the others elect a leader after their time-outs.
             let handed = tokio::time::timeout(self.inner.timing.election(), self.transfer_leader(to)).await;
-            tracing::info!(to, ok = matches!(handed, Ok(Ok(()))), "leader hands over before it stops");
+            tracing::info!(to, ok = matches!(handed, Ok(Ok(()))), "transferring leadership before shutdown");
         }
         self.inner.log.stop_waiting_for_space();
         // The task keeps running after the timeout: openraft panics in later calls if a caller has given up waiting for

@@ -214,7 +214,7 @@ async fn plan(
     let members: BTreeMap<NodeId, Peer> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
     if !members.contains_key(&me) {
         return Err(RecoverError::Refused(format!(
-            "node {me} is no member of its cluster, whose voters are {voters:?}: it was removed, or it never had \
+            "node {me} is not a member of its cluster, whose voters are {voters:?}: it was removed, or it never had \
              all of the log; recover one of the members"
         )));
     }
@@ -304,7 +304,7 @@ pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, 
     let before = lines.len();
     lines.retain(|line| line.is_complete(log));
     if lines.len() < before {
-        tracing::warn!("a recovery was begun, but not completed; this node is as it was before");
+        tracing::warn!("discarding an incomplete recovery; this node is unchanged");
         store(dir, &lines)?;
     }
     let last = lines.last().map_or(0, |line| line.at.index);
@@ -317,7 +317,7 @@ fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(source) => return Err(LogError::Io { path, source }),
         Ok(m) if m.len() > MAX_FILE_BYTES => {
-            let reason = format!("{} bytes are too many", m.len());
+            let reason = format!("the file is too large ({} bytes)", m.len());
             return Err(LogError::Damaged { path, offset: MAX_FILE_BYTES, reason });
         }
         Ok(_) => std::fs::read(&path),

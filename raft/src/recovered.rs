@@ -39,7 +39,7 @@ pub(crate) fn encode(lines: &[RecoveryRecord]) -> String {
 /// Decodes the file.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<RecoveryRecord>, Fault> {
     let text = std::str::from_utf8(bytes)
-        .map_err(|error| Fault::corrupt(error.valid_up_to() as u64, "this is no text"))?;
+        .map_err(|error| Fault::corrupt(error.valid_up_to() as u64, "the file is not valid UTF-8"))?;
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let version = first.strip_prefix(HEAD).and_then(|version| version.parse().ok());
     match version {

@@ -123,7 +123,7 @@ impl Timing {
         if *longest > self.max_rtt() {
             let max_rtt = self.max_rtt().as_millis();
             return Some(format!(
-                "a round trip to node {id} takes {ms} ms, and at most {max_rtt} ms are served: start all nodes with \
+                "a round trip to node {id} takes {ms} ms, and at most {max_rtt} ms are supported: start all nodes with \
                  --heartbeat-ms {ms} --election-timeout-ms {}, or more",
                 wanted.max(3 * ms)
             ));

@@ -57,7 +57,7 @@ pub(crate) struct Applied;
 
 impl fmt::Display for Applied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("handed over")
+        f.write_str("applied")
     }
 }
 

@@ -63,7 +63,9 @@ pub struct Commit {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CaptureError {
     /// A write whose offset or length doesn't fit the WAL's layout.
-    #[error("a write of {len} bytes at offset {offset} is no part of a WAL with pages of {page_size} bytes")]
+    #[error(
+        "a write of {len} bytes at offset {offset} does not fit the layout of a WAL with {page_size}-byte pages"
+    )]
     Shape {
         /// Its offset in the file.
         offset: u64,
@@ -84,7 +86,7 @@ pub enum CaptureError {
     #[error("frame {0} ends a transaction that wrote pages both before and after their headers")]
     Order(FrameNo),
     /// A WAL header that is corrupt or has the wrong page size.
-    #[error("WAL header is damaged or has another page size than {0}")]
+    #[error("the WAL header is corrupt, or its page size is not {0}")]
     Header(PageSize),
 }
 

@@ -51,7 +51,7 @@ pub enum HoldError {
         error: std::io::Error,
     },
     /// The path contains a NUL byte.
-    #[error("{}: a path with a zero byte", path.display())]
+    #[error("{}: the path contains a NUL byte", path.display())]
     Path {
         /// The path.
         path: PathBuf,
@@ -285,7 +285,7 @@ impl Holder {
 
     /// Size of the database file, in bytes.
     pub fn file_size(&self) -> Result<u64, HoldError> {
-        let err = |code| HoldError::Sqlite { path: self.path.clone(), what: "asking for its size", code };
+        let err = |code| HoldError::Sqlite { path: self.path.clone(), what: "reading its size", code };
         self.file.file_size().map_err(err)
     }
 

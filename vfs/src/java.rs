@@ -46,7 +46,7 @@ unsafe fn function<F: Copy>(jvmti: JvmtiEnv, number: usize) -> F {
 pub unsafe extern "system" fn Agent_OnLoad(vm: *mut JavaVM, _: *mut c_char, _: *mut c_void) -> jint {
     // SAFETY: the VM passes itself.
     if catch_unwind(|| unsafe { enable_bind_events(vm) }).ok().flatten().is_none() {
-        warn("this Java VM doesn't tell agents of native methods");
+        warn("this Java VM doesn't report native method bindings to agents");
     }
     JNI_OK
 }
@@ -74,7 +74,7 @@ unsafe fn enable_bind_events(vm: *mut JavaVM) -> Option<()> {
 
 fn warn(why: &str) {
     eprintln!(
-        "quire: sqlite-jdbc can't load SQLite extensions: {why}. It can read replicated databases, and not write them."
+        "quire: sqlite-jdbc can't load SQLite extensions: {why}. It can read replicated databases but not write them."
     );
 }
 
@@ -175,11 +175,11 @@ unsafe fn take_exception(env: *mut JNIEnv) -> Result<(), String> {
         let text = (java.CallObjectMethodA)(env, exception, describe, std::ptr::null());
         if text.is_null() {
             (java.ExceptionClear)(env);
-            return Err("an exception without a text".into());
+            return Err("an exception without a message".into());
         }
         let characters = (java.GetStringUTFChars)(env, text, null_mut());
         if characters.is_null() {
-            return Err("no memory".into());
+            return Err("out of memory".into());
         }
         let why = CStr::from_ptr(characters).to_string_lossy().into_owned();
         (java.ReleaseStringUTFChars)(env, text, characters);

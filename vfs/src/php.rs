@@ -100,7 +100,7 @@ pub extern "C" fn get_module() -> *const c_void {
 unsafe extern "C" fn start(_: c_int, _: c_int) -> c_int {
     if let Ok(Err(why)) = catch_unwind(load) {
         eprintln!(
-            "quire: PHP can't load SQLite extensions: {why}. It can read replicated databases, and not write them."
+            "quire: PHP can't load SQLite extensions: {why}. It can read replicated databases but not write them."
         );
     }
     0
@@ -130,7 +130,7 @@ fn load() -> Result<(), String> {
             symbol::<Free>(c"sqlite3_free"),
         );
         let (Some(open), Some(enable), Some(load), Some(close), Some(free)) = functions else {
-            return Err("its SQLite has no function for that".into());
+            return Err("its SQLite was built without extension loading".into());
         };
         let (mut db, mut error) = (null_mut(), null_mut());
         let mut code = open(c":memory:".as_ptr(), &raw mut db);
@@ -139,7 +139,7 @@ fn load() -> Result<(), String> {
             code = load(db, extension.as_ptr(), null(), &raw mut error);
         }
         let why = match error.is_null() {
-            true => format!("SQLite's error {code}"),
+            true => format!("SQLite error {code}"),
             false => CStr::from_ptr(error).to_string_lossy().into_owned(),
         };
         free(error.cast());

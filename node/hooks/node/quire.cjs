@@ -16,7 +16,7 @@ const extension = process.env.QUIRE_EXTENSION;
  */
 function warn(name, error) {
   const why = `${name} can't load SQLite extensions: ${error instanceof Error ? error.message : error}`;
-  console.error(`quire: ${why}. It can read replicated databases, and not write them.`);
+  console.error(`quire: ${why}. It can read replicated databases but not write them.`);
 }
 
 /**

@@ -36,7 +36,7 @@ sub Quire::INC {
     eval { load_extension(); 1 } or do {
         my $why = $@ || 'unknown';
         chomp $why;
-        warn "quire: DBD::SQLite can't load SQLite extensions: $why. It can read replicated databases, and not write them.\n";
+        warn "quire: DBD::SQLite can't load SQLite extensions: $why. It can read replicated databases but not write them.\n";
     };
     return \'1;';
 }

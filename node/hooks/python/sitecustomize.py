@@ -46,7 +46,7 @@ def load(module: ModuleType, connect: Callable | None = None) -> None:
         db.close()
     except Exception as error:
         why = f"the module {module.__name__} of {sys.executable} can't load SQLite extensions: {error}"
-        print(f"quire: {why}. It can read replicated databases, and not write them.", file=sys.stderr)
+        print(f"quire: {why}. It can read replicated databases but not write them.", file=sys.stderr)
 
 
 def load_late(module: ModuleType) -> None:

@@ -16,7 +16,7 @@ module Quire
     db.load_extension(ENV.fetch('QUIRE_EXTENSION'))
     db.close
   rescue StandardError, ScriptError => e
-    warn "quire: the gem sqlite3 can't load SQLite extensions: #{e.message}. It can read replicated databases, and " \
+    warn "quire: the gem sqlite3 can't load SQLite extensions: #{e.message}. It can read replicated databases but " \
          'not write them.'
   end
 end

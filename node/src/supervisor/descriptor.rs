@@ -78,7 +78,7 @@ impl Supervisor {
             }
             (libc::SYS_write | libc::SYS_pwrite64 | libc::SYS_ftruncate | libc::SYS_fallocate, kind) => {
                 if kind == FileKind::Index {
-                    return Ok(SyscallReply::Continue); // It grows.
+                    return Ok(SyscallReply::Continue); // SQLite is extending the index.
                 }
                 // Only the node writes the database file.
                 log_refused_copy(&database.path(), &database.path());

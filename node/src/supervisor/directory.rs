@@ -200,8 +200,8 @@ impl Supervisor {
             return SyscallReply::Continue;
         }
         report::tell(&format!(
-            "can't create {}: it would be a second link to a replicated database, and no copy. Copy a database by SQLite's \
-             backup, as in: sqlite3 FILE '.backup COPY'",
+            "can't create {}: it would be a second link to a replicated database, not a copy. To copy a database, use \
+             SQLite's backup: sqlite3 FILE '.backup COPY'",
             link.display()
         ));
         SyscallReply::Fail(libc::EPERM)

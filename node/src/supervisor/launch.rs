@@ -55,13 +55,12 @@ fn unreadable(scope: &str) -> String {
 pub(super) fn explain(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EBUSY) => {
-            "another program watches the system calls here already, as WSL and other supervisors do"
-                .to_owned()
+            "another program already intercepts system calls here, as WSL and other supervisors do".to_owned()
         }
         Some(libc::EINVAL | libc::ENOSYS) => {
             let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
             format!(
-                "this kernel ({}) can't pass a program's writes to the node; that takes Linux 5.9, outside gVisor",
+                "this kernel ({}) can't pass a program's writes to the node; that requires Linux 5.9 or later, without gVisor",
                 release.trim()
             )
         }

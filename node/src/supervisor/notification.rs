@@ -130,7 +130,7 @@ impl Notification<'_> {
         if state.idle == 0 {
             let dispatcher = self.dispatcher.clone();
             if std::thread::Builder::new().spawn(move || dispatcher.serve()).is_err() {
-                return; // Others wait then.
+                return; // Keep listening; other calls have to wait.
             }
         }
         state.has_listener = false;

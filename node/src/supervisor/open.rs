@@ -39,13 +39,13 @@ impl Supervisor {
             Ok(path) => path,
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
                 self.warn_once(&format!(
-                    "can't read what a process of the app writes, so it can read databases, and not write them: {error}. \
-                     Start it as the user of quire run; it must not have rights of its own"
+                    "can't read the memory of one of the app's processes, so it can read databases but not write them: \
+                     {error}. Start it as the same user as quire run, without setuid or file capabilities"
                 ));
                 return Ok(Some(SyscallReply::Continue));
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
-            Err(_) => return Ok(Some(SyscallReply::Continue)), // The kernel says what is wrong with it.
+            Err(_) => return Ok(Some(SyscallReply::Continue)), // Let the kernel report the error.
         };
         notification.check_pending()?;
         let is_pseudo_fs = ["/dev", "/proc", "/sys"].iter().any(|prefix| path.starts_with(prefix));
@@ -212,7 +212,7 @@ impl Supervisor {
 /// Logs that a file can't be copied over a database, and what to do instead.
 pub(super) fn log_refused_copy(path: &Path, main: &Path) {
     report::tell(&format!(
-        "no program can copy a file to {}, which is a replicated database: `quire restore FILE --db {}` does that",
+        "can't copy a file over {}, which is a replicated database: use `quire restore FILE --db {}`",
         path.display(),
         main.file_stem().unwrap_or_default().display()
     ));

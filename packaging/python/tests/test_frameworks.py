@@ -120,7 +120,7 @@ def test_datasette(user, orders):
 def test_datasette_says_why_it_cannot_open_a_database(user, orders):
     with user.start(user.bin / "datasette", "-i", orders.data / "db/app.db", "--get", "/app.json") as program:
         _, errors = program.communicate(timeout=30)
-    assert "the URI parameter immutable would read past the WAL; leave it out" in errors
+    assert "the URI parameter immutable would bypass the WAL; remove it" in errors
 
 
 def test_apsw(user, orders):

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! DIR/raft/lock                          held exclusively by the process that has the log open
-//! DIR/raft/recovered                     members given up by a recovery          (../recovered.rs)
+//! DIR/raft/recovered                     members abandoned by a recovery         (../recovered.rs)
 //! DIR/raft/history, diverged             what outlives a purge or a rollback     (../history/file.rs)
 //! DIR/raft/log/vote                      two vote slots                          (vote.rs)
 //! DIR/raft/log/admitted                  marker: the node takes part although its log is empty (../admission.rs)
 //! DIR/raft/log/0000000000000007.seg      segments: contiguous sequences          (segment.rs, record.rs)
 //! DIR/raft/log/0000000000000002.free     preallocated spares, content irrelevant (pool.rs)
-//! DIR/raft/log/*.tmp                     spares in the making, removed at start
+//! DIR/raft/log/*.tmp                     spares being prepared, removed at start
 //! ```
 //!
 //! | file | what it does |

@@ -233,7 +233,7 @@ impl Replay {
         self.committed = self.committed.max(h.committed);
         (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
         if h.kind != Kind::Mark && h.position.index == u64::MAX {
-            return Err("an index that no entry can have, as none could follow it".into());
+            return Err("the index is u64::MAX, which no entry can have".into());
         }
         match h.kind {
             Kind::Mark => {}
@@ -256,7 +256,7 @@ impl Replay {
                 let want = self.locations.next();
                 let index = h.position.index;
                 if !self.locations.push(index, Location { segment: segment as u32, offset, len: h.len }) {
-                    return Err(format!("entry {index} where {want} must follow"));
+                    return Err(format!("entry {index} found, expected {want}"));
                 }
                 self.terms.push(&h.position);
             }
@@ -334,7 +334,7 @@ fn replay_segment(
     if let Some(s) = successor
         && s.prev_seed != header.seed
     {
-        let reason = "the next segment was written after another one";
+        let reason = "the next segment names a different predecessor";
         return Err(fault(disk, name, Fault::corrupt(48, reason)));
     }
     let mut bytes = vec![0; header.file_bytes as usize];
@@ -349,7 +349,7 @@ fn replay_segment(
         let from = replay.last_write.clamp(DATA_START, end.end) as usize;
         let mut to = end.end as usize;
         if end.torn {
-            tracing::warn!(file = %disk.path(name).display(), offset = end.end, "torn log tail cut");
+            tracing::warn!(file = %disk.path(name).display(), offset = end.end, "truncated a torn write at the end of the log");
             bytes[to..].fill(0);
             to = bytes.len();
         }

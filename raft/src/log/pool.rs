@@ -180,7 +180,7 @@ impl Pool {
         let mut s = self.lock();
         (s.oversized, s.purge_pending) = (false, false);
         if s.waiting.take().is_some() {
-            tracing::info!(ok = taken.is_ok(), "the log waits for room no longer");
+            tracing::info!(ok = taken.is_ok(), "the log has stopped waiting for disk space");
         }
         self.wake.notify_all();
         taken
@@ -201,7 +201,7 @@ impl Pool {
             return false;
         }
         if s.waiting.is_none() {
-            tracing::error!("the disk is full ({why}): the log waits for room, and takes nothing until then");
+            tracing::error!("the disk is full ({why}): the log accepts no entries until space is freed");
             s.waiting = Some(why.to_owned());
             // Purges that were queued before the wait began sent no wakeup.
             s.purge_pending = true;
@@ -334,7 +334,7 @@ impl Pool {
                 }
                 Ok(None) => {}
                 Err(StepError::Retryable(e)) => {
-                    tracing::error!(error = %e, "can't give up a log segment; will try again");
+                    tracing::error!(error = %e, "can't retire a log segment; will retry");
                     s.retired.push_front(segment);
                     s.stuck = true;
                 }

@@ -93,7 +93,7 @@ pub(crate) enum RecordError {
 impl std::fmt::Display for RecordError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            RecordError::NoRecord => "no record where one must be",
+            RecordError::NoRecord => "expected a record, found none",
             RecordError::Header => "record header checksum mismatch",
             RecordError::Payload => "record payload checksum mismatch",
         })
@@ -217,8 +217,8 @@ mod tests {
             let (h, p) = read(&out, seed).unwrap();
             prop_assert_eq!(h, head(payload.len()));
             prop_assert_eq!(p, &payload[..]);
-            prop_assert!(read(&out, seed ^ (1 << 40)).is_err(), "another life");
-            prop_assert!(read(&out, seed ^ 2).is_err(), "another life");
+            prop_assert!(read(&out, seed ^ (1 << 40)).is_err(), "another seed");
+            prop_assert!(read(&out, seed ^ 2).is_err(), "another seed");
             let bit = bit.index((HEADER_BYTES + payload.len()) * 8);
             out[bit / 8] ^= 1 << (bit % 8);
             prop_assert!(read(&out, seed).is_err());

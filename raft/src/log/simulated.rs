@@ -237,6 +237,6 @@ impl Log {
             }
             self.write().map_err(io::Error::other)?;
         }
-        Err(io::Error::other("the log does not get done what it was to do"))
+        Err(io::Error::other("the log operation did not complete"))
     }
 }

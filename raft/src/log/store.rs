@@ -211,7 +211,7 @@ impl LogStore {
         let _ = Self::wait(rx).await;
         let deadline = std::time::Instant::now() + Duration::from_secs(60);
         while !self.shared.pool.is_idle() {
-            assert!(std::time::Instant::now() < deadline, "the preparer doesn't come to rest");
+            assert!(std::time::Instant::now() < deadline, "the preparer never becomes idle");
             tokio::task::yield_now().await;
             std::thread::yield_now();
         }
@@ -254,7 +254,7 @@ impl LogReader {
                     Found::Ready(e.clone())
                 }
                 None => {
-                    let lost = || io::Error::other(format!("entry {index} is not where it must be"));
+                    let lost = || io::Error::other(format!("entry {index} is missing from the log's index"));
                     let location = s.locations.get(index).ok_or_else(lost)?;
                     let position = s.terms.at(index).ok_or_else(lost)?;
                     let segment = s.segment(location.segment).ok_or_else(lost)?;
@@ -450,7 +450,7 @@ impl RaftLogStorage<C> for LogStore {
                 if s.last.is_some() {
                     let want = s.next();
                     return Err(io::Error::other(format!(
-                        "append of index {first} where {want} must follow"
+                        "append of index {first} out of order, expected {want}"
                     )));
                 }
                 // The very first entry of a log may have any index.
@@ -476,7 +476,7 @@ impl RaftLogStorage<C> for LogStore {
                     "refusing to truncate committed entries {next} to {last}"
                 )));
             }
-            tracing::info!(from = next, to = s.next() - 1, "log tail of a deposed leader dropped");
+            tracing::info!(from = next, to = s.next() - 1, "truncating a deposed leader's entries");
             s.truncate(next);
         }
         self.submit(Op::Base(next, Some(tx)))?;

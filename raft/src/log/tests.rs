@@ -329,7 +329,7 @@ fn recycled_segments_expose_no_old_records() {
 fn expect_corrupt(r: Result<LogStore, LogError>) -> (String, u64) {
     match r.err() {
         Some(LogError::Damaged { path, offset, .. }) => (path.display().to_string(), offset),
-        other => panic!("must be refused as damaged, got {other:?}"),
+        other => panic!("must be refused as corrupt, got {other:?}"),
     }
 }
 
@@ -461,7 +461,7 @@ fn a_full_disk_refuses_and_recovers() {
         i += 1;
         assert!(log.failed().is_none());
         disk.set_full(false);
-        until("room", || log.check_space(5000).is_ok()).await;
+        until("free space", || log.check_space(5000).is_ok()).await;
         for _ in 0..20 {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;

@@ -279,7 +279,10 @@ impl Writer {
         let p = position(&e.log_id);
         if p.index != self.next {
             let want = self.next;
-            return Err(io::Error::other(format!("append of index {} where {want} must follow", p.index)));
+            return Err(io::Error::other(format!(
+                "append of index {} out of order, expected {want}",
+                p.index
+            )));
         }
         match &e.payload {
             EntryPayload::Blank => self.put(Kind::Blank, p, &[]),
@@ -437,7 +440,7 @@ impl Writer {
         self.flush()?;
         self.retire();
         self.backlog.retain(|op| !matches!(op, Op::Purge(other) if other.index <= upto.index));
-        tracing::info!(upto = upto.index, "purged while the log waits for room");
+        tracing::info!(upto = upto.index, "purged while waiting for disk space");
         Ok(())
     }
 
@@ -494,7 +497,7 @@ pub(crate) fn new_seed() -> io::Result<u64> {
     let rng = ring::rand::SystemRandom::new();
     loop {
         let mut b = [0; 8];
-        rng.fill(&mut b).map_err(|_| io::Error::other("the system has no random numbers"))?;
+        rng.fill(&mut b).map_err(|_| io::Error::other("the system's random number generator failed"))?;
         let seed = u64::from_le_bytes(b);
         if seed as u32 != 0 {
             return Ok(seed);

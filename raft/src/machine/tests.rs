@@ -113,7 +113,7 @@ async fn entries_applied_early_are_not_applied_twice() {
 
     target.is_full.store(true, Ordering::Relaxed);
     machine.apply_early(&log, at(6));
-    assert_eq!(target.got(), [], "there is no room");
+    assert_eq!(target.got(), [], "no capacity");
     target.is_full.store(false, Ordering::Relaxed);
     machine.apply_early(&log, at(6));
     assert_eq!(target.got(), [5, 6]);

@@ -269,7 +269,11 @@ fn spare_after(voters: &[NodeId], responses: &[(NodeId, u64)]) -> Vec<NodeId> {
 #[test]
 fn members_are_spare_while_a_majority_answers_before_them() {
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5)]), [3]);
-    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]), [3], "an answer to news says nothing");
+    assert_eq!(
+        spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]),
+        [3],
+        "the response to a commit notice changes nothing"
+    );
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6)]), [0; 0], "node 2 is silent");
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6), (2, 6)]), [2]);
     assert_eq!(spare_after(&[1, 2, 3, 4, 5], &[(5, 5), (2, 5), (3, 5), (4, 5)]), [3, 4]);

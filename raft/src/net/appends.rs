@@ -342,7 +342,7 @@ impl AppendStream {
         let body = response.map_err(network)?.ok_or_else(|| network("the peer ended the append stream"))?;
         if body == codec::MISSING_CONTENT {
             self.member.link.record_missing_content();
-            return Err(network("the peer lacks what was left out of an entry, and gets all of it"));
+            return Err(network("the peer can't restore an abridged entry; resending it in full"));
         }
         let result = codec::read_append_result(body).map_err(network)?.ok_or_else(stopped)?;
         tracing::trace!(target: "quire_commit", "answer received");
@@ -356,7 +356,7 @@ impl AppendStream {
         {
             return Err(unreachable("the peer has lost entries that it had acknowledged"));
         }
-        let request = self.in_flight.pop_oldest().ok_or_else(|| network("an answer without a request"))?;
+        let request = self.in_flight.pop_oldest().ok_or_else(|| network("a response without a request"))?;
         match (request.origin, &result) {
             (Origin::OwnNotice, Ok(_)) => Ok(None),
             // The response to the merged request confirms the commit notice too.
@@ -399,7 +399,7 @@ mod tests {
         };
         assert_eq!(withhold(6..7, BATCH_INTERVAL / 2), (at(5), at(4)));
         assert_eq!(withhold(6..7, BATCH_INTERVAL), (None, at(5)));
-        assert_eq!(withhold(0..0, BATCH_INTERVAL / 2), (None, at(5)), "a request that is only news");
+        assert_eq!(withhold(0..0, BATCH_INTERVAL / 2), (None, at(5)), "a commit notice");
         assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).notified_at, sent.notified_at);
     }
 
@@ -421,7 +421,7 @@ mod tests {
                 && notified.is_redundant(&request(7, nothing.clone(), 5))
         );
         assert!(!notified.is_redundant(&request(7, nothing.clone(), 7)), "another commit");
-        assert!(!notified.is_redundant(&request(6, nothing, 6)), "another question");
+        assert!(!notified.is_redundant(&request(6, nothing, 6)), "another previous entry");
         // openraft's commit position lags behind the notice.
         assert_eq!(Sent::after(Some(&notified), &request(7, 8..9, 5)).committed, at(6));
     }

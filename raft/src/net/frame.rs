@@ -16,7 +16,7 @@ pub(crate) enum FrameError {
     #[error("{0}")]
     Gone(String),
     /// This node lacks the content to restore an abridged append.
-    #[error("this node lacks what was left out of an append")]
+    #[error("this node lacks the content to restore an abridged append")]
     MissingContent,
 }
 
@@ -79,7 +79,7 @@ impl FrameReader {
 
     /// The next frame. The end of the stream is an error.
     pub(crate) async fn one(&mut self, max: usize) -> Result<Bytes, FrameError> {
-        self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without an answer".into()))
+        self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without a response".into()))
     }
 }
 

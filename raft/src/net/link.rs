@@ -354,7 +354,11 @@ impl Link {
         if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_UNANSWERED_CALLS {
             let mut current = self.current.lock().unwrap_or_else(|e| e.into_inner());
             if let Some(c) = current.take() {
-                tracing::warn!(peer = self.server_name, addr = self.addr, "no answers; reconnecting");
+                tracing::warn!(
+                    peer = self.server_name,
+                    addr = self.addr,
+                    "calls keep timing out; reconnecting"
+                );
                 c.close(0u32.into(), b"no answers");
             }
             self.unanswered.store(0, Ordering::Relaxed);

@@ -194,7 +194,7 @@ fn take<const N: usize>(packed: &mut Bytes) -> Result<[u8; N], Malformed> {
 
 fn take_length(packed: &mut Bytes, max: usize) -> Result<usize, Malformed> {
     let length = u32::from_le_bytes(take(packed)?) as usize;
-    if length > max { Err(Malformed("packed append: longer than it may be")) } else { Ok(length) }
+    if length > max { Err(Malformed("packed append: exceeds the size limit")) } else { Ok(length) }
 }
 
 impl Unpacker {
@@ -209,7 +209,7 @@ impl Unpacker {
         let mut packed = packed.clone();
         match take(&mut packed)? {
             [0] if packed.len() <= max => Ok(packed.len()),
-            [0] => Err(Malformed("packed append: longer than it may be")),
+            [0] => Err(Malformed("packed append: exceeds the size limit")),
             [_] => take_length(&mut packed, max),
         }
     }
@@ -221,7 +221,7 @@ impl Unpacker {
             return Ok(Unpacked::Whole(packed));
         }
         if form & !(COMPRESSED | ABRIDGED) != 0 {
-            return Err(Malformed("packed append: its form"));
+            return Err(Malformed("packed append: unknown form"));
         }
         let len = take_length(&mut packed, max)?;
         let digest = if form & ABRIDGED != 0 { Some(take(&mut packed)?) } else { None };
@@ -234,7 +234,7 @@ impl Unpacker {
             return if is_whole {
                 Ok(Unpacked::Whole(packed))
             } else {
-                Err(Malformed("packed append: its length"))
+                Err(Malformed("packed append: length mismatch"))
             };
         };
         let mut pieces = Vec::new();
@@ -242,7 +242,7 @@ impl Unpacker {
             let [kind] = take(&mut packed)?;
             let length = take_length(&mut packed, usize::MAX)?;
             if kind > 1 || length > packed.len() {
-                return Err(Malformed("packed append: a piece"));
+                return Err(Malformed("packed append: invalid piece"));
             }
             pieces.push((kind == 1, packed.split_to(length)));
         }
@@ -250,7 +250,7 @@ impl Unpacker {
     }
 
     fn decompress(&mut self, compressed: &[u8], len: usize) -> Result<Bytes, Malformed> {
-        let corrupt = |_| Malformed("packed append: not what the stream goes on with");
+        let corrupt = |_| Malformed("packed append: invalid zstd data");
         let mut all = BytesMut::with_capacity(len);
         let mut input = InBuffer::around(compressed);
         let mut piece = [0; 16 << 10];
@@ -260,7 +260,7 @@ impl Unpacker {
             self.0.run(&mut input, &mut output).map_err(corrupt)?;
             let got = output.as_slice();
             if got.len() > len - all.len() {
-                return Err(Malformed("packed append: longer than it says"));
+                return Err(Malformed("packed append: longer than its declared length"));
             }
             all.put_slice(got);
             if got.is_empty() && input.pos() == before {
@@ -268,7 +268,7 @@ impl Unpacker {
             }
         }
         if all.len() != len || input.pos() != compressed.len() {
-            return Err(Malformed("packed append: shorter than it says"));
+            return Err(Malformed("packed append: shorter than its declared length"));
         }
         Ok(all.freeze())
     }

@@ -117,7 +117,7 @@ impl Server {
                 return tracing::warn!(%addr, error = tls::describe_error(&e), "connection refused");
             }
             // The peer has exited meanwhile, or this node is shutting down.
-            Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "connection given up"),
+            Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "handshake aborted"),
             Err(_) => return tracing::warn!(%addr, "connection refused: no handshake in time"),
         };
         let Some(peer) = peer_id(&connection) else {
@@ -173,7 +173,7 @@ impl Server {
     ) -> Result<(), FrameError> {
         let (kind, from) = codec::read_hello(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?)?;
         if from != peer {
-            return Err(malformed(format!("the stream says it is from node {from}")));
+            return Err(malformed(format!("the stream claims to be from node {from}")));
         }
         if self.history.diverged().is_some() {
             return Err(gone(DIVERGED));
@@ -208,14 +208,14 @@ impl Server {
     pub(crate) fn check_sender(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
         let claimed = vote.leader_id().node_id;
         if claimed != peer {
-            return Err(malformed(format!("a message that speaks for node {claimed}")));
+            return Err(malformed(format!("the message claims to be from node {claimed}")));
         }
         if self.history.diverged().is_some() {
             return Err(gone(DIVERGED));
         }
         let voters = &self.status.borrow().voters;
         if voters.len() == 1 && voters.contains(&self.node_id) {
-            return Err(gone("this node votes alone"));
+            return Err(gone("this node is the only voter"));
         }
         Ok(())
     }
@@ -461,7 +461,7 @@ impl Server {
         };
         let response = handled.map_err(|_| gone("the request took too long"))?;
         if response.len() > self.request_bytes {
-            return Err(gone(format!("an answer of {} bytes exceeds the limit", response.len())));
+            return Err(gone(format!("a response of {} bytes exceeds the limit", response.len())));
         }
         respond(&mut send, response).await
     }

@@ -139,7 +139,7 @@ pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
     if code == Some(versions) {
         let ours = ALPN.map(String::from_utf8_lossy).join(" or ");
         return format!(
-            "one of the two doesn't speak {ours}: run the same version of Quire on all nodes ({error})"
+            "the nodes share no protocol version (this one speaks {ours}): run the same version of Quire on all nodes ({error})"
         );
     }
     error.to_string()

@@ -150,8 +150,8 @@ fn a_lagging_replica_serves_only_reads_that_it_is_new_enough_for() {
     session.sql("PRAGMA quire_session = 99999999").unwrap();
     fails(&mut session, NEWEST, "the log has not come here up to entry 99999999");
     for (parameter, why) in [
-        ("reads=strong", "\"strong\" is no read level: there are local, session, linearizable"),
-        ("session=abc", "\"abc\" is no token"),
+        ("reads=strong", "\"strong\" is not a valid read level: use local, session, linearizable"),
+        ("session=abc", "\"abc\" is not a valid session token"),
     ] {
         let mut host = Host::start(Program::Cli, Load::Vfs);
         assert!(host.connect(&format!("{}&{parameter}", uri(here))).unwrap_err().contains("unable to open"));
@@ -197,7 +197,7 @@ fn only_local_reads_are_served_without_a_quorum() {
         test.node(id).signal(Signal::SIGSTOP).unwrap();
     }
     fails(&mut host, NEWEST, "no leader has confirmed what is committed");
-    assert!(host.log().contains("no read of app with reads=linearizable"), "{}", host.log());
+    assert!(host.log().contains("can't read app with reads=linearizable"), "{}", host.log());
     // By now the last confirmation is older than the bound.
     assert!(python.sql(NEWEST).unwrap_err().contains("disk I/O error"));
     let barrier = host.sql("PRAGMA quire_barrier").unwrap_err();
@@ -226,7 +226,7 @@ fn pragmas(test: &TestCluster, hosts: &mut [Host]) {
         assert_eq!(status["index"], position.parse::<u64>().unwrap());
         found.push((one(host, "PRAGMA quire_leader"), position, status["checksum"].clone()));
         let said = host.sql("PRAGMA quire_positon").unwrap_err();
-        assert!(said.contains("quire_positon is no pragma of Quire's; there are quire_status"), "{said}");
+        assert!(said.contains("quire_positon is not a Quire pragma; use one of quire_status"), "{said}");
     }
     let leader = test.leader();
     let expected = format!("{leader} {}", test.node(leader).http);

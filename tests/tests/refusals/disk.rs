@@ -132,7 +132,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     test.assert_identical("app", &["SELECT id, hex(b) FROM t"]);
 }
 
-/// Followers on full disks whose leader is gone: the log waits for room, and Raft's core for the log, to save a vote. That
+/// Followers on full disks whose leader is gone: the log accepts no entries, and Raft's core for the log, to save a vote. That
 /// must not keep a node from stopping, and whoever asks the core meanwhile must get an answer.
 #[test]
 fn nodes_stop_while_a_vote_waits_for_room() {
@@ -158,7 +158,7 @@ fn nodes_stop_while_a_vote_waits_for_room() {
     let waiting = || {
         // Whether it is taken or refused.
         let _ = host.sql("INSERT INTO t VALUES (randomblob(60000))");
-        test.cluster.nodes[1..].iter().all(|node| says(node, "the log waits for room"))
+        test.cluster.nodes[1..].iter().all(|node| says(node, "the log accepts no entries"))
     };
     test.wait("the followers' logs to wait for room", waiting);
     test.stop(1);

@@ -81,7 +81,7 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
         ("zeros", vec![0; 64], "does not speak this VFS's protocol"),
         ("text", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(), "does not speak this VFS's protocol"),
         ("a length that is too much", long, "does not speak this VFS's protocol"),
-        ("the wrong answer", outcome.clone(), "in answer to Hello"),
+        ("the wrong answer", outcome.clone(), "in response to Hello"),
         ("half an answer", welcome()[..20].to_vec(), "the node closed the connection"),
         ("nothing", vec![], "the node closed the connection"),
     ] {
@@ -94,15 +94,15 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
     let (mut host, opened) = host_of(vec![welcome(), outcome]);
     opened.unwrap();
     let said = host.sql("PRAGMA quire_status").unwrap_err();
-    assert!(said.contains("in answer to Status"), "{said}");
+    assert!(said.contains("in response to Status"), "{said}");
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
     let refused = host.sql("SELECT * FROM t").unwrap_err();
     assert!(refused.contains("disk I/O error"), "{refused}\n{}", host.log());
-    assert!(host.log().contains("in answer to Read"), "{}", host.log());
+    assert!(host.log().contains("in response to Read"), "{}", host.log());
     host.sql("PRAGMA quire_reads = local").unwrap();
     let refused = host.sql("INSERT INTO t VALUES (1)").unwrap_err();
     assert!(refused.contains("database is locked"), "{refused}\n{}", host.log());
-    assert!(host.log().contains("in answer to Acquire"), "{}", host.log());
+    assert!(host.log().contains("in response to Acquire"), "{}", host.log());
     assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["0"]);
     host.close();
 }

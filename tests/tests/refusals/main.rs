@@ -68,7 +68,7 @@ fn a_node_that_is_dead_or_stopped_hangs_nobody() {
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
     let unanswered = host.sql("SELECT count(*) FROM t").unwrap_err();
     assert!(unanswered.contains("disk I/O error"), "{unanswered}");
-    assert!(host.log().contains("no read of app with reads=linearizable"), "{}", host.log());
+    assert!(host.log().contains("can't read app with reads=linearizable"), "{}", host.log());
     host.sql("PRAGMA quire_reads = local").unwrap();
     for pragma in ["quire_status", "quire_barrier"] {
         let unanswered = host.sql(&format!("PRAGMA {pragma}")).unwrap_err();

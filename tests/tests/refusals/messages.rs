@@ -189,6 +189,6 @@ fn who_may_not_enter_the_directory_is_told_so() {
     let output =
         sqlite.env("QUIRE_VFS_LOG", "stderr").stdin(Stdio::null()).current_dir("/").output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    let why = format!("this user may not look at {}: Permission denied", path.display());
+    let why = format!("this user may not access {}: Permission denied", path.display());
     assert!(said.contains(&why) && said.contains("--socket-group"), "{said}");
 }

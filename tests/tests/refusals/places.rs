@@ -46,7 +46,7 @@ fn an_app_reads_where_it_may_not_write() {
         let refused = reader.sql(sql).unwrap_err();
         assert!(refused.contains("attempt to write a readonly database"), "{refused}");
     }
-    assert!(reader.log().contains("app can be read here, and not written"), "{}", reader.log());
+    assert!(reader.log().contains("app is read-only here"), "{}", reader.log());
     reader.close();
 
     let mounts = Command::new("unshare").args(["--mount", "true"]).output();
@@ -56,7 +56,7 @@ fn an_app_reads_where_it_may_not_write() {
     assert_eq!(read_only(&path, "SELECT count(*) FROM t").unwrap(), "4");
     let refused = read_only(&path, "INSERT INTO t VALUES (3)").unwrap_err();
     assert!(refused.contains("attempt to write a readonly database"), "{refused}");
-    assert!(refused.contains("app can be read here, and not written"), "{refused}");
+    assert!(refused.contains("app is read-only here"), "{refused}");
     assert_eq!(writer.sql("SELECT count(*) FROM t").unwrap(), ["4"]);
 }
 

@@ -32,7 +32,8 @@ impl DatabaseHeader {
             return Err(err(0, "this is not a SQLite database (or it is encrypted)".into()));
         }
         let raw = u16::from_be_bytes([bytes[16], bytes[17]]);
-        let page_size = PageSize::from_u16(raw).ok_or_else(|| err(16, format!("{raw} is no page size")))?;
+        let page_size =
+            PageSize::from_u16(raw).ok_or_else(|| err(16, format!("{raw} is not a valid page size")))?;
         Ok(DatabaseHeader {
             page_size,
             wal_mode: bytes[18] == 2 && bytes[19] == 2,

@@ -114,7 +114,7 @@ impl fmt::Display for FrameNo {
 
 /// Malformed bytes: names the format, the offset and the fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} is damaged at byte {offset}: {reason}")]
+#[error("{what} is corrupt at byte {offset}: {reason}")]
 pub struct FormatError {
     /// The format, such as "WAL header".
     pub what: &'static str,
@@ -184,7 +184,7 @@ mod tests {
         let file = |version: u32| [&b"QUIRETHG"[..], &version.to_le_bytes(), b"rest"].concat();
         assert_eq!(check(&file(2)), Ok(()));
         for other in [&b""[..], b"QUIRETHG\x03", b"QUIRELOG\x03\0\0\0"] {
-            assert_eq!(check(other), Ok(()), "not for this to judge");
+            assert_eq!(check(other), Ok(()), "another magic is not checked");
         }
         let newer = check(&file(3)).unwrap_err().to_string();
         assert!(

@@ -217,7 +217,7 @@ impl<'a> Transaction<'a> {
             return Err(err(2, "reserved bytes are not zero".into()));
         }
         let page_size = PageSize::new(le32(bytes, 4))
-            .ok_or_else(|| err(4, format!("{} is no page size", le32(bytes, 4))))?;
+            .ok_or_else(|| err(4, format!("{} is not a valid page size", le32(bytes, 4))))?;
         let (db_size, count, fills) = (le32(bytes, 8), le32(bytes, 12), le32(bytes, 16));
         if db_size == 0 {
             return Err(err(8, "a database has at least one page".into()));

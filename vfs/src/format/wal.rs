@@ -132,7 +132,7 @@ impl WalHeader {
             return Err(err(4, format!("version {}, expected {VERSION}", be32(bytes, 4))));
         }
         let page_size = PageSize::new(be32(bytes, 8))
-            .ok_or_else(|| err(8, format!("{} is no page size", be32(bytes, 8))))?;
+            .ok_or_else(|| err(8, format!("{} is not a valid page size", be32(bytes, 8))))?;
         let sum = Checksum::default().over(&bytes[..24], order);
         if sum != Checksum::read(bytes, 24) {
             return Err(err(24, "checksum does not match".into()));

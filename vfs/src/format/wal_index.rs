@@ -341,7 +341,7 @@ pub enum IndexError<E> {
     #[error("can't map the wal-index: {0}")]
     Region(E),
     /// A hash table has no free slot, which is impossible unless the index was overwritten.
-    #[error("the wal-index is damaged: hash table of region {0} has no free slot")]
+    #[error("the wal-index is corrupt: hash table of region {0} has no free slot")]
     Full(u32),
 }
 
@@ -355,7 +355,7 @@ pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexErro
     let region = index.region(n).map_err(IndexError::Region)?;
     let next = last + 1;
     if next >= pages_in(n) || region[page_word(n, next)].load(Ordering::Relaxed) == 0 {
-        return Ok(()); // As SQLite: pages are entered in order, so the next place tells.
+        return Ok(()); // As in SQLite: entries are added in order, so check only the next.
     }
     for slot in 0..SLOTS {
         if load_slot(region, slot) > next {
@@ -459,7 +459,7 @@ mod tests {
     fn header_round_trip_and_half_published() {
         let index = HeapIndex::new(1);
         let region = index.region(0).unwrap();
-        assert_eq!(read_header(region), None, "zeros are no header");
+        assert_eq!(read_header(region), None, "zeros are not a valid header");
         assert_eq!(recover_header(region), None);
         let old = IndexHeader { change: 7, page_size: PageSize::new(65536), ..IndexHeader::empty() };
         publish(region, &old);

@@ -170,7 +170,7 @@ impl Wire {
             if let Some(prefix) = message[..filled].first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max).map_err(|e| invalid(e.to_string()))?;
                 if filled > 4 + len {
-                    return Err(invalid("the node said more than it was asked".into()));
+                    return Err(invalid("the node sent data after its response".into()));
                 }
                 if filled == 4 + len {
                     break 4 + len;
@@ -251,7 +251,7 @@ impl SocketGate {
             let mut outages = outages();
             let (since, last) = outages.entry(socket.clone()).or_insert((now, now));
             if now.duration_since(*last) > NODE_RESTART_TIMEOUT {
-                *since = now; // It was back meanwhile, for all that is known.
+                *since = now; // The last failure is old, so assume a new outage.
             }
             *last = now;
             if now.duration_since(*since) >= NODE_RESTART_TIMEOUT {
@@ -279,7 +279,10 @@ impl SocketGate {
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
                 // has the old file, whose pages must not get into the new one.
                 if self.identity != identity(&self.database) {
-                    let why = format!("{} was dropped, and is another database now; close it", info.name);
+                    let why = format!(
+                        "{} was dropped, and another database has its name now; close this connection",
+                        info.name
+                    );
                     return Err(Refusal::new(RefusalCode::NotFound, why).into());
                 }
                 self.info = info;
@@ -340,7 +343,7 @@ impl SocketGate {
         let grant = match self.call_reconnecting(&message, wait + RESPONSE_GRACE_PERIOD)? {
             Response::Granted { token, base, pages } => Grant { token, base, pages },
             Response::Refused(refusal) => return Err(refusal.into()),
-            other => return Err(self.protocol_error(format!("{other:?} in answer to Acquire"))),
+            other => return Err(self.protocol_error(format!("{other:?} in response to Acquire"))),
         };
         match self.lock() {
             Ok(true) => Ok(grant),
@@ -379,7 +382,7 @@ impl SocketGate {
             match self.call(message, deadline) {
                 Ok(Response::Outcome(outcome)) => return outcome,
                 Ok(Response::Refused(refusal)) => why = refusal.into(),
-                Ok(other) => why = self.protocol_error(format!("{other:?} in answer to Resolve")),
+                Ok(other) => why = self.protocol_error(format!("{other:?} in response to Resolve")),
                 Err(error) => why = error,
             }
         }
@@ -445,7 +448,7 @@ fn handshake(
         }
         Response::Refused(refusal) => Err(refusal.into()),
         other => {
-            let reason = format!("{other:?} in answer to Hello");
+            let reason = format!("{other:?} in response to Hello");
             Err(ClientError::Protocol { path: socket.to_owned(), reason })
         }
     }
@@ -479,7 +482,7 @@ impl Gate for SocketGate {
             Ok(Response::Granted { token, base, pages }) => Some(Ok(Grant { token, base, pages })),
             Ok(Response::Refused(refusal)) => Some(Err(refusal)),
             Ok(other) => {
-                Some(Err(self.protocol_error(format!("{other:?} in answer to Reserve")).into_refusal()))
+                Some(Err(self.protocol_error(format!("{other:?} in response to Reserve")).into_refusal()))
             }
             Err(error) => {
                 // A node that closes a fresh connection too doesn't support this request.
@@ -497,7 +500,7 @@ impl Gate for SocketGate {
         match self.call(&message, deadline) {
             Ok(Response::Taken { .. }) => Ok(()),
             Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => Err(why),
-            Ok(other) => Err(self.protocol_error(format!("{other:?} in answer to Part")).to_string()),
+            Ok(other) => Err(self.protocol_error(format!("{other:?} in response to Part")).to_string()),
             // The part may be in the log, but it has no effect without the final Commit.
             Err(error) => Err(error.to_string()),
         }
@@ -513,7 +516,7 @@ impl Gate for SocketGate {
         let error = match self.call(&message, deadline + RESPONSE_GRACE_PERIOD) {
             Ok(Response::Outcome(outcome)) => return outcome,
             Ok(Response::Refused(refusal)) => return Outcome::Refused(refusal.message),
-            Ok(other) => self.protocol_error(format!("{other:?} in answer to Commit")),
+            Ok(other) => self.protocol_error(format!("{other:?} in response to Commit")),
             Err(error) => error,
         };
         drop(message);
@@ -547,7 +550,7 @@ impl Gate for SocketGate {
         if let Some(wire) = &self.wire
             && wire.send(&message, Instant::now() + RESPONSE_GRACE_PERIOD).is_err()
         {
-            self.wire = None; // The node takes the end of the connection for a release.
+            self.wire = None; // The node treats a closed connection as a release.
         }
     }
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
@@ -557,7 +560,7 @@ impl Gate for SocketGate {
         match response.map_err(ClientError::into_refusal)? {
             Response::Reached { index, age_ms } => Ok((index, Duration::from_millis(age_ms.into()))),
             Response::Refused(refusal) => Err(refusal),
-            other => Err(self.protocol_error(format!("{other:?} in answer to Read")).into_refusal()),
+            other => Err(self.protocol_error(format!("{other:?} in response to Read")).into_refusal()),
         }
     }
 
@@ -568,7 +571,7 @@ impl Gate for SocketGate {
         {
             Response::Status(status) => Ok(status),
             Response::Refused(refusal) => Err(refusal),
-            other => Err(self.protocol_error(format!("{other:?} in answer to Status")).into_refusal()),
+            other => Err(self.protocol_error(format!("{other:?} in response to Status")).into_refusal()),
         }
     }
 }

@@ -148,7 +148,7 @@ impl std::fmt::Debug for Private {
 impl Private {
     /// Opens a descriptor with `make`, and registers it.
     pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<Private> {
-        register_fork_handlers(); // First: a child of a fork that isn't watched would find the turn taken for ever.
+        register_fork_handlers(); // First, or a child forked now could inherit the lock held forever.
         let _lock = TableLock::acquire();
         ensure_dev_null()?;
         let fd = make()?;
@@ -171,7 +171,7 @@ impl Drop for Private {
         let owned_fd = self.slot.tracked.owned_fd().is_some();
         self.slot.tracked.fd.store(FREE, Ordering::Release);
         match self.fd.take() {
-            Some(fd) if !owned_fd => drop(fd.into_raw_fd()), // Another's by now, or closed.
+            Some(fd) if !owned_fd => drop(fd.into_raw_fd()), // Closed or reused by other code.
             fd => drop(fd),
         }
     }

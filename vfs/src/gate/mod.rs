@@ -103,12 +103,12 @@ pub trait Gate: Send {
 
     /// Waits until the local replica is fresh enough. See [`proto::Response::Reached`] for the result.
     fn read(&mut self, _goal: ReadGoal, _wait: Duration) -> Result<(u64, Duration), Refusal> {
-        Err(Refusal::new(RefusalCode::Invalid, "this connection reads what is there"))
+        Err(Refusal::new(RefusalCode::Invalid, "this connection only supports local reads"))
     }
 
     /// The state of the node and the database.
     fn status(&mut self) -> Result<NodeStatus, Refusal> {
-        Err(Refusal::new(RefusalCode::Invalid, "this connection has no node to ask"))
+        Err(Refusal::new(RefusalCode::Invalid, "this connection is not attached to a node"))
     }
 
     /// The open file that has the gate lock, once this connection has written.

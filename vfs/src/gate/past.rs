@@ -22,7 +22,7 @@ pub struct PastGate {
 }
 
 fn unexpected_response(socket: &Path, response: &Response) -> ClientError {
-    let reason = format!("{response:?} when it was asked for a past state");
+    let reason = format!("{response:?} in response to a point-in-time request");
     ClientError::Protocol { path: socket.to_owned(), reason }
 }
 

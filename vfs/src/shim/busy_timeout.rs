@@ -226,7 +226,7 @@ mod tests {
     fn only_the_sleep_after_a_busy_is_deferred_and_only_for_its_connection() {
         let (mut one, mut other) = (fresh(), fresh());
         let now = Instant::now();
-        assert!(!defer_sleep(MS), "nobody was told BUSY");
+        assert!(!defer_sleep(MS), "no connection got BUSY");
         let attempt = one.begin_attempt(now).unwrap();
         assert_eq!(one.record_failure(attempt, now + FIRST_WAIT), Duration::ZERO);
         assert!(defer_sleep(50 * MS) && !defer_sleep(50 * MS), "once");

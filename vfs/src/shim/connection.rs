@@ -182,7 +182,7 @@ impl Connection {
         if !std::mem::replace(&mut self.is_read_only, true) {
             let name = &self.gate.info().name;
             let text = format!(
-                "{name} can be read here, and not written: its directory is mounted read-only, or this user may not write \
+                "{name} is read-only here: its directory is mounted read-only, or this user may not write \
                  its files"
             );
             self.log(SQLITE_READONLY, &text);
@@ -343,7 +343,7 @@ impl Connection {
         for goal in self.reads.goals(Instant::now()) {
             if let Err(refusal) = self.wait_for_goal(goal, deadline) {
                 let (name, level) = (&self.gate.info().name, self.reads.level());
-                let text = format!("no read of {name} with reads={level}: {refusal}");
+                let text = format!("can't read {name} with reads={level}: {refusal}");
                 self.log(SQLITE_IOERR_SHMLOCK, &text);
                 return Verdict::Answer(SQLITE_IOERR_SHMLOCK);
             }
@@ -393,7 +393,7 @@ impl Connection {
                         return Some(pending);
                     }
                 }
-                Some(Err(_)) => {} // It can read without its node.
+                Some(Err(_)) => {} // Reads don't need the node.
             }
         } else if !pending.is_cancelled {
             return Some(pending);
@@ -555,7 +555,7 @@ impl Connection {
             return SQLITE_BUSY;
         }
         if self.is_read_only {
-            return SQLITE_READONLY; // SQLite doesn't ask then; what follows writes to the mapping.
+            return SQLITE_READONLY; // The code below writes to the mapping, which is read-only.
         }
         if let Some(fingerprint) = self.fingerprint.filter(|_| self.is_stale()) {
             let reservation = self.reservation.take();
@@ -663,7 +663,7 @@ impl Connection {
         }
         let name = &self.gate.info().name;
         self.error.replace(format!(
-            "no write to {name}: another transaction has committed since this one began to read; repeat it, and begin it with \
+            "no write to {name}: another transaction has committed since this one began to read; retry it with \
              BEGIN IMMEDIATE"
         ));
         SQLITE_BUSY_SNAPSHOT
@@ -782,7 +782,7 @@ impl Connection {
         let name = info.name.clone();
         let mut id = TxnId::default();
         let pages = getrandom::fill(&mut id.0)
-            .map_err(|error| (SQLITE_IOERR, format!("no random bytes: {error}")))
+            .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
             .and_then(|()| Pages::gather(id, info, writer.grant.pages, commit));
         let pages = match pages {
             Ok(pages) => pages,
@@ -828,7 +828,7 @@ impl Connection {
                 let base = writer.grant.base;
                 let text = format!(
                     "outcome of transaction {id} on {name} unknown: {why}; `quire tx {id} --db {name} --base {base}` \
-                     tells"
+                     shows whether it committed"
                 );
                 self.log(SQLITE_IOERR_WRITE, &text);
                 SQLITE_IOERR_WRITE

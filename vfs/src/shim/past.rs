@@ -151,7 +151,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
                     "quire_index" => (SQLITE_OK, past.state().index.to_string()),
                     _ => (
                         SQLITE_ERROR,
-                        format!("a past state has no {name}; quire_index says which one it is"),
+                        format!("{name} is not available on a past state; use quire_index to identify it"),
                     ),
                 };
                 let Ok(text) = CString::new(text) else { return SQLITE_ERROR };

@@ -60,7 +60,7 @@ fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>
         }
         ("quire_leader", None) => match connection.status()?.leader {
             Some((id, address)) => Ok(format!("{id} {address}")),
-            None => Err("this node knows of no leader at present; try again".into()),
+            None => Err("no leader is known to this node; try again".into()),
         },
         ("quire_error", None) => Ok(connection.error()),
         ("quire_barrier", None) => Ok(connection.barrier()?.to_string()),
@@ -69,7 +69,7 @@ fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>
             | "quire_error",
             Some(_),
         ) => Err(format!("{name} takes no value")),
-        _ => Err(format!("{name} is no pragma of Quire's; there are {PRAGMA_NAMES}")),
+        _ => Err(format!("{name} is not a Quire pragma; use one of {PRAGMA_NAMES}")),
     }
 }
 

@@ -50,7 +50,7 @@ impl FromStr for ReadLevel {
             "linearizable" => Ok(ReadLevel::Linearizable),
             _ => bound().ok_or_else(|| {
                 format!(
-                    "{text:?} is no read level: there are local, session, linearizable, and bounded:TIME \
+                    "{text:?} is not a valid read level: use local, session, linearizable or bounded:TIME \
                      (bounded:500ms, bounded:2s)"
                 )
             }),
@@ -72,7 +72,9 @@ impl fmt::Display for ReadLevel {
 /// Parses a session token, as returned by `PRAGMA quire_index`.
 pub fn parse_token(text: &str) -> Result<u64, String> {
     let token = text.trim().parse();
-    token.map_err(|_| format!("{text:?} is no token: it is the number that PRAGMA quire_index returned"))
+    token.map_err(|_| {
+        format!("{text:?} is not a valid session token: use the number that PRAGMA quire_index returned")
+    })
 }
 
 /// How fresh one connection's reads must be, and what the node has confirmed.

@@ -64,9 +64,8 @@ fn target(value: Option<OsString>) -> Target {
 /// The error for a file that has replaced the link to a replicated database.
 pub fn replaced_link(path: &Path) -> String {
     format!(
-        "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
-         alone: it was kept from opening that file. Stop it, and start this command again, which imports the file or says \
-         what to do",
+        "{} is no longer a link to its replicated database, so the program was kept from opening it: its writes would \
+         not be replicated. Stop the program and run this command again, which imports the file or says what to do",
         path.display()
     )
 }
@@ -85,7 +84,7 @@ pub fn tell(message: &str) {
     let pid = std::process::id();
     let mut text = String::new();
     if suppressed > 0 {
-        text = line(now, pid, &format!("{suppressed} lines before this were left out"));
+        text = line(now, pid, &format!("{suppressed} earlier lines were suppressed"));
     }
     text += &line(now, pid, message);
     match target {

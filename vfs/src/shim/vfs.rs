@@ -218,10 +218,10 @@ fn access_error_message(path: &Path, error: &std::io::Error) -> String {
     let path = path.display();
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => format!(
-            "this user may not look at {path}: {error}; if it belongs to a node, run the app as the node's user, or as a \
+            "this user may not access {path}: {error}; if it belongs to a node, run the app as the node's user, or as a \
              member of the group that its --socket-group names"
         ),
-        _ => format!("can't look at {path}: {error}; a node's databases are in db/ of its --data-dir"),
+        _ => format!("can't access {path}: {error}; a node's databases are in db/ of its --data-dir"),
     }
 }
 
@@ -237,7 +237,7 @@ fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
             format!("this node's databases are in {}: open {}", inner.display(), inner.join(name).display())
         }
         false => format!(
-            "{} is no node's directory: open DIR/db/{}, where DIR is a node's --data-dir",
+            "{} is not a node's database directory: open DIR/db/{}, where DIR is a node's --data-dir",
             directory.display(),
             name.display()
         ),
@@ -249,7 +249,10 @@ pub fn locate(path: &Path) -> Result<(PathBuf, String), String> {
     let refused = || {
         let name = path.with_extension(EXTENSION);
         let name = name.file_name().unwrap_or_default().display();
-        format!("{} is no database of a node, which are called NAME.{EXTENSION}: open {name}", path.display())
+        format!(
+            "{} is not a valid database name, which must be NAME.{EXTENSION}: open {name}",
+            path.display()
+        )
     };
     let name = path.file_stem().and_then(OsStr::to_str).ok_or_else(refused)?;
     if path.extension() != Some(OsStr::new(EXTENSION)) {
@@ -305,7 +308,7 @@ impl QuireVfs {
         }
         if let Some(key) = forbidden {
             return Err(format!(
-                "{}: the URI parameter {} would read past the WAL; leave it out",
+                "{}: the URI parameter {} would bypass the WAL; remove it",
                 path.display(),
                 key.to_string_lossy()
             ));

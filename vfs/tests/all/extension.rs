@@ -229,7 +229,7 @@ fn no_node_no_database() {
     assert!(err.contains("none"), "{err}");
     for parameter in ["immutable=1", "nolock=1"] {
         let err = refused(&format!("file:{}/a.db?vfs=quire&{parameter}", dir.path().display()));
-        assert!(err.contains("would read past the WAL"), "{err}");
+        assert!(err.contains("would bypass the WAL"), "{err}");
     }
     let err = refused(&format!("file:{}/a.db?vfs=quire&page_size=1000", dir.path().display()));
     assert!(err.contains("page_size=1000"), "{err}");

@@ -168,10 +168,13 @@ fn each_level_requests_and_sees_the_right_state() {
 
     // Errors of invalid pragmas list the valid forms.
     for (text, why) in [
-        ("quire_reads = strongest", "is no read level: there are local, session"),
-        ("quire_session = 'x'", "is no token: it is the number that PRAGMA quire_index returned"),
+        ("quire_reads = strongest", "is not a valid read level: use local, session"),
+        (
+            "quire_session = 'x'",
+            "is not a valid session token: use the number that PRAGMA quire_index returned",
+        ),
         ("quire_leader = 3", "quire_leader takes no value"),
-        ("quire_indx", "is no pragma of Quire's; there are quire_status, quire_leader, quire_index"),
+        ("quire_indx", "is not a Quire pragma; use one of quire_status, quire_leader, quire_index"),
     ] {
         let message = pragma(&db, text).unwrap_err();
         assert!(message.contains(why), "{text}: {message}");

@@ -91,7 +91,7 @@ fn a_conflict_makes_later_transactions_reserve_before_reading() {
         run(&other, WRITE);
         requests();
         assert_eq!(code(db.execute_batch(WRITE)), ffi::SQLITE_BUSY_SNAPSHOT);
-        assert_eq!(requests(), Vec::<&str>::new(), "it would be in vain, and keep others waiting");
+        assert_eq!(requests(), Vec::<&str>::new(), "a grant would be wasted, and delay other writers");
         let why: String = db.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
         assert!(why.contains("another transaction has committed since this one began to read"), "{why}");
         run(&db, "ROLLBACK");

@@ -134,7 +134,7 @@ fn appends_wait_for_space_on_a_full_disk() {
                 }
                 let mut voter = log.clone();
                 let vote = tokio::spawn(async move { voter.save_vote(&Vote::new(2 + round, 1)).await });
-                until("it waits for room", || log.is_waiting()).await;
+                until("it waits for space", || log.is_waiting()).await;
                 assert!(log.check_space(1).is_err() && log.failed().is_none());
                 assert!(!vote.is_finished(), "it comes after what was appended before it");
                 if gives_up {

@@ -140,7 +140,7 @@ async fn waiting(
     let entries = (n..).zip(sizes).map(|(i, size)| command(1, i, *size)).collect();
     let mut ours = log.clone();
     let append = tokio::spawn(async move { append(&mut ours, entries).await });
-    until("it waits for room", || log.is_waiting()).await;
+    until("it waits for space", || log.is_waiting()).await;
     (log, append)
 }
 
@@ -157,7 +157,7 @@ fn a_purge_frees_space_for_a_waiting_append() {
             log.purge(log_id(at(1, 1))).await.unwrap();
             log.purge(log_id(at(1, 25))).await.unwrap();
             let done = tokio::time::timeout(TEST_TIMEOUT, append);
-            done.await.expect("the purge makes room").unwrap().unwrap();
+            done.await.expect("the purge frees space").unwrap().unwrap();
             let next = 30 + sizes.len() as u64;
             assert_indexes(&mut log, 26..next).await;
             assert!(!log.is_waiting());

@@ -111,6 +111,6 @@ fn the_extension_refuses_a_file_that_has_replaced_the_link() {
     let app =
         "import os, sqlite3; os.remove('app.db'); sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
     let said = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
-    assert!(said.contains("app.db doesn't lead to its replicated database any more"), "{said}");
+    assert!(said.contains("app.db is no longer a link to its replicated database"), "{said}");
     assert!(!machine.place("app").join("app.db").exists());
 }

@@ -565,7 +565,7 @@ fn an_ordinary_file_in_the_place_of_the_database_is_not_opened() {
     let said = refused(
         &machine.quire(&place, &["run", "--db", "app.db", "--", "sh", "-c", script]).output().unwrap(),
     );
-    assert!(said.contains("app.db doesn't lead to its replicated database any more"), "{said}");
+    assert!(said.contains("app.db is no longer a link to its replicated database"), "{said}");
     assert_eq!(stock(&place.join("app.db"), "SELECT count(*) FROM t").unwrap(), "0");
 }
 
@@ -671,7 +671,7 @@ fn a_program_that_is_watched_already_is_told_of() {
     let said = nested("--single", "SELECT 1");
     let said = String::from_utf8_lossy(&said.stderr).into_owned();
     assert!(
-        said.contains("another program watches the system calls") && said.contains("libquire_vfs.so"),
+        said.contains("another program already intercepts system calls") && said.contains("libquire_vfs.so"),
         "{said}"
     );
 }

@@ -190,7 +190,9 @@ impl Request {
                 let pid = r.u32()?;
                 let page_size = match r.u32()? {
                     0 => None,
-                    n => Some(PageSize::new(n).ok_or_else(|| r.err(format!("{n} is no page size")))?),
+                    n => {
+                        Some(PageSize::new(n).ok_or_else(|| r.err(format!("{n} is not a valid page size")))?)
+                    }
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
@@ -231,7 +233,7 @@ impl Request {
                     (0, _) => ReadGoal::Index(argument),
                     (1, Ok(0)) => ReadGoal::Newest,
                     (2, Ok(ms)) => ReadGoal::Age(ms),
-                    _ => return Err(r.err(format!("no goal of a reader: {tag}, {argument}"))),
+                    _ => return Err(r.err(format!("invalid read goal: {tag}, {argument}"))),
                 };
                 Request::Read { goal, wait_ms }
             }
@@ -356,7 +358,7 @@ impl Response {
                 }
                 let size = r.u32()?;
                 let page_size =
-                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is no page size")))?;
+                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is not a valid page size")))?;
                 // Fields are read in wire order.
                 Response::Welcome(Welcome {
                     page_size,
@@ -414,14 +416,14 @@ impl Response {
                     0 => ClaimState::StandsBy { node: Some(number).filter(|&id| id != 0), address: text },
                     1 => ClaimState::Holds(number),
                     2 => ClaimState::Lost(text),
-                    n => return Err(r.err(format!("unknown state of a claim {n}"))),
+                    n => return Err(r.err(format!("unknown claim state {n}"))),
                 })
             }
             9 => {
                 r.zeros(3)?;
                 let size = r.u32()?;
                 let page_size =
-                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is no page size")))?;
+                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is not a valid page size")))?;
                 Response::Past(PastState { page_size, pages: r.u32()?, index: r.u64()?, time: r.u64()? })
             }
             10 => {
