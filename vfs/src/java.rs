@@ -15,6 +15,20 @@ const OPEN_METHOD: &CStr = c"_open_utf8";
 const DATABASE_CLASS: &CStr = c"Lorg/sqlite/core/NativeDB;";
 /// `SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE`.
 const READ_AND_CREATE: jint = 6;
+/// Why sqlite-jdbc could not load the extension.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error("{} isn't UTF-8", .0.display())]
+    PathNotUtf8(std::ffi::OsString),
+    /// A Java exception, as its `toString` describes it.
+    #[error("{0}")]
+    Exception(String),
+    #[error("an exception without a message")]
+    UnprintableException,
+    #[error("out of memory")]
+    OutOfMemory,
+}
+
 type Open = unsafe extern "system" fn(*mut JNIEnv, jobject, jbyteArray, jint);
 
 // Declarations from `jvmti.h`. The agent interface is a table of numbered functions.
@@ -94,7 +108,7 @@ unsafe extern "system" fn on_method_bind(
     if !env.is_null()
         && let Ok(Some(Err(why))) = catch_unwind(load)
     {
-        warn(&why);
+        warn(&why.to_string());
     }
 }
 
@@ -124,9 +138,9 @@ unsafe fn database_class(jvmti: JvmtiEnv, method: jmethodID) -> Option<jclass> {
 }
 
 /// Makes the SQLite behind this class load the extension.
-unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String> {
+unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), LoadError> {
     let Some(extension) = std::env::var_os("QUIRE_EXTENSION") else { return Ok(()) };
-    let extension = extension.into_string().map_err(|path| format!("{} isn't UTF-8", path.display()))?;
+    let extension = extension.into_string().map_err(LoadError::PathNotUtf8)?;
     let sql = format!("SELECT load_extension('{}')", extension.replace('\'', "''"));
     // SAFETY: the VM passed `env` and the class to this thread. Methods are called with the arguments that their signatures
     // name, and nothing but `take_exception` is called while an exception is pending.
@@ -161,7 +175,7 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), String
 }
 
 /// Clears a pending exception, and returns it as an error.
-unsafe fn take_exception(env: *mut JNIEnv) -> Result<(), String> {
+unsafe fn take_exception(env: *mut JNIEnv) -> Result<(), LoadError> {
     // SAFETY: as in `load`; each object is of the class that its method is looked up in.
     unsafe {
         let java = &(**env).v1_2;
@@ -175,14 +189,14 @@ unsafe fn take_exception(env: *mut JNIEnv) -> Result<(), String> {
         let text = (java.CallObjectMethodA)(env, exception, describe, std::ptr::null());
         if text.is_null() {
             (java.ExceptionClear)(env);
-            return Err("an exception without a message".into());
+            return Err(LoadError::UnprintableException);
         }
         let characters = (java.GetStringUTFChars)(env, text, null_mut());
         if characters.is_null() {
-            return Err("out of memory".into());
+            return Err(LoadError::OutOfMemory);
         }
         let why = CStr::from_ptr(characters).to_string_lossy().into_owned();
         (java.ReleaseStringUTFChars)(env, text, characters);
-        Err(why)
+        Err(LoadError::Exception(why))
     }
 }

@@ -20,6 +20,18 @@ const VERSION: &CStr = match CStr::from_bytes_with_nul(concat!(env!("CARGO_PKG_V
     Err(_) => c"",
 };
 
+/// Why PHP's SQLite could not load the extension.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Path(#[from] std::ffi::NulError),
+    #[error("its SQLite was built without extension loading")]
+    Unsupported,
+    /// SQLite's own message.
+    #[error("{0}")]
+    Sqlite(String),
+}
+
 /// `zend_module_entry`.
 #[repr(C)]
 struct Module {
@@ -108,7 +120,7 @@ unsafe extern "C" fn start(_: c_int, _: c_int) -> c_int {
 
 /// Makes PHP's SQLite load the extension that `QUIRE_EXTENSION` names. `QUIRE_DEFAULT_VFS` decides whether it becomes
 /// the default VFS.
-fn load() -> Result<(), String> {
+fn load() -> Result<(), LoadError> {
     type Open = unsafe extern "C" fn(*const c_char, *mut *mut c_void) -> c_int;
     type Enable = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
     type Load = unsafe extern "C" fn(*mut c_void, *const c_char, *const c_char, *mut *mut c_char) -> c_int;
@@ -118,7 +130,7 @@ fn load() -> Result<(), String> {
     if module(c"sqlite3").is_none() && module(c"pdo_sqlite").is_none() {
         return Ok(());
     }
-    let extension = CString::new(extension.into_vec()).map_err(|error| error.to_string())?;
+    let extension = CString::new(extension.into_vec())?;
     // SAFETY: the functions have these types in `sqlite3.h`. Only this function uses the connection, and `sqlite3_free`
     // frees the message.
     unsafe {
@@ -130,7 +142,7 @@ fn load() -> Result<(), String> {
             symbol::<Free>(c"sqlite3_free"),
         );
         let (Some(open), Some(enable), Some(load), Some(close), Some(free)) = functions else {
-            return Err("its SQLite was built without extension loading".into());
+            return Err(LoadError::Unsupported);
         };
         let (mut db, mut error) = (null_mut(), null_mut());
         let mut code = open(c":memory:".as_ptr(), &raw mut db);
@@ -144,6 +156,6 @@ fn load() -> Result<(), String> {
         };
         free(error.cast());
         close(db);
-        if code == 0 { Ok(()) } else { Err(why) }
+        if code == 0 { Ok(()) } else { Err(LoadError::Sqlite(why)) }
     }
 }

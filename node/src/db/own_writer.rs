@@ -79,10 +79,10 @@ impl Gate for WatchedGate {
         answer
     }
 
-    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
         let answer = self.inner.part(grant, message);
         if let Err(why) = &answer {
-            self.gate_log.note(&Outcome::Refused(why.clone()));
+            self.gate_log.note(&Outcome::Refused(why.message.clone()));
         }
         answer
     }

@@ -145,8 +145,8 @@ impl Gate for ReadOnlyGate {
         Err(Refusal::new(RefusalCode::Invalid, "this connection writes no transactions"))
     }
 
-    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), String> {
-        Err("this connection writes no transactions".into())
+    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), Refusal> {
+        Err(Refusal::new(RefusalCode::Invalid, "this connection writes no transactions"))
     }
 
     fn commit(&mut self, _: &Grant, _: TxnId, _: WalTarget, _: Vec<u8>) -> Outcome {

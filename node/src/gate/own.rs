@@ -92,11 +92,11 @@ impl Gate for OwnGate {
         Err(refusal)
     }
 
-    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
         match self.runtime.block_on(self.session.part(&self.database, grant.token, body(message))) {
             Ok(Response::Taken { .. }) => Ok(()),
-            Ok(Response::Outcome(Outcome::Refused(why))) => Err(why),
-            other => Err(refusal(other).message),
+            Ok(Response::Outcome(Outcome::Refused(why))) => Err(Refusal::new(RefusalCode::Unavailable, why)),
+            other => Err(refusal(other)),
         }
     }
 

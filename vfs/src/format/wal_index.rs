@@ -441,11 +441,16 @@ impl HeapIndex {
     }
 }
 
-impl WalIndex for HeapIndex {
-    type Error = &'static str;
+/// The region is beyond the end of a [`HeapIndex`].
+#[derive(Debug, thiserror::Error)]
+#[error("no such region")]
+pub struct NoSuchRegion;
 
-    fn region(&self, n: u32) -> Result<&Region, &'static str> {
-        self.regions.get().and_then(|r| r.get(n as usize)).ok_or("no such region")
+impl WalIndex for HeapIndex {
+    type Error = NoSuchRegion;
+
+    fn region(&self, n: u32) -> Result<&Region, NoSuchRegion> {
+        self.regions.get().and_then(|r| r.get(n as usize)).ok_or(NoSuchRegion)
     }
 }
 

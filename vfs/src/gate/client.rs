@@ -359,10 +359,13 @@ impl SocketGate {
     }
 
     /// Fails if the connection was lost, as the lease ended with it.
-    fn check_connected(&self) -> Result<(), String> {
+    fn check_connected(&self) -> Result<(), Refusal> {
         match &self.wire {
             Some(_) if self.pid == std::process::id() => Ok(()),
-            _ => Err("the connection to the node was lost during the transaction".into()),
+            _ => Err(Refusal::new(
+                RefusalCode::Unavailable,
+                "the connection to the node was lost during the transaction",
+            )),
         }
     }
 
@@ -492,24 +495,26 @@ impl Gate for SocketGate {
         }
     }
 
-    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
         self.check_connected()?;
         // Each part gets a full commit timeout, so a large transaction can take as long as it keeps making progress.
         let deadline = Instant::now() + self.info.commit_deadline + RESPONSE_GRACE_PERIOD;
         let message = proto::finish_part(message, grant.token);
         match self.call(&message, deadline) {
             Ok(Response::Taken { .. }) => Ok(()),
-            Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => Err(why),
-            Ok(other) => Err(self.protocol_error(format!("{other:?} in response to Part")).to_string()),
+            Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => {
+                Err(Refusal::new(RefusalCode::Unavailable, why))
+            }
+            Ok(other) => Err(self.protocol_error(format!("{other:?} in response to Part")).into_refusal()),
             // The part may be in the log, but it has no effect without the final Commit.
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into_refusal()),
         }
     }
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
         let deadline = Instant::now() + self.info.commit_deadline;
-        if let Err(why) = self.check_connected() {
-            return Outcome::Refused(why);
+        if let Err(refusal) = self.check_connected() {
+            return Outcome::Refused(refusal.message);
         }
         let message = proto::finish_commit(message, grant.token, &target);
         // The node reports "unknown" at its own deadline, so wait a little longer than that.

@@ -87,7 +87,7 @@ pub trait Gate: Send {
 
     /// Sends a part of a large transaction, encoded after [`proto::COMMIT_PREFIX`] reserved bytes, and waits until it
     /// is in the log. An error is a definite refusal of the entire transaction.
-    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String>;
+    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal>;
 
     /// Proposes a transaction, or the last part of one, encoded after [`proto::COMMIT_PREFIX`] reserved bytes, and
     /// waits for its outcome.

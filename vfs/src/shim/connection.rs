@@ -434,17 +434,18 @@ impl Connection {
     }
 
     /// The state of the node and this database.
-    pub fn status(&mut self) -> Result<NodeStatus, String> {
-        self.gate.status().map_err(|refusal| refusal.message)
+    pub fn status(&mut self) -> Result<NodeStatus, Refusal> {
+        self.gate.status()
     }
 
     /// Waits until this node has everything that was committed before the call. Returns its position.
-    pub fn barrier(&mut self) -> Result<u64, String> {
+    pub fn barrier(&mut self) -> Result<u64, Refusal> {
         if self.writer.is_some() {
-            return Err("quire_barrier inside a write transaction: end the transaction first".into());
+            let why = "quire_barrier inside a write transaction: end the transaction first";
+            return Err(Refusal::new(RefusalCode::Invalid, why));
         }
         let deadline = Instant::now() + self.gate.info().commit_deadline;
-        self.wait_for_goal(ReadGoal::Newest, deadline).map_err(|refusal| refusal.message)
+        self.wait_for_goal(ReadGoal::Newest, deadline)
     }
 
     /// Frames in the WAL, and how many of them are not yet checkpointed.
@@ -567,9 +568,9 @@ impl Connection {
         let name = &self.gate.info().name;
         let writing = match Writing::begin(handle, name) {
             Ok(writing) => writing,
-            Err(other) => {
+            Err(conflict) => {
                 let text = format!(
-                    "no write to {name}: this transaction writes to {other}, and can't write to two replicated \
+                    "no write to {name}: {conflict}, and can't write to two replicated \
                      databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
                      mode=ro, or use BEGIN"
                 );

@@ -275,7 +275,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                     let (code, text) = match with(file, |c| pragma::handle(c, name, value.as_deref())) {
                         PragmaResult::Pass => return SQLITE_NOTFOUND,
                         PragmaResult::Row(text) => (SQLITE_OK, text),
-                        PragmaResult::Error(why) => (SQLITE_ERROR, why),
+                        PragmaResult::Error(why) => (SQLITE_ERROR, why.to_string()),
                     };
                     let Ok(text) = CString::new(text.replace('\0', " ")) else { return SQLITE_ERROR };
                     let vfs = &*(*file.cast::<QuireFile>()).vfs;

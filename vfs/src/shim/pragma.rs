@@ -6,7 +6,8 @@
 //! cache the statement.
 
 use super::connection::Connection;
-use super::reads::{ReadLevel, parse_token};
+use super::reads::{ParseError, ReadLevel, parse_token};
+use crate::gate::proto::Refusal;
 
 const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
                     quire_reads[=LEVEL], quire_session[=TOKEN]";
@@ -19,7 +20,27 @@ pub enum PragmaResult {
     /// One row with this text.
     Row(String),
     /// Fail with this error.
-    Error(String),
+    Error(PragmaError),
+}
+
+/// Why one of Quire's pragmas failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PragmaError {
+    /// The value is invalid.
+    #[error(transparent)]
+    Value(#[from] ParseError),
+    /// The node refused the request, or is unreachable.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The cluster has no leader, as far as the node knows.
+    #[error("no leader is known to this node; try again")]
+    NoLeader,
+    /// This read-only pragma was given a value.
+    #[error("{0} takes no value")]
+    UnexpectedValue(String),
+    /// No pragma has this name.
+    #[error("{0} is not a Quire pragma; use one of {PRAGMA_NAMES}")]
+    Unknown(String),
 }
 
 /// Handles a pragma.
@@ -38,7 +59,11 @@ pub fn handle(connection: &mut Connection, name: &str, value: Option<&str>) -> P
     }
 }
 
-fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<String, String> {
+fn run_quire_pragma(
+    connection: &mut Connection,
+    name: &str,
+    value: Option<&str>,
+) -> Result<String, PragmaError> {
     match (name, value) {
         ("quire_reads", None) => Ok(connection.reads().level().to_string()),
         ("quire_reads", Some(level)) => {
@@ -60,7 +85,7 @@ fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>
         }
         ("quire_leader", None) => match connection.status()?.leader {
             Some((id, address)) => Ok(format!("{id} {address}")),
-            None => Err("no leader is known to this node; try again".into()),
+            None => Err(PragmaError::NoLeader),
         },
         ("quire_error", None) => Ok(connection.error()),
         ("quire_barrier", None) => Ok(connection.barrier()?.to_string()),
@@ -68,8 +93,8 @@ fn run_quire_pragma(connection: &mut Connection, name: &str, value: Option<&str>
             "quire_status" | "quire_checksum" | "quire_index" | "quire_leader" | "quire_barrier"
             | "quire_error",
             Some(_),
-        ) => Err(format!("{name} takes no value")),
-        _ => Err(format!("{name} is not a Quire pragma; use one of {PRAGMA_NAMES}")),
+        ) => Err(PragmaError::UnexpectedValue(name.to_owned())),
+        _ => Err(PragmaError::Unknown(name.to_owned())),
     }
 }
 

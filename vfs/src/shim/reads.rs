@@ -30,10 +30,23 @@ pub enum ReadLevel {
     Linearizable,
 }
 
-impl FromStr for ReadLevel {
-    type Err = String;
+/// An invalid value for `reads` or `session`, in a URI or a pragma.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The text is not a [`ReadLevel`].
+    #[error(
+        "{0:?} is not a valid read level: use local, session, linearizable or bounded:TIME (bounded:500ms, bounded:2s)"
+    )]
+    Level(String),
+    /// The text is not a session token.
+    #[error("{0:?} is not a valid session token: use the number that PRAGMA quire_index returned")]
+    Token(String),
+}
 
-    fn from_str(text: &str) -> Result<ReadLevel, String> {
+impl FromStr for ReadLevel {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<ReadLevel, ParseError> {
         let lower = text.trim().to_ascii_lowercase();
         let bound = || {
             let time = lower.strip_prefix("bounded:")?.trim();
@@ -48,12 +61,7 @@ impl FromStr for ReadLevel {
             "local" => Ok(ReadLevel::Local),
             "session" => Ok(ReadLevel::Session),
             "linearizable" => Ok(ReadLevel::Linearizable),
-            _ => bound().ok_or_else(|| {
-                format!(
-                    "{text:?} is not a valid read level: use local, session, linearizable or bounded:TIME \
-                     (bounded:500ms, bounded:2s)"
-                )
-            }),
+            _ => bound().ok_or_else(|| ParseError::Level(text.to_owned())),
         }
     }
 }
@@ -70,11 +78,8 @@ impl fmt::Display for ReadLevel {
 }
 
 /// Parses a session token, as returned by `PRAGMA quire_index`.
-pub fn parse_token(text: &str) -> Result<u64, String> {
-    let token = text.trim().parse();
-    token.map_err(|_| {
-        format!("{text:?} is not a valid session token: use the number that PRAGMA quire_index returned")
-    })
+pub fn parse_token(text: &str) -> Result<u64, ParseError> {
+    text.trim().parse().map_err(|_| ParseError::Token(text.to_owned()))
 }
 
 /// How fresh one connection's reads must be, and what the node has confirmed.
@@ -183,7 +188,7 @@ mod tests {
             "bounded:-1s",
             "bounded:4294968s",
         ] {
-            let why = text.parse::<ReadLevel>().unwrap_err();
+            let why = text.parse::<ReadLevel>().unwrap_err().to_string();
             assert!(why.contains("bounded:500ms"), "{why}");
         }
     }

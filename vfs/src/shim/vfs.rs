@@ -4,12 +4,12 @@ use super::connection::{self, Connection};
 use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
-use super::reads::{ReadLevel, Reads, parse_token};
+use super::reads::{ParseError, ReadLevel, Reads, parse_token};
 use super::{busy_timeout, past, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
-use crate::gate::client::{SocketGate, claim};
+use crate::gate::client::{ClientError, SocketGate, claim};
 use crate::gate::lock::mark;
 use crate::gate::past::PastGate;
 use crate::gate::proto::Hello;
@@ -50,7 +50,67 @@ pub struct OpenRequest {
 }
 
 /// Creates the gate for a database that is being opened.
-pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, String> + Send + Sync>;
+pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, OpenError> + Send + Sync>;
+
+/// Why a replicated database can't be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The file is not called `NAME.db`.
+    #[error(
+        "{} is not a valid database name, which must be NAME.{EXTENSION}: open {}",
+        .0.display(),
+        .0.with_extension(EXTENSION).file_name().unwrap_or_default().display()
+    )]
+    InvalidName(PathBuf),
+    /// The database's directory can't be accessed.
+    #[error("{}", access_error_message(path, error))]
+    Access {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        error: std::io::Error,
+    },
+    /// The node is unreachable, or refused the open.
+    #[error(transparent)]
+    Node(#[from] ClientError),
+    /// No node listens in this directory, and none ever has.
+    #[error("{hint} ({error})")]
+    WrongDirectory {
+        /// The failure to connect.
+        error: ClientError,
+        /// Where to open the database instead.
+        hint: String,
+    },
+    /// No node listens on the socket that the app named, and none has ever used the directory.
+    #[error("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")]
+    WrongSocket {
+        /// The failure to connect.
+        error: ClientError,
+        /// Where to open the database instead.
+        hint: String,
+    },
+    /// The node can't serve this point in time.
+    #[error("as it was at {at}: {error}")]
+    PointInTime {
+        /// The URI parameter `at`.
+        at: String,
+        /// The node's refusal, or the failure to reach it.
+        error: ClientError,
+    },
+}
+
+/// Why a file name and its URI parameters are rejected before the node is contacted.
+#[derive(Debug, thiserror::Error)]
+enum UriError {
+    #[error("{}", report::replaced_link(.0))]
+    ReplacedLink(PathBuf),
+    #[error("{}: the URI parameter {} would bypass the WAL; remove it", path.display(), key.to_string_lossy())]
+    Forbidden { path: PathBuf, key: &'static CStr },
+    #[error("page_size={0}: must be a power of two from 512 to 65536")]
+    PageSize(String),
+    #[error("{}: {key}: {error}", path.display())]
+    Value { path: PathBuf, key: &'static str, error: ParseError },
+}
 
 /// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. Early versions of this library
 /// read `host` from the struct of whichever copy was loaded first, so its offset must not change.
@@ -173,9 +233,10 @@ fn links() -> Option<&'static [PathBuf]> {
 }
 
 /// Opens a database's gate on behalf of the process `pid`, which need not be this one, under its claim.
-pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, String> {
+pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, OpenError> {
     let (directory, name) = locate(&request.path)?;
-    let metadata = std::fs::metadata(&directory).map_err(|error| access_error_message(&directory, &error))?;
+    let metadata = std::fs::metadata(&directory)
+        .map_err(|error| OpenError::Access { path: directory.clone(), error })?;
     let named = named_socket(request);
     let is_named = named.is_some();
     let socket = named.unwrap_or_else(|| directory.join(SOCKET));
@@ -188,13 +249,10 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         name,
     };
     let gate = SocketGate::open_patiently(socket, request.path.clone(), hello, claim).map_err(|error| {
-        let directory_hint = directory_hint(&request.path, &directory).filter(|_| error.is_unconnected());
-        match directory_hint {
-            Some(hint) if is_named => {
-                format!("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")
-            }
-            Some(hint) => format!("{hint} ({error})"),
-            None => error.to_string(),
+        match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
+            Some(hint) if is_named => OpenError::WrongSocket { error, hint },
+            Some(hint) => OpenError::WrongDirectory { error, hint },
+            None => OpenError::Node(error),
         }
     })?;
     Ok(Box::new(gate))
@@ -207,10 +265,10 @@ fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
 }
 
 /// Opens a database as of a point in time. The database may have been dropped since.
-fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, String> {
+fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, OpenError> {
     let (directory, name) = locate(&request.path)?;
     let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
-    PastGate::open(socket, name, at).map_err(|error| format!("as it was at {at}: {error}"))
+    PastGate::open(socket, name, at).map_err(|error| OpenError::PointInTime { at: at.to_owned(), error })
 }
 
 /// Explains why a directory or a file can't be read, with the remedy.
@@ -245,15 +303,8 @@ fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
 }
 
 /// Splits a database path into its directory and the database's name.
-pub fn locate(path: &Path) -> Result<(PathBuf, String), String> {
-    let refused = || {
-        let name = path.with_extension(EXTENSION);
-        let name = name.file_name().unwrap_or_default().display();
-        format!(
-            "{} is not a valid database name, which must be NAME.{EXTENSION}: open {name}",
-            path.display()
-        )
-    };
+pub fn locate(path: &Path) -> Result<(PathBuf, String), OpenError> {
+    let refused = || OpenError::InvalidName(path.to_owned());
     let name = path.file_stem().and_then(OsStr::to_str).ok_or_else(refused)?;
     if path.extension() != Some(OsStr::new(EXTENSION)) {
         return Err(refused());
@@ -284,7 +335,7 @@ impl QuireVfs {
     ///
     /// # Safety
     /// `name` must be a file name that SQLite passed to `xOpen`.
-    unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, String> {
+    unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, UriError> {
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
         let (path, node, page_size, reads, session, at, forbidden) = unsafe {
             let parameter = |key: &CStr| {
@@ -304,30 +355,24 @@ impl QuireVfs {
             // If the link were still there, SQLite would have resolved it to the database's real path.
             let is_replaced =
                 flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
-            return if is_replaced { Err(report::replaced_link(&path)) } else { Ok(None) };
+            return if is_replaced { Err(UriError::ReplacedLink(path)) } else { Ok(None) };
         }
         if let Some(key) = forbidden {
-            return Err(format!(
-                "{}: the URI parameter {} would bypass the WAL; remove it",
-                path.display(),
-                key.to_string_lossy()
-            ));
+            return Err(UriError::Forbidden { path, key });
         }
-        let page_size =
-            match page_size {
-                None => None,
-                Some(text) => {
-                    let text = text.to_string_lossy();
-                    let size = text.parse().ok().and_then(PageSize::new);
-                    Some(size.ok_or_else(|| {
-                        format!("page_size={text}: must be a power of two from 512 to 65536")
-                    })?)
-                }
-            };
+        let page_size = match page_size {
+            None => None,
+            Some(text) => {
+                let text = text.to_string_lossy();
+                let size = text.parse().ok().and_then(PageSize::new);
+                Some(size.ok_or_else(|| UriError::PageSize(text.into_owned()))?)
+            }
+        };
+        let invalid = |key, error| UriError::Value { path: path.clone(), key, error };
         let reads = reads.map_or(Ok(ReadLevel::Local), |text| text.parse());
-        let reads = reads.map_err(|why| format!("{}: reads: {why}", path.display()))?;
+        let reads = reads.map_err(|error| invalid("reads", error))?;
         let session = session.map_or(Ok(0), |text| parse_token(&text));
-        let session = session.map_err(|why| format!("{}: session: {why}", path.display()))?;
+        let session = session.map_err(|error| invalid("session", error))?;
         let create = flags & SQLITE_OPEN_CREATE != 0;
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
         Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at }))
@@ -460,11 +505,11 @@ unsafe extern "C" fn x_open(
                     return vfs.host_open(name, file, flags, out);
                 }
                 Err(why) => {
-                    connection::log(&vfs.api, SQLITE_CANTOPEN, &why);
+                    connection::log(&vfs.api, SQLITE_CANTOPEN, &why.to_string());
                     return SQLITE_CANTOPEN;
                 }
             };
-            let failed = |why: String| {
+            let failed = |why: OpenError| {
                 let text = format!("can't open {}: {why}", request.path.display());
                 connection::log(&vfs.api, SQLITE_CANTOPEN, &text);
                 SQLITE_CANTOPEN

@@ -26,15 +26,22 @@ fn lock(holders: &'static Mutex<Holders>) -> MutexGuard<'static, Holders> {
 #[derive(Debug)]
 pub(super) struct Writing(usize);
 
+/// The handle is already writing to another replicated database.
+#[derive(Debug, thiserror::Error)]
+#[error("this transaction writes to {database}")]
+pub(super) struct AlreadyWriting {
+    database: String,
+}
+
 impl Writing {
     /// Registers a handle, by its address, that is about to write. Fails if it is already writing to a database.
     /// Returns `None` if the host doesn't provide the handle.
-    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, String> {
+    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, AlreadyWriting> {
         if handle == 0 {
             return Ok(None);
         }
         match lock(&WRITING).entry(handle) {
-            Entry::Occupied(other) => Err(other.get().0.clone()),
+            Entry::Occupied(other) => Err(AlreadyWriting { database: other.get().0.clone() }),
             Entry::Vacant(entry) => {
                 entry.insert((database.to_owned(), std::thread::current().id()));
                 Ok(Some(Writing(handle)))
@@ -86,7 +93,7 @@ mod tests {
     #[test]
     fn a_handle_writes_to_one_database_at_a_time() {
         let first = Writing::begin(0x1000, "a").unwrap();
-        assert_eq!(Writing::begin(0x1000, "b").unwrap_err(), "a");
+        assert_eq!(Writing::begin(0x1000, "b").unwrap_err().database, "a");
         let other = Writing::begin(0x2000, "b").unwrap();
         assert!(first.is_some() && other.is_some());
         drop(first);

@@ -71,11 +71,15 @@ type MakeGate = Box<dyn Fn(DatabaseInfo) -> Box<dyn Gate> + Send>;
 /// The fake gate of each database.
 static GATES: Mutex<BTreeMap<PathBuf, MakeGate>> = Mutex::new(BTreeMap::new());
 
-fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, String> {
+fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, vfs::OpenError> {
     let (_, name) = vfs::locate(&request.path)?;
-    let path = request.path.canonicalize().map_err(|error| error.to_string())?;
+    let path = request
+        .path
+        .canonicalize()
+        .map_err(|error| vfs::OpenError::Access { path: request.path.clone(), error })?;
     let gates = GATES.lock().unwrap();
-    let make = gates.get(&path).ok_or_else(|| format!("{}: no test answers for it", path.display()))?;
+    let error = std::io::Error::other("no test has set a gate for it");
+    let make = gates.get(&path).ok_or(vfs::OpenError::Access { path, error })?;
     Ok(make(database_info(name)))
 }
 

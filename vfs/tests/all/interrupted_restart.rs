@@ -24,7 +24,7 @@ impl Gate for OpenGate {
         Ok(Grant { token: 1, base: 1, pages: 1 })
     }
 
-    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), Refusal> {
         Ok(())
     }
 

@@ -43,7 +43,7 @@ impl Gate for Node {
         Some(answer)
     }
 
-    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), Refusal> {
         unreachable!()
     }
 

@@ -35,7 +35,7 @@ use crate::db::creation;
 use crate::db::found::IS_COMPARED;
 use crate::db::side_file::side_path;
 use crate::db::sql;
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Hello, RefusalCode};
@@ -112,7 +112,7 @@ impl Databases {
             session: 0,
             at: None,
         };
-        let gate = open_gate(&request, std::process::id(), self.claim).map_err(|why| anyhow!(why))?;
+        let gate = open_gate(&request, std::process::id(), self.claim)?;
         let uri = format!("file:{}?reads={reads}", sql::uri_path(database));
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI;
         Ok(sql::open(Path::new(&uri), flags, gate)?)
