@@ -16,6 +16,17 @@ pub struct KeyError {
     pub way_out: String,
 }
 
+/// A phase of a key rotation can't be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RotationError {
+    /// The key already signs with a later secret.
+    #[error("a later rotation has superseded this one")]
+    Superseded,
+    /// The key has no capacity for another secret.
+    #[error("too many rotations were interrupted")]
+    TooManySecrets,
+}
+
 /// The log on disk can't be opened or used.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {

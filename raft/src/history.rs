@@ -182,7 +182,7 @@ impl History {
         if self.diverged.set(why.clone()).is_ok() {
             tracing::error!("{why}");
             if let Err(error) = self.write(move |dir| file::store_divergence(dir, &why)).await {
-                tracing::error!(error, "the divergence can't be recorded: don't start this node again");
+                tracing::error!(%error, "the divergence can't be recorded: don't start this node again");
             }
         }
     }
@@ -246,7 +246,7 @@ impl History {
         let new = record.clone();
         match self.write(move |dir| file::store(dir, &new)).await {
             Ok(()) => *stored = record,
-            Err(error) if is_changed => tracing::warn!(error, "the log's history can't be stored"),
+            Err(error) if is_changed => tracing::warn!(%error, "the log's history can't be stored"),
             Err(_) => {}
         }
     }
@@ -254,10 +254,10 @@ impl History {
     async fn write(
         &self,
         write: impl FnOnce(&Path) -> Result<(), LogError> + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), LogError> {
         let dir = self.dir.clone();
         let written = tokio::task::spawn_blocking(move || write(&dir)).await;
-        written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        written.map_err(|error| LogError::Io { path: self.dir.clone(), source: error.into() })?
     }
 }
 

@@ -22,7 +22,17 @@ pub struct SegmentInfo {
     /// Sequence in its name.
     pub sequence: u64,
     /// Its header, or the fault in it.
-    pub header: Result<SegmentHead, String>,
+    pub header: Result<SegmentHead, HeaderError>,
+}
+
+/// A segment header or a vote slot can't be decoded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("at offset {offset}: {reason}")]
+pub struct HeaderError {
+    /// Offset of the fault in the file.
+    pub offset: u64,
+    /// What is wrong there.
+    pub reason: String,
 }
 
 /// A segment's header.
@@ -93,8 +103,8 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
         let bytes = file.metadata()?.len();
         let mut head = vec![0; bytes.min(segment::DATA_START) as usize];
         file.read_exact_at(&mut head, 0)?;
-        let header =
-            SegmentHeader::decode(&head, None).map_err(|f| format!("at offset {}: {}", f.offset, f.reason));
+        let header = SegmentHeader::decode(&head, None)
+            .map_err(|f| HeaderError { offset: f.offset, reason: f.reason });
         let header = header.map(|h| SegmentHead {
             cluster_id: h.owner.cluster,
             node_id: h.owner.node,
@@ -197,12 +207,12 @@ pub struct VoteSlot {
 }
 
 /// Reads both slots of the vote file of a Raft directory.
-pub fn votes(dir: impl AsRef<Path>) -> io::Result<[Result<VoteSlot, String>; 2]> {
+pub fn votes(dir: impl AsRef<Path>) -> io::Result<[Result<VoteSlot, HeaderError>; 2]> {
     let bytes = std::fs::read(dir.as_ref().join("log").join(vote::FILE_NAME))?;
     let slot = |at: u64| {
         let bytes = bytes.get(at as usize..).unwrap_or_default();
         let slot =
-            vote::decode(bytes, None).map_err(|f| format!("at offset {}: {}", at + f.offset, f.reason))?;
+            vote::decode(bytes, None).map_err(|f| HeaderError { offset: at + f.offset, reason: f.reason })?;
         let vote = slot.vote.map(|v| (v.leader_id().term, v.leader_id().node_id, v.is_committed()));
         Ok(VoteSlot { sequence: slot.sequence, vote })
     };

@@ -23,7 +23,7 @@ use std::path::Path;
 
 use ring::rand::SecureRandom;
 
-use crate::KeyError;
+use crate::{KeyError, RotationError};
 
 const KEY_BYTES: usize = 32;
 
@@ -142,15 +142,15 @@ impl ClusterKey {
 
     /// The key after a phase of the rotation to `new`. Phases may be repeated, and rotations may overlap: the later
     /// secret wins, and the other rotation fails.
-    pub fn rotated(&self, new: KeySecret, phase: KeyPhase) -> Result<ClusterKey, &'static str> {
+    pub fn rotated(&self, new: KeySecret, phase: KeyPhase) -> Result<ClusterKey, RotationError> {
         if new < self.primary {
-            return Err("a later rotation has superseded this one");
+            return Err(RotationError::Superseded);
         }
         let primary = if phase == KeyPhase::Trust { self.primary } else { new };
         let mut others: BTreeSet<_> = self.secrets().copied().chain([new]).collect();
         others.retain(|secret| *secret != primary && (phase != KeyPhase::Retire || *secret > new));
         if others.len() >= MAX_SECRETS {
-            return Err("too many rotations were interrupted");
+            return Err(RotationError::TooManySecrets);
         }
         Ok(ClusterKey { id: self.id, primary, others: others.into_iter().collect() })
     }

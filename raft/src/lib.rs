@@ -68,7 +68,9 @@ use std::sync::Arc;
 
 pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
-pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
+pub use crate::error::{
+    KeyError, LogError, ProposeError, RaftError, RequestError, RotationError, StartError,
+};
 pub use crate::histogram::{Histogram, Latencies};
 pub use crate::history::refuse_diverged;
 pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
@@ -76,7 +78,7 @@ pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
 pub use crate::raft::Raft;
-pub use crate::status::{RaftStatus, ServerState};
+pub use crate::status::{RaftStatus, ServerState, StopReason};
 
 /// One committed entry, as a [`StateMachine`] gets it.
 #[derive(Clone, Debug)]

@@ -36,7 +36,10 @@ impl Raft {
             .map_err(|e| ProposeError::Stopped(e.to_string()))?;
         let bytes = LogStore::record_bytes(size);
         let reservation = Reservation::take(&inner.inflight, bytes, capacity);
-        inner.log.check_space(inner.inflight.load(Ordering::Relaxed)).map_err(ProposeError::DiskFull)?;
+        inner
+            .log
+            .check_space(inner.inflight.load(Ordering::Relaxed))
+            .map_err(|error| ProposeError::DiskFull(error.to_string()))?;
 
         let mut reservation = Some(reservation);
         let start = std::time::Instant::now();

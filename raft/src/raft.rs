@@ -476,7 +476,7 @@ impl Raft {
     pub fn status(&self) -> RaftStatus {
         let mut status = RaftStatus::of(&self.inner.core, &self.inner.timing);
         if let Some(why) = self.failure() {
-            status.running = Err(why);
+            status.running = Err(status::StopReason(why));
         } else if status.running.is_ok() {
             // A core that has panicked doesn't report it.
             status.running = self.inner.status.borrow().running.clone();
@@ -546,13 +546,17 @@ impl Raft {
 
     /// Why the log refuses proposals, while the disk is full.
     pub fn disk_full(&self) -> Option<String> {
-        self.inner.log.check_space(self.inner.inflight.load(Ordering::Relaxed) + 1).err()
+        self.inner
+            .log
+            .check_space(self.inner.inflight.load(Ordering::Relaxed) + 1)
+            .err()
+            .map(|error| error.to_string())
     }
 
     /// Why the log can't allocate another segment, if it can't. Proposals that fit into the current one are still
     /// accepted.
     pub fn log_stuck(&self) -> Option<String> {
-        self.inner.log.check_space(u64::MAX).err()
+        self.inner.log.check_space(u64::MAX).err().map(|error| error.to_string())
     }
 
     /// Purges the log up to `upto`, inclusive. The caller guarantees that its state machine is durable up to

@@ -76,8 +76,13 @@ pub struct RaftStatus {
     /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
     pub patience: Duration,
     /// Whether the core runs, or why it stopped.
-    pub running: Result<(), String>,
+    pub running: Result<(), StopReason>,
 }
+
+/// Why a Raft node has stopped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct StopReason(pub(crate) String);
 
 impl RaftStatus {
     /// Leader only: how long ago a quorum last acknowledged it. `None` if it is a quorum by itself, or was
@@ -121,7 +126,7 @@ impl RaftStatus {
                 .collect(),
             quorum_acked: m.last_quorum_acked.as_ref().and_then(|t| Instant::now().checked_sub(t.elapsed())),
             patience: timing.patience(),
-            running: m.running_state.as_ref().map(|_| ()).map_err(|e| e.to_string()),
+            running: m.running_state.as_ref().map(|_| ()).map_err(|e| StopReason(e.to_string())),
         }
     }
 }
@@ -157,7 +162,7 @@ pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sende
     tx.send_modify(|s| {
         s.state = ServerState::Shutdown;
         if s.running.is_ok() {
-            s.running = Err("raft stopped".into());
+            s.running = Err(StopReason("raft stopped".into()));
         }
     });
 }

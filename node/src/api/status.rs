@@ -57,7 +57,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
             Some(why) => format!("[-]{what} {why}"),
         });
     };
-    line("node", status.running.clone().err());
+    line("node", status.running.as_ref().err().map(ToString::to_string));
     if let Some(confirmed) = confirmed.filter(|_| !noleader) {
         line("leader", confirmed.err());
     }
@@ -236,7 +236,7 @@ fn raft(status: &RaftStatus) -> Value {
         "last_snapshot_index": status.snapshot_index.unwrap_or(0),
         "purged_index": status.purged_index,
         "replication": status.replication,
-        "running": status.running.clone().err().unwrap_or_else(|| "ok".into()),
+        "running": status.running.as_ref().map_or_else(ToString::to_string, |()| "ok".into()),
     })
 }
 

@@ -56,7 +56,7 @@ impl Node {
         // Not the key's own lock, which must not wait for a disk.
         let _one = lock(&self.rotating);
         let before = lock(&self.parts.key).clone();
-        let key = before.rotated(secret, phase)?;
+        let key = before.rotated(secret, phase).map_err(|error| error.to_string())?;
         if key != before {
             let path = self.config().data_dir.join(KEY_FILE);
             replace_file(&path, &key.encode()).map_err(|error| format!("{}: {error}", path.display()))?;

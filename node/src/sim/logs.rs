@@ -67,9 +67,10 @@ impl World {
         // Now and then it doesn't get far.
         while self.rng(|rng| rng.chance(150)) {
             let power = self.rng(|rng| rng.chance(500));
-            member.disk = Log::open_in_vain(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))?;
+            member.disk = Log::open_in_vain(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))
+                .map_err(|error| error.to_string())?;
         }
-        let mut log = Log::open(&member.disk, id)?;
+        let mut log = Log::open(&member.disk, id).map_err(|error| error.to_string())?;
         let mut range = log.range();
         if range.1 < member.ahead {
             // A snapshot was installed, and the log had yet to learn of it.

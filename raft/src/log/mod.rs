@@ -55,6 +55,11 @@ use state::State;
 /// marks.
 const RESERVE_DIVISOR: u64 = 8;
 
+/// The log can't grow. Carries the text of the I/O error that kept it from preparing a segment.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NoSpace(String);
+
 /// State that the store's handles and its threads share.
 pub(crate) struct Shared {
     disk: Arc<dyn Disk>,
@@ -98,13 +103,13 @@ impl Shared {
     }
 
     /// Checks that `bytes` of proposals, including those in flight, fit even if the log can't grow.
-    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
         let Some(why) = self.pool.full() else { return Ok(()) };
         if self.pool.is_waiting() {
-            return Err(why);
+            return Err(NoSpace(why));
         }
         let available =
             self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
-        if bytes <= available { Ok(()) } else { Err(why) }
+        if bytes <= available { Ok(()) } else { Err(NoSpace(why)) }
     }
 }

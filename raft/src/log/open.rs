@@ -229,11 +229,11 @@ struct Replay {
 
 impl Replay {
     /// Replays one record. Fails if it contradicts the earlier ones.
-    fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), String> {
+    fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), Fault> {
         self.committed = self.committed.max(h.committed);
         (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
         if h.kind != Kind::Mark && h.position.index == u64::MAX {
-            return Err("the index is u64::MAX, which no entry can have".into());
+            return Err(Fault::corrupt(offset, "the index is u64::MAX, which no entry can have"));
         }
         match h.kind {
             Kind::Mark => {}
@@ -251,12 +251,15 @@ impl Replay {
                 self.purge_segment = segment;
             }
             Kind::Blank | Kind::Command | Kind::Membership => {
-                let offset =
-                    u32::try_from(offset / ALIGN as u64).map_err(|_| "offset too large".to_string())?;
+                let units = u32::try_from(offset / ALIGN as u64)
+                    .map_err(|_| Fault::corrupt(offset, "offset too large"))?;
                 let want = self.locations.next();
                 let index = h.position.index;
-                if !self.locations.push(index, Location { segment: segment as u32, offset, len: h.len }) {
-                    return Err(format!("entry {index} found, expected {want}"));
+                if !self
+                    .locations
+                    .push(index, Location { segment: segment as u32, offset: units, len: h.len })
+                {
+                    return Err(Fault::corrupt(offset, format!("entry {index} found, expected {want}")));
                 }
                 self.terms.push(&h.position);
             }

@@ -210,7 +210,7 @@ pub(crate) fn scan(
     bytes: &[u8],
     seed: u64,
     sealed_at: Option<u64>,
-    mut visit: impl FnMut(u64, &Header, &[u8]) -> Result<(), String>,
+    mut visit: impl FnMut(u64, &Header, &[u8]) -> Result<(), Fault>,
 ) -> Result<ScanEnd, Fault> {
     let mut at = DATA_START as usize;
     loop {
@@ -225,7 +225,7 @@ pub(crate) fn scan(
         let rest = bytes.get(at..).unwrap_or_default();
         match record::read(rest, seed) {
             Ok((h, payload)) => {
-                visit(at as u64, &h, payload).map_err(|reason| Fault::corrupt(at as u64, reason))?;
+                visit(at as u64, &h, payload)?;
                 at += record::size(payload.len());
             }
             Err(bad) if sealed_at.is_some() => return Err(Fault::corrupt(at as u64, bad.to_string())),

@@ -18,6 +18,7 @@ use super::segment::Owner;
 use super::simdisk::SimDisk;
 use super::writer::Writer;
 use super::{LogOptions, LogStore};
+use crate::LogError;
 use crate::types::{Entry, Membership, Vote, log_id, position};
 use crate::{Commands, Committed, LogPosition, NodeId, Payload, Peer, encode};
 
@@ -74,7 +75,7 @@ fn interrupted(disk: &SimDisk, power: bool, draw: Draw<'_>, work: impl FnOnce(&S
     Disk(if power { left.crash(|| draw(2) == 0) } else { left })
 }
 
-fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), String> {
+fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), LogError> {
     let options = LogOptions {
         owner: Owner { cluster: [7; 16], node },
         segment_bytes: SEGMENT,
@@ -82,14 +83,14 @@ fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), String> 
         read_bytes: 8 << 10,
         wait_for_space: false,
     };
-    let (store, writer) = prepare(Arc::new(disk.clone()), &options).map_err(|error| error.to_string())?;
+    let (store, writer) = prepare(Arc::new(disk.clone()), &options)?;
     store.shared().pool.run_inline();
     Ok((store, writer))
 }
 
 impl Log {
     /// Opens a log.
-    pub fn open(disk: &Disk, node: NodeId) -> Result<Log, String> {
+    pub fn open(disk: &Disk, node: NodeId) -> Result<Log, LogError> {
         let disk = disk.0.fork();
         let (store, writer) = prepared(&disk, node)?;
         let mut log = Log { disk, store, writer };
@@ -99,7 +100,7 @@ impl Log {
     }
 
     /// Opens a log, and crashes somewhere in the middle.
-    pub fn open_in_vain(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, String> {
+    pub fn open_in_vain(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, LogError> {
         let mut opened = Ok(());
         let left = interrupted(&disk.0, power, draw, |busy| opened = prepared(busy, node).map(drop));
         opened.map(|()| left)
@@ -212,12 +213,12 @@ impl Log {
     }
 
     /// Writes what was appended. Returns the index after the last durable entry.
-    pub fn write(&mut self) -> Result<u64, String> {
+    pub fn write(&mut self) -> io::Result<u64> {
         self.store.shared().pool.catch_up();
         self.writer.catch_up();
         self.store.shared().pool.catch_up();
         match self.store.failed() {
-            Some(why) => Err(why),
+            Some(why) => Err(io::Error::other(why)),
             None => Ok(self.store.shared().state().locations.next()),
         }
     }
@@ -235,7 +236,7 @@ impl Log {
             if let Poll::Ready(result) = operation.as_mut().poll(&mut context) {
                 return result;
             }
-            self.write().map_err(io::Error::other)?;
+            self.write()?;
         }
         Err(io::Error::other("the log operation did not complete"))
     }

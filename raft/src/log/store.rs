@@ -79,7 +79,7 @@ impl LogStore {
     }
 
     /// See [`Shared::check_space`].
-    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), super::NoSpace> {
         self.shared.check_space(bytes)
     }
 

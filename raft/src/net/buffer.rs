@@ -9,6 +9,14 @@ pub(crate) const PREALLOCATE_BYTES: usize = 1 << 20;
 /// The size of a frame's length prefix.
 const LENGTH: usize = 4;
 
+/// A frame's length prefix exceeds the receiver's limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("frame of {length} bytes exceeds the limit of {max}")]
+pub(crate) struct FrameTooLong {
+    length: usize,
+    max: usize,
+}
+
 /// Bytes that were received and not yet consumed.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer(BytesMut);
@@ -39,22 +47,22 @@ impl Buffer {
 
     /// How many bytes must be buffered for [`Buffer::frame`] to return a frame. Fails if the frame is longer than
     /// `max`.
-    pub(crate) fn wanted(&self, max: usize) -> Result<usize, String> {
+    pub(crate) fn wanted(&self, max: usize) -> Result<usize, FrameTooLong> {
         let Some(length) = self.0.first_chunk::<LENGTH>() else { return Ok(LENGTH) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > max {
-            return Err(format!("frame of {length} bytes exceeds the limit of {max}"));
+            return Err(FrameTooLong { length, max });
         }
         Ok(LENGTH + length)
     }
 
     /// The length of the next frame, if its prefix has arrived.
-    pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, String> {
+    pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, FrameTooLong> {
         Ok(self.wanted(max)?.checked_sub(LENGTH).filter(|_| self.0.len() >= LENGTH))
     }
 
     /// The next frame, if it is complete.
-    pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, String> {
+    pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, FrameTooLong> {
         let wanted = self.wanted(max)?;
         if self.0.len() < wanted || self.0.len() < LENGTH {
             return Ok(None);
@@ -96,7 +104,11 @@ mod tests {
         let mut buffer = Buffer::default();
         buffer.push(&(1u32 << 30).to_le_bytes(), 4);
         assert!(
-            buffer.wanted(1 << 20).unwrap_err().contains("1073741824 bytes exceeds the limit of 1048576")
+            buffer
+                .wanted(1 << 20)
+                .unwrap_err()
+                .to_string()
+                .contains("1073741824 bytes exceeds the limit of 1048576")
         );
         assert_eq!(buffer.length(1 << 30), Ok(Some(1 << 30)));
         buffer.push(b"x", (1 << 30) - 1);

@@ -41,8 +41,7 @@ impl Bulk {
 
     pub(crate) async fn open(link: &Arc<Link>) -> Result<Self, RequestError> {
         let opened = tokio::time::timeout(STALL_TIMEOUT, link.open(StreamKind::Bulk)).await;
-        let (send, recv) =
-            opened.map_err(|_| RequestError::TimedOut(STALL_TIMEOUT))?.map_err(RequestError::Unreachable)?;
+        let (send, recv) = opened.map_err(|_| RequestError::TimedOut(STALL_TIMEOUT))??;
         Ok(Bulk { send, recv })
     }
 

@@ -20,6 +20,12 @@ pub(crate) enum FrameError {
     MissingContent,
 }
 
+impl From<super::buffer::FrameTooLong> for FrameError {
+    fn from(error: super::buffer::FrameTooLong) -> Self {
+        FrameError::Malformed(error.to_string())
+    }
+}
+
 impl From<crate::encode::Malformed> for FrameError {
     fn from(m: crate::encode::Malformed) -> Self {
         FrameError::Malformed(m.to_string())
@@ -67,14 +73,14 @@ impl FrameReader {
         if !self.fill(4).await? {
             return Ok(None);
         }
-        self.buffer.length(max).map_err(FrameError::Malformed)
+        self.buffer.length(max).map_err(FrameError::from)
     }
 
     /// The next frame; `None` at the end of the stream.
     pub(crate) async fn next(&mut self, max: usize) -> Result<Option<Bytes>, FrameError> {
         let Some(len) = self.length(max).await? else { return Ok(None) };
         self.fill(4 + len).await?;
-        self.buffer.frame(max).map_err(FrameError::Malformed)
+        self.buffer.frame(max).map_err(FrameError::from)
     }
 
     /// The next frame. The end of the stream is an error.

@@ -35,6 +35,45 @@ const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 /// The number of links at which unused ones, to members' former addresses, are evicted.
 const MAX_LINKS: usize = 1024;
 
+/// Why a link has no connection or can't open a stream. No request has been sent in either case.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    /// A failed attempt to connect. All callers share its cause until the backoff ends.
+    #[error("{peer} at {addr}: {cause}")]
+    Connect { peer: String, addr: String, cause: Arc<ConnectError> },
+    #[error("the cluster key was rotated during the handshake")]
+    KeyRotated,
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    OpenStream(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    SendHello(#[from] quinn::WriteError),
+}
+
+impl From<LinkError> for RequestError {
+    fn from(error: LinkError) -> Self {
+        RequestError::Unreachable(error.to_string())
+    }
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("no answer within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Resolve(#[from] std::io::Error),
+    #[error("the name has no address of the family that this node listens on")]
+    NoAddress,
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Start(#[from] quinn::ConnectError),
+    #[error("{}", tls::describe_error(.0))]
+    Handshake(quinn::ConnectionError),
+}
+
 /// What a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
@@ -86,8 +125,8 @@ struct Backoff {
     failures: u32,
     /// When the outage began. Cleared once it has been logged.
     since: Option<Instant>,
-    until: Option<Instant>,
-    error: String,
+    /// The end of the backoff, and the failure that started it.
+    until: Option<(Instant, Arc<ConnectError>)>,
 }
 
 impl Links {
@@ -204,28 +243,30 @@ impl Link {
     }
 
     /// Returns the live connection, or connects.
-    pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, String> {
+    pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, LinkError> {
         if let Some(c) = self.live() {
             return Ok(c);
         }
         let link = self.clone();
         let attempt = tokio::spawn(async move { link.connect().await });
-        attempt.await.map_err(|e| e.to_string())?
+        attempt.await?
     }
 
-    async fn connect(&self) -> Result<Connection, String> {
+    async fn connect(&self) -> Result<Connection, LinkError> {
         let mut backoff = self.connecting.lock().await;
         if let Some(c) = self.live() {
             return Ok(c);
         }
-        if backoff.until.is_some_and(|t| Instant::now() < t) {
-            return Err(backoff.error.clone());
+        let failed =
+            |cause| LinkError::Connect { peer: self.server_name.clone(), addr: self.addr.clone(), cause };
+        if let Some((until, cause)) = &backoff.until
+            && Instant::now() < *until
+        {
+            return Err(failed(cause.clone()));
         }
         let attempt = tokio::time::timeout(self.connect_timeout, self.handshake(backoff.failures)).await;
-        match attempt.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.connect_timeout))) {
-            Ok(c) if !self.endpoint.trusts(&c) => {
-                Err("the cluster key was rotated during the handshake".into())
-            }
+        match attempt.unwrap_or(Err(ConnectError::Timeout(self.connect_timeout))) {
+            Ok(c) if !self.endpoint.trusts(&c) => Err(LinkError::KeyRotated),
             Ok(c) => {
                 *backoff = Backoff::default();
                 self.unanswered.store(0, Ordering::Relaxed);
@@ -234,7 +275,6 @@ impl Link {
                 Ok(c)
             }
             Err(e) => {
-                let error = format!("{} at {}: {e}", self.server_name, self.addr);
                 if backoff.failures == 0 {
                     backoff.since = Some(Instant::now());
                 }
@@ -244,14 +284,14 @@ impl Link {
                 }
                 let delay = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
                 backoff.failures = backoff.failures.saturating_add(1);
-                backoff.until = Some(Instant::now() + delay.min(BACKOFF_MAX));
-                backoff.error.clone_from(&error);
-                Err(error)
+                let cause = Arc::new(e);
+                backoff.until = Some((Instant::now() + delay.min(BACKOFF_MAX), cause.clone()));
+                Err(failed(cause))
             }
         }
     }
 
-    async fn handshake(&self, attempt: u32) -> Result<Connection, String> {
+    async fn handshake(&self, attempt: u32) -> Result<Connection, ConnectError> {
         let moved = self.peer.and_then(|id| {
             self.moved
                 .lock()
@@ -260,26 +300,24 @@ impl Link {
                 .filter(|_| attempt.is_multiple_of(2))
                 .cloned()
         });
-        let addrs =
-            tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await.map_err(|e| e.to_string())?;
+        let addrs = tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await?;
         let v4 = self.endpoint.local_addr().is_ipv4();
-        let endpoint = self.endpoint.get().ok_or("this node is shutting down")?;
+        let endpoint = self.endpoint.get().ok_or(ConnectError::ShuttingDown)?;
         let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
         let connect = async |addr| {
-            let connecting = endpoint.connect(addr, &self.server_name).map_err(|e| e.to_string())?;
-            connecting.await.map_err(|e| tls::describe_error(&e))
+            let connecting = endpoint.connect(addr, &self.server_name)?;
+            connecting.await.map_err(ConnectError::Handshake)
         };
         let stagger = CONNECT_STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
         let connected = first_success(addrs.into_iter().map(connect), stagger).await;
-        connected
-            .unwrap_or_else(|| Err("the name has no address of the family that this node listens on".into()))
+        connected.unwrap_or(Err(ConnectError::NoAddress))
     }
 
     /// Opens a stream of the given kind.
     pub(crate) async fn open(
         self: &Arc<Self>,
         kind: StreamKind,
-    ) -> Result<(SendStream, FrameReader), String> {
+    ) -> Result<(SendStream, FrameReader), LinkError> {
         let connection = self.connection().await?;
         self.open_on(&connection, kind).await
     }
@@ -289,9 +327,9 @@ impl Link {
         &self,
         connection: &Connection,
         kind: StreamKind,
-    ) -> Result<(SendStream, FrameReader), String> {
-        let (mut send, recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
-        send.write_all(&codec::hello(kind, self.node)).await.map_err(|e| e.to_string())?;
+    ) -> Result<(SendStream, FrameReader), LinkError> {
+        let (mut send, recv) = connection.open_bi().await?;
+        send.write_all(&codec::hello(kind, self.node)).await?;
         Ok((send, FrameReader::new(recv)))
     }
 
@@ -300,7 +338,7 @@ impl Link {
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
-    ) -> Result<(SendStream, FrameReader, Option<Packer>), String> {
+    ) -> Result<(SendStream, FrameReader, Option<Packer>), LinkError> {
         let connection = self.connection().await?;
         let is_packed = tls::supports_packed(&connection);
         let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
@@ -333,12 +371,11 @@ impl Link {
         max: usize,
     ) -> Result<Bytes, RequestError> {
         let Message { since, body } = message;
-        let connection = self.connection().await.map_err(RequestError::Unreachable)?;
+        let connection = self.connection().await?;
         if since > 1 && tls::version(&connection) < since {
             return Err(RequestError::Older);
         }
-        let opened = self.open_on(&connection, kind).await;
-        let (mut send, mut recv) = opened.map_err(RequestError::Unreachable)?;
+        let (mut send, mut recv) = self.open_on(&connection, kind).await?;
         let lost = |e: FrameError| RequestError::Lost(e.to_string());
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.
@@ -368,10 +405,10 @@ impl Link {
 
 /// Runs the attempts with staggered starts, as a dead address hangs instead of failing. Returns the first success, or
 /// else the last error.
-async fn first_success<T>(
-    attempts: impl Iterator<Item = impl Future<Output = Result<T, String>>>,
+async fn first_success<T, E>(
+    attempts: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     stagger: Duration,
-) -> Option<Result<T, String>> {
+) -> Option<Result<T, E>> {
     let delayed = attempts.zip(0..).map(|(attempt, n)| {
         Box::pin(async move {
             if n > 0 {

@@ -35,6 +35,17 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the offer may take to transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Why a member could not take an offered snapshot.
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error("fetching it: {0}")]
+    Fetch(std::io::Error),
+    #[error("installing it: {0}")]
+    Install(openraft::errors::Fatal<C>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// The last indexes of the snapshots that members are receiving from this node. They need the entries after these next,
 /// which openraft doesn't keep for them.
 #[derive(Default)]
@@ -88,7 +99,7 @@ pub(crate) async fn send(
             } else {
                 StreamKind::Snapshot
             };
-            Ok::<_, String>((link.open_on(&connection, kind).await?, protocol))
+            Ok::<_, super::link::LinkError>((link.open_on(&connection, kind).await?, protocol))
         };
         let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
@@ -169,18 +180,18 @@ pub(crate) async fn receive(
         let index = snapshot.meta.last_log_id.map(|l| l.index());
         tracing::info!(peer, index, "receiving a snapshot");
         let fetched = server.machine.clone().fetch(peer, snapshot.snapshot.clone()).await;
-        fetched.map_err(|e| format!("fetching it: {e}"))?;
+        fetched.map_err(ReceiveError::Fetch)?;
         let installed = server.core.install_full_snapshot(vote, snapshot).await;
         server.machine.abandon();
-        let response = installed.map_err(|e| format!("installing it: {e}"))?;
+        let response = installed.map_err(ReceiveError::Install)?;
         if response.vote == vote {
             server.history.store_boundaries(&boundaries).await;
         }
-        Ok::<_, String>(response)
+        Ok::<_, ReceiveError>(response)
     });
     let response = loop {
         tokio::select! {
-            done = &mut work => break done.unwrap_or_else(|e| Err(e.to_string())),
+            done = &mut work => break done.unwrap_or_else(|e| Err(e.into())),
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                 let in_progress = snapshot_reply(&SnapshotReply::InProgress);
                 with_timeout(STALL_TIMEOUT, frame::write(&mut send, vec![in_progress])).await?;
@@ -189,7 +200,8 @@ pub(crate) async fn receive(
     };
     let response = match response {
         Ok(response) => SnapshotReply::Installed(response.vote),
-        Err(why) => {
+        Err(error) => {
+            let why = error.to_string();
             tracing::warn!(peer, why, "snapshot not received");
             SnapshotReply::Failed(why.chars().take(MAX_REASON_CHARS).collect())
         }

@@ -57,13 +57,20 @@ pub(crate) struct Tls {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-fn text(e: impl std::fmt::Display) -> String {
-    e.to_string()
+/// The certificates or the TLS configuration can't be built.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error(transparent)]
+    Certificate(#[from] rcgen::Error),
+    #[error(transparent)]
+    Config(#[from] rustls::Error),
+    #[error(transparent)]
+    Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
 impl Tls {
     /// Builds the configurations for a node that speaks protocol versions up to `newest`.
-    pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, String> {
+    pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, TlsError> {
         let protocols = ALPN.iter().filter(|name| version_of(name) <= newest).map(|name| name.to_vec());
         let protocols: Vec<Vec<u8>> = protocols.collect();
         let validity = (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
@@ -72,52 +79,48 @@ impl Tls {
             der.extend_from_slice(&seed);
             let ca_key =
                 KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &rcgen::PKCS_ED25519);
-            let ca_key = ca_key.map_err(text)?;
+            let ca_key = ca_key?;
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
             params.distinguished_name.push(DnType::CommonName, "quire cluster");
             (params.not_before, params.not_after) = validity;
-            let ca = params.self_signed(&ca_key).map_err(text)?;
-            Ok::<_, String>((ca, Issuer::new(params, ca_key)))
+            let ca = params.self_signed(&ca_key)?;
+            Ok::<_, TlsError>((ca, Issuer::new(params, ca_key)))
         };
         let (_, issuer) = authority(key.ca_seed())?;
 
-        let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(text)?;
-        let mut params = CertificateParams::new(vec![node_name(id), ANY_NODE.to_string()]).map_err(text)?;
+        let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
+        let mut params = CertificateParams::new(vec![node_name(id), ANY_NODE.to_string()])?;
         params.distinguished_name.push(DnType::CommonName, node_name(id));
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         (params.not_before, params.not_after) = validity;
-        let leaf = params.signed_by(&leaf_key, &issuer).map_err(text)?;
+        let leaf = params.signed_by(&leaf_key, &issuer)?;
 
         let chain = vec![leaf.der().clone()];
         let private = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(leaf_key.serialize_der()));
         let mut roots = rustls::RootCertStore::empty();
         for secret in key.secrets() {
-            roots.add(authority(secret.ca_seed())?.0.der().clone()).map_err(text)?;
+            roots.add(authority(secret.ca_seed())?.0.der().clone())?;
         }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier.build().map_err(text)?;
+        let verifier = verifier.build()?;
         let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(text)?
+            .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier.clone())
-            .with_single_cert(chain.clone(), private())
-            .map_err(text)?;
+            .with_single_cert(chain.clone(), private())?;
         server.alpn_protocols.clone_from(&protocols);
         server.send_tls13_tickets = 0;
         server.max_early_data_size = 0;
 
         let mut client = rustls::ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(text)?
+            .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain, private())
-            .map_err(text)?;
+            .with_client_auth_cert(chain, private())?;
         client.alpn_protocols = protocols;
         client.resumption = rustls::client::Resumption::disabled();
         client.enable_early_data = false;
