@@ -34,7 +34,7 @@ use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
 use quire_vfs::shim::reads::{ReadLevel, Reads};
 use quire_vfs::shim::report;
-use quire_vfs::shim::vfs::{OpenRequest, open_gate};
+use quire_vfs::shim::vfs::{OpenError, OpenRequest, open_gate};
 use std::ffi::c_int;
 use std::fs::File;
 use std::io;
@@ -60,6 +60,17 @@ const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reader slot that is reported to the shim, whichever one the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
+
+/// Why a process can't be connected to a database.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttachError {
+    #[error(transparent)]
+    Gate(#[from] OpenError),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("the wal-index: {0}")]
+    MapIndex(io::Error),
+}
 
 pub(super) struct SupervisedDb {
     state: Mutex<State>,
@@ -112,7 +123,7 @@ impl SupervisedDb {
         target: DbFile,
         create: bool,
         (pid, claim): (u32, Option<u64>),
-    ) -> Result<SupervisedDb, String> {
+    ) -> Result<SupervisedDb, AttachError> {
         let path = target.path();
         let reads = ReadLevel::Local;
         let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
@@ -120,11 +131,11 @@ impl SupervisedDb {
         let open = |kind: FileKind| {
             let path = beside(&path, kind.suffix());
             let opened = File::options().read(true).write(true).open(&path);
-            opened.map_err(|error| format!("{}: {error}", path.display()))
+            opened.map_err(|error| AttachError::File { path, error })
         };
         let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
-        let region = region.map_err(|error| format!("the wal-index: {error}"))?;
+        let region = region.map_err(AttachError::MapIndex)?;
         // SAFETY: it is mapped with the size of a region, which is made of atomics, and only the state uses the
         // reference, which drops the mapping last.
         let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };

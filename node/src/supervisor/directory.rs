@@ -37,13 +37,29 @@ const HARD_LINKS: &[libc::c_long] = &[
     libc::SYS_link,
 ];
 
+/// The error of a [`ManagedDirectory`], which the supervisor shows to the user.
+pub type DirectoryError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why a database below the directory can't be replicated.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplicateError {
+    #[error(transparent)]
+    Directory(DirectoryError),
+    #[error(
+        "{} is not replicated: it was renamed while it was open, or quire run doesn't recognize this SQLite. Restart \
+         quire run, which imports a database with content; name a new one with --db; or exclude it with --ignore",
+        .0.display()
+    )]
+    Unrecognized(PathBuf),
+}
+
 /// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last part may be a link.
 pub trait ManagedDirectory: Send + Sync {
     /// Whether a database at this path is to be replicated.
     fn covers(&self, path: &Path) -> bool;
 
     /// Makes the path a link to a replicated database, which gets the content of the file that is there.
-    fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), String>;
+    fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), DirectoryError>;
 
     /// Whether a path is a replicated database's file, or the link to one.
     fn is_database(&self, path: &Path) -> bool;
@@ -58,7 +74,7 @@ pub trait ManagedDirectory: Send + Sync {
         paths: &[PathBuf],
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
-    ) -> Result<io::Result<()>, String>;
+    ) -> Result<io::Result<()>, DirectoryError>;
 }
 
 /// A path in a system call: the descriptor that it is relative to, and its address.
@@ -93,7 +109,7 @@ impl Supervisor {
         entry: &DirEntry,
         (address, name): (u64, &Path),
         flags: i32,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ReplicateError> {
         let (thread, (kind, main)) = (notification.thread(), FileKind::split(&entry.name));
         let Some(directory) = self.settings.directory.as_ref() else { return Ok(false) };
         let is_opened_as_by_sqlite =
@@ -117,7 +133,10 @@ impl Supervisor {
             if is_refused || as_user_of(thread, None, || Ok(access(written, AccessFlags::W_OK)?)).is_err() {
                 return Ok(false);
             }
-            return directory.replicate(&path, self.settings.claim).map(|()| true);
+            return directory
+                .replicate(&path, self.settings.claim)
+                .map(|()| true)
+                .map_err(ReplicateError::Directory);
         }
         let is_database = || {
             main.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) || has_sqlite_header(&main)
@@ -131,11 +150,7 @@ impl Supervisor {
             FileKind::Wal | FileKind::Journal if is_database() => {}
             _ => return Ok(false),
         }
-        Err(format!(
-            "{} is not replicated: it was renamed while it was open, or quire run doesn't recognize this SQLite. Restart quire \
-             run, which imports a database with content; name a new one with --db; or exclude it with --ignore",
-            main.display()
-        ))
+        Err(ReplicateError::Unrecognized(main))
     }
 
     pub(super) fn unlink(

@@ -25,7 +25,7 @@ const RENAMES: &str = "+renames";
 const HANDLERS: &str = "+handlers";
 
 /// Checks that programs can be supervised on this machine.
-pub fn check() -> Result<(), String> {
+pub fn check() -> Result<(), Unsupported> {
     // A filter can't be removed, so probe on a temporary thread.
     let tried = std::thread::spawn(|| {
         let all = [sock_filter { code: 0x06, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW }];
@@ -35,36 +35,47 @@ pub fn check() -> Result<(), String> {
             false => Err(io::Error::from(Errno::EINVAL)),
         }
     });
-    let tried = tried.join().unwrap_or_else(|_| Err(io::Error::other("the attempt has failed")));
-    tried.map_err(|error| explain(&error))?;
+    tried.join().unwrap_or_else(|_| Err(io::Error::other("the probe thread panicked")))?;
     let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
     match scope.trim() {
-        "3" => Err(unreadable("3")),
-        "2" if !nix::unistd::geteuid().is_root() => Err(unreadable("2")),
+        "3" => Err(Unsupported::PtraceScope(3)),
+        "2" if !nix::unistd::geteuid().is_root() => Err(Unsupported::PtraceScope(2)),
         _ => Ok(()),
     }
 }
 
-fn unreadable(scope: &str) -> String {
-    format!(
-        "the setting kernel.yama.ptrace_scope={scope} keeps quire run from reading what the program writes; set it to 1"
-    )
+/// Why programs can't be supervised on this machine.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    /// Yama forbids reading the program's memory.
+    #[error(
+        "the setting kernel.yama.ptrace_scope={0} keeps quire run from reading what the program writes; set it to 1"
+    )]
+    PtraceScope(u8),
+    /// A process can have only one seccomp listener.
+    #[error("another program already intercepts system calls here, as WSL and other supervisors do")]
+    ListenerInUse,
+    /// This kernel release lacks a seccomp feature.
+    #[error(
+        "this kernel ({0}) can't pass a program's writes to the node; that requires Linux 5.9 or later, without gVisor"
+    )]
+    OldKernel(String),
+    /// The filter can't be installed for another reason.
+    #[error("the kernel doesn't let quire run watch a program's system calls: {0}")]
+    Other(io::Error),
 }
 
-/// Why a filter can't be installed.
-pub(super) fn explain(error: &io::Error) -> String {
-    match error.raw_os_error() {
-        Some(libc::EBUSY) => {
-            "another program already intercepts system calls here, as WSL and other supervisors do".to_owned()
+impl From<io::Error> for Unsupported {
+    /// Classifies a failure to install the filter.
+    fn from(error: io::Error) -> Self {
+        match error.raw_os_error() {
+            Some(libc::EBUSY) => Unsupported::ListenerInUse,
+            Some(libc::EINVAL | libc::ENOSYS) => {
+                let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+                Unsupported::OldKernel(release.trim().to_owned())
+            }
+            _ => Unsupported::Other(error),
         }
-        Some(libc::EINVAL | libc::ENOSYS) => {
-            let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            format!(
-                "this kernel ({}) can't pass a program's writes to the node; that requires Linux 5.9 or later, without gVisor",
-                release.trim()
-            )
-        }
-        _ => format!("the kernel doesn't let quire run watch a program's system calls: {error}"),
     }
 }
 

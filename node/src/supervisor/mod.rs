@@ -50,8 +50,8 @@ mod paths;
 mod process;
 
 pub use credentials::loses_privileges;
-pub use directory::ManagedDirectory;
-pub use launch::{SUPERVISED, VARIABLE, check, submit};
+pub use directory::{DirectoryError, ManagedDirectory};
+pub use launch::{SUPERVISED, Unsupported, VARIABLE, check, submit};
 
 use crate::core::lock::lock;
 use crate::db::alive;
@@ -122,7 +122,7 @@ impl Launch {
 
     /// Waits for the program in the background, and then handles its calls until its last process has exited. If that
     /// is impossible, `failed` gets the reason.
-    pub fn supervise(self, failed: impl FnOnce(String) + Send + 'static) {
+    pub fn supervise(self, failed: impl FnOnce(Unsupported) + Send + 'static) {
         let Launch(socket, settings) = self;
         std::thread::spawn(move || match launch::receive(&socket) {
             Ok(Some((installed, numbers))) => {
@@ -131,7 +131,7 @@ impl Launch {
                 Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
             }
             Ok(None) => {}
-            Err(error) => failed(launch::explain(&error)),
+            Err(error) => failed(error.into()),
         });
     }
 }

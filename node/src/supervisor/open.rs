@@ -6,7 +6,7 @@
 //! writing. Otherwise all its files are opened here, so that no descriptor of the WAL escapes a writer's grant.
 
 use super::credentials::as_user_of;
-use super::database::SupervisedDb;
+use super::database::{AttachError, SupervisedDb};
 use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::paths::{self, DbFile, FileKind, Resolved};
@@ -187,7 +187,7 @@ impl Supervisor {
         process: &Process,
         target: DbFile,
         create: bool,
-    ) -> Result<Arc<SupervisedDb>, String> {
+    ) -> Result<Arc<SupervisedDb>, AttachError> {
         let main = target.path();
         let is_open = || process.database(&main).filter(|database| !database.is_replaced());
         if let Some(open) = is_open() {

@@ -24,7 +24,7 @@ use crate::core::header::has_sqlite_header;
 use crate::core::lock::lock;
 use crate::core::name;
 use crate::db::side_file::side_path;
-use crate::supervisor::ManagedDirectory;
+use crate::supervisor::{DirectoryError, ManagedDirectory};
 use anyhow::{Context as _, bail, ensure};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -486,8 +486,8 @@ impl ManagedDirectory for AppDirectory {
             && !self.ignored.matches(&self.root, path)
     }
 
-    fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), String> {
-        self.replicate_file(path, claim).map_err(|why| format!("{why:#}"))
+    fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), DirectoryError> {
+        self.replicate_file(path, claim).map_err(|why| format!("{why:#}").into())
     }
 
     fn is_affected_by(&self, paths: &[PathBuf]) -> bool {
@@ -503,8 +503,8 @@ impl ManagedDirectory for AppDirectory {
         paths: &[PathBuf],
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
-    ) -> Result<io::Result<()>, String> {
-        self.run_change(paths, claim, operation).map_err(|why| format!("{why:#}"))
+    ) -> Result<io::Result<()>, DirectoryError> {
+        self.run_change(paths, claim, operation).map_err(|why| format!("{why:#}").into())
     }
 
     fn is_database(&self, path: &Path) -> bool {

@@ -171,7 +171,7 @@ pub(super) fn way(program: &Path, is_single: bool) -> Way {
     if is_of_32_bits(&runner) {
         return Way::Extension("quire run can't follow the writes of programs of 32 bits".to_owned());
     }
-    supervisor::check().map_or_else(Way::Extension, |()| Way::Supervisor)
+    supervisor::check().map_or_else(|why| Way::Extension(why.to_string()), |()| Way::Supervisor)
 }
 
 /// The way of a program that has to have a supervisor, for this flag. `is_own`: it can't share that of another `quire run`.
