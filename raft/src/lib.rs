@@ -24,6 +24,97 @@
 //! # Threads
 //! [`Raft::start`] spawns on the current tokio runtime. Each node has two more threads: the log writer (the only
 //! one that writes to the log) and the segment preparer (zero-fills spare segments ahead of need).
+//!
+//! # Example
+//!
+//! Three nodes on loopback elect a leader and replicate one command.
+//!
+//! ```
+//! use bytes::Bytes;
+//! use futures_util::future::BoxFuture;
+//! use quire_raft::*;
+//! use std::{collections::BTreeMap, io, sync::Arc, sync::Mutex};
+//!
+//! /// Keeps commands in memory. It reports nothing as durable, so the log is never purged and needs no snapshots.
+//! #[derive(Default)]
+//! struct Replica(Mutex<Vec<Bytes>>);
+//!
+//! impl StateMachine for Replica {
+//!     fn applied(&self) -> io::Result<AppliedState> {
+//!         Ok(AppliedState::default())
+//!     }
+//!
+//!     fn apply(&self, batch: Vec<Committed>) -> io::Result<()> {
+//!         for entry in batch {
+//!             if let Payload::Command(command) = entry.payload {
+//!                 self.0.lock().unwrap().push(command);
+//!             }
+//!         }
+//!         Ok(())
+//!     }
+//!
+//!     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
+//!         Ok((AppliedState::default(), Bytes::new()))
+//!     }
+//!
+//!     fn fetch(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+//!         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+//!     }
+//!
+//!     fn install(self: Arc<Self>, _: AppliedState, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+//!         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+//!     }
+//!
+//!     fn abandon(&self) {}
+//! }
+//!
+//! impl RequestHandler for Replica {
+//!     fn handle(&self, _from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
+//!         Box::pin(async { request })
+//!     }
+//!
+//!     fn bulk(&self, _from: NodeId, _stream: Bulk) -> BoxFuture<'static, ()> {
+//!         Box::pin(async {})
+//!     }
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # tokio::time::timeout(std::time::Duration::from_secs(120), async {
+//! let dir = tempfile::tempdir()?;
+//! let key = ClusterKey::generate(dir.path().join("key"))?;
+//! let (mut nodes, mut members) = (Vec::new(), BTreeMap::new());
+//! for id in 1..=3 {
+//!     let (log_dir, listen) = (dir.path().join(id.to_string()), "127.0.0.1:0".parse()?);
+//!     let mut config = RaftConfig::new(id, log_dir, listen, Peer::default(), key.clone());
+//!     config.segment_bytes = 1 << 20;
+//!     let replica = Arc::new(Replica::default());
+//!     let raft = Raft::start(config, replica.clone(), replica.clone()).await?;
+//!     members.insert(id, Peer { raft_addr: raft.local_addr().to_string(), ..Peer::default() });
+//!     nodes.push((raft, replica));
+//! }
+//! nodes[0].0.initialize(members).await?;
+//!
+//! // `NotLeader` means that nothing was appended, so it is safe to try the next node.
+//! let mut candidates = nodes.iter().map(|(raft, _)| raft).cycle();
+//! let position = loop {
+//!     match candidates.next().unwrap().propose(Bytes::from("hello")).await {
+//!         Err(ProposeError::NotLeader { .. }) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+//!         result => break result?,
+//!     }
+//! };
+//!
+//! for (raft, replica) in &nodes {
+//!     raft.watch().wait_for(|status| status.applied_index >= Some(position.index)).await?;
+//!     assert_eq!(*replica.0.lock().unwrap(), ["hello"]);
+//! }
+//! for (raft, _) in &nodes {
+//!     raft.shutdown().await;
+//! }
+//! # Ok(())
+//! # }).await?
+//! # }
+//! ```
 
 mod admission;
 mod commands;
