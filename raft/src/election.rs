@@ -4,7 +4,7 @@
 //! This task reacts faster:
 //!
 //! - **The leader** sends a heartbeat at each interval.
-//! - **A leader is considered down** after [`Timing::patience`] of silence. This is detected sooner if it requests
+//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. This is detected sooner if it requests
 //!   votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed only when
 //!   heartbeats are late.
 //! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses it. So a false alarm
@@ -152,7 +152,7 @@ impl Elections {
         let contact = self.contact();
         let silence = if status.state == ServerState::Leader {
             let silence = status.time_since_quorum_ack();
-            match silence.filter(|silence| *silence > self.timing.patience()) {
+            match silence.filter(|silence| *silence > self.timing.liveness_timeout()) {
                 None => return Ok(self.node),
                 Some(silence) => silence,
             }
@@ -171,7 +171,7 @@ impl Elections {
         let contact = self.contact();
         status.leader.is_some_and(|leader| leader != self.node)
             && contact.dead_term != Some(status.term)
-            && contact.at.elapsed() < self.timing.patience()
+            && contact.at.elapsed() < self.timing.liveness_timeout()
     }
 
     /// Whether to pass a candidate's vote request to the core. False if this node has a live leader. Otherwise ends
@@ -387,7 +387,7 @@ mod tests {
             replication: Default::default(),
             heard: Default::default(),
             quorum_acked: None,
-            patience: Duration::ZERO,
+            liveness_timeout: Duration::ZERO,
             running: Ok(()),
         }
     }

@@ -22,7 +22,7 @@ impl Raft {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
-        last.is_some_and(|at| at.elapsed() <= self.inner.timing.patience())
+        last.is_some_and(|at| at.elapsed() <= self.inner.timing.liveness_timeout())
     }
 
     /// Transfers leadership to `to`, or to the best successor. Leader only. Returns the chosen voter once this node has
@@ -112,7 +112,7 @@ impl Raft {
 /// Retries a leadership transfer with the best successor, for as long as this node leads in `term`.
 async fn retry_transfer(raft: Raft, term: u64) {
     loop {
-        tokio::time::sleep(raft.inner.timing.patience()).await;
+        tokio::time::sleep(raft.inner.timing.liveness_timeout()).await;
         let now = raft.status();
         if now.state != ServerState::Leader || now.term != term || now.running.is_err() {
             return;

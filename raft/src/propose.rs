@@ -94,7 +94,7 @@ impl Raft {
     /// but only after a timeout sized for the longest supported round trip.
     fn has_lost_quorum(&self) -> bool {
         let status = self.inner.status.borrow();
-        let timeout = self.inner.timing.patience();
+        let timeout = self.inner.timing.liveness_timeout();
         status.state == ServerState::Leader
             && status.voters.len() > 1
             && status.quorum_acked.is_some_and(|at| at.elapsed() > timeout)

@@ -466,7 +466,7 @@ impl Raft {
         timed(ADMIN_TIMEOUT, "transfer", self.inner.core.trigger().transfer_leader(to))
             .await?
             .map_err(stopped)?;
-        let limit = self.inner.timing.patience() * 2;
+        let limit = self.inner.timing.liveness_timeout() * 2;
         self.wait_status(limit, "leader transfer", |s| s.leader.is_some_and(|l| l != s.node_id))
             .await
             .map(|_| ())
@@ -516,8 +516,8 @@ impl Raft {
     }
 
     /// How long a leader or member may be silent before it is considered down.
-    pub fn patience(&self) -> Duration {
-        self.inner.timing.patience()
+    pub fn liveness_timeout(&self) -> Duration {
+        self.inner.timing.liveness_timeout()
     }
 
     /// A warning with the remedy, if a voter is too far away for this node's timeouts.
@@ -795,7 +795,7 @@ impl Raft {
         if self.status().state != ServerState::Leader {
             return Err(self.not_leader());
         }
-        let limit = self.inner.timing.patience() * 2;
+        let limit = self.inner.timing.liveness_timeout() * 2;
         // The barrier returns the index that must be committed, without waiting for it.
         let at = self.read_barrier(limit).await?;
         let done = |s: &RaftStatus| s.committed_index >= Some(at) || s.state != ServerState::Leader;

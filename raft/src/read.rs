@@ -56,7 +56,7 @@ impl Raft {
         let Some((lead, committed)) = self.lead() else { return Err(self.not_leader()) };
         let Some(committed) = committed else { return self.first_barrier(deadline).await };
         // The longest wait for a leader without a quorum.
-        let timeout = deadline.min(self.inner.timing.patience());
+        let timeout = deadline.min(self.inner.timing.liveness_timeout());
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),

@@ -74,7 +74,7 @@ pub struct RaftStatus {
     /// Leader only: when a quorum last acknowledged it.
     pub quorum_acked: Option<Instant>,
     /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
-    pub patience: Duration,
+    pub liveness_timeout: Duration,
     /// Whether the core runs, or why it stopped.
     pub running: Result<(), StopReason>,
 }
@@ -125,7 +125,7 @@ impl RaftStatus {
                 .filter_map(|(id, at)| Some((*id, Instant::now().checked_sub(at.as_ref()?.elapsed())?)))
                 .collect(),
             quorum_acked: m.last_quorum_acked.as_ref().and_then(|t| Instant::now().checked_sub(t.elapsed())),
-            patience: timing.patience(),
+            liveness_timeout: timing.liveness_timeout(),
             running: m.running_state.as_ref().map(|_| ()).map_err(|e| StopReason(e.to_string())),
         }
     }

@@ -39,7 +39,7 @@ pub(crate) struct CoreTimes {
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
     election: Duration,
-    patience: Duration,
+    liveness_timeout: Duration,
     adapts: bool,
     measured: Mutex<Measured>,
 }
@@ -55,7 +55,7 @@ impl Timing {
         Timing {
             heartbeat: config.heartbeat,
             election: config.election_min,
-            patience: config.election_max,
+            liveness_timeout: config.election_max,
             adapts: config.adapts,
             measured: Mutex::default(),
         }
@@ -95,8 +95,8 @@ impl Timing {
     }
 
     /// How long a leader or member may be silent before it is considered down.
-    pub(crate) fn patience(&self) -> Duration {
-        if self.adapts { self.patience.max(2 * self.election()) } else { self.patience }
+    pub(crate) fn liveness_timeout(&self) -> Duration {
+        if self.adapts { self.liveness_timeout.max(2 * self.election()) } else { self.liveness_timeout }
     }
 
     fn capped_rtt(&self) -> Duration {
@@ -112,7 +112,7 @@ impl Timing {
     pub(crate) fn core(&self) -> CoreTimes {
         let heartbeat = 2 * self.max_rtt();
         let election_min = self.election.max(self.max_rtt() * ELECTION_ROUND_TRIPS);
-        CoreTimes { heartbeat, election_min, election_max: self.patience.max(2 * election_min) }
+        CoreTimes { heartbeat, election_min, election_max: self.liveness_timeout.max(2 * election_min) }
     }
 
     /// Which voter is too far away for this node's timeouts, and what to do about it.
@@ -163,11 +163,11 @@ mod tests {
         let timing = timing(|_| {});
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
             timing.measure([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
-            assert_eq!((timing.election(), timing.patience()), (ms(election), ms(2 * election)));
+            assert_eq!((timing.election(), timing.liveness_timeout()), (ms(election), ms(2 * election)));
             assert_eq!(timing.too_far(), None, "{round_trip} ms");
             let core = timing.core();
             assert!(core.heartbeat * 3 / 4 > ms(round_trip), "an answer comes in time");
-            assert!(core.election_min >= timing.election() && core.election_max >= timing.patience());
+            assert!(core.election_min >= timing.election() && core.election_max >= timing.liveness_timeout());
         }
         timing.measure([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
         let why = timing.too_far().unwrap();
@@ -178,7 +178,7 @@ mod tests {
     fn explicit_timeouts_do_not_adapt() {
         let explicit = timing(|config| config.adapts = false);
         explicit.measure([(2, Some(ms(300)))].into_iter());
-        assert_eq!((explicit.election(), explicit.patience()), (ms(500), ms(1000)));
+        assert_eq!((explicit.election(), explicit.liveness_timeout()), (ms(500), ms(1000)));
         assert!(explicit.too_far().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));

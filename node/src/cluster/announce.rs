@@ -107,7 +107,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
             join_all(told.map(|address| meet(&node, address))).await;
             looked = Some(Instant::now());
         }
-        let silent = heard.elapsed() >= status.patience * SILENCE;
+        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE;
         if !silent && node.leadership().removed().is_some() {
             info!("a leader sends to this node again: it is a member after all");
             node.leadership().set_removed(None);

@@ -55,7 +55,7 @@ impl Leadership {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
         let last = status.heard.get(&node).map_or(since, |&heard| heard.max(since));
-        status.peers.contains_key(&node) && clock::since(last) <= status.patience
+        status.peers.contains_key(&node) && clock::since(last) <= status.liveness_timeout
     }
 
     /// Raft's status, once it has started.
@@ -65,7 +65,8 @@ impl Leadership {
 
     /// Whether a quorum has answered this leader lately.
     fn has_quorum(status: &RaftStatus) -> bool {
-        status.voters.len() < 2 || status.quorum_acked.is_none_or(|at| clock::since(at) <= status.patience)
+        status.voters.len() < 2
+            || status.quorum_acked.is_none_or(|at| clock::since(at) <= status.liveness_timeout)
     }
 
     /// Whether this node leads without a quorum.

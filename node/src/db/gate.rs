@@ -642,7 +642,7 @@ mod tests {
             replication: BTreeMap::new(),
             heard: BTreeMap::new(),
             quorum_acked: None,
-            patience: Duration::ZERO,
+            liveness_timeout: Duration::ZERO,
             running: Ok(()),
         });
         database.context.leadership.attach(status);

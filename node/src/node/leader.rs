@@ -38,6 +38,6 @@ pub(crate) async fn given_up(node: &Node) {
 }
 
 fn left(node: &Node) -> Duration {
-    let most = ELECTION + node.raft().patience();
+    let most = ELECTION + node.raft().liveness_timeout();
     node.raft().leader().map_or_else(|silence| most.saturating_sub(silence), |_| most)
 }

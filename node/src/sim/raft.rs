@@ -433,7 +433,7 @@ impl Replica {
                 .and_then(|n| acked.get(n))
                 .copied()
                 .filter(|_| leads),
-            patience: 2 * ELECTION,
+            liveness_timeout: 2 * ELECTION,
             running: Ok(()),
         }
     }

@@ -147,7 +147,7 @@ pub(super) fn ask(
     if by_node.is_empty() {
         return without;
     }
-    let patience = node.raft_status().patience.max(PATIENCE);
+    let patience = node.raft_status().liveness_timeout.max(PATIENCE);
     let asked = by_node.into_iter().map(async |(to, requests)| {
         let all: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
         let answer = node.raft().request(to, ConsentRequest { id, requests }.encode(), patience).await;
