@@ -6,14 +6,14 @@ use crate::{LogPosition, NodeId, Peer};
 
 /// The cluster key file can't be used.
 #[derive(Debug, thiserror::Error)]
-#[error("cluster key {path}: {reason}; {way_out}", path = path.display())]
+#[error("cluster key {path}: {reason}; {remedy}", path = path.display())]
 pub struct KeyError {
     /// The file.
     pub path: PathBuf,
     /// The fault.
     pub reason: String,
     /// The remedy.
-    pub way_out: String,
+    pub remedy: String,
 }
 
 /// A phase of a key rotation can't be applied.
@@ -49,7 +49,7 @@ pub enum LogError {
     /// Bytes that were durable are corrupt or missing. This node must not start on them, nor on an older copy of the
     /// file, which lacks entries or votes that the node has acknowledged.
     #[error("{path} at offset {offset}: corrupt: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// The offset in the file.

@@ -70,8 +70,8 @@ impl std::fmt::Debug for ClusterKey {
     }
 }
 
-fn fail(path: &Path, reason: impl Into<String>, way_out: impl Into<String>) -> KeyError {
-    KeyError { path: path.to_owned(), reason: reason.into(), way_out: way_out.into() }
+fn fail(path: &Path, reason: impl Into<String>, remedy: impl Into<String>) -> KeyError {
+    KeyError { path: path.to_owned(), reason: reason.into(), remedy: remedy.into() }
 }
 
 /// Durably creates a file with mode 0600. The file appears only once it is complete, and never replaces another.
@@ -159,11 +159,11 @@ impl ClusterKey {
     /// set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
-        let way_out = "give --cluster-key the file that the other nodes use";
-        let mut file = File::open(path).map_err(|e| fail(path, e.to_string(), way_out))?;
-        let meta = file.metadata().map_err(|e| fail(path, e.to_string(), way_out))?;
+        let remedy = "give --cluster-key the file that the other nodes use";
+        let mut file = File::open(path).map_err(|e| fail(path, e.to_string(), remedy))?;
+        let meta = file.metadata().map_err(|e| fail(path, e.to_string(), remedy))?;
         if !meta.is_file() {
-            return Err(fail(path, "not a regular file", way_out));
+            return Err(fail(path, "not a regular file", remedy));
         }
         // Kubernetes' `fsGroup` gives a volume to a pod's group, and marks its directories as set-group-ID.
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -178,10 +178,10 @@ impl ClusterKey {
         }
         let mut bytes = Vec::new();
         let read = (&mut file).take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes);
-        read.map_err(|e| fail(path, e.to_string(), way_out))?;
+        read.map_err(|e| fail(path, e.to_string(), remedy))?;
         ClusterKey::decode(&bytes).ok_or_else(|| match bytes.starts_with(&MAGIC[..8]) {
-            true => fail(path, "it is corrupt, or of a later version of Quire", way_out),
-            false => fail(path, format!("{} bytes long, not {KEY_BYTES} raw bytes", meta.len()), way_out),
+            true => fail(path, "it is corrupt, or of a later version of Quire", remedy),
+            false => fail(path, format!("{} bytes long, not {KEY_BYTES} raw bytes", meta.len()), remedy),
         })
     }
 
@@ -200,8 +200,8 @@ impl ClusterKey {
     /// Writes the key to a new file, as [`ClusterKey::generate`] does.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), KeyError> {
         let path = path.as_ref();
-        let way_out = "choose a new file name in an existing directory with free space";
-        store(path, |file| file.write_all(&self.encode())).map_err(|e| fail(path, e.to_string(), way_out))
+        let remedy = "choose a new file name in an existing directory with free space";
+        store(path, |file| file.write_all(&self.encode())).map_err(|e| fail(path, e.to_string(), remedy))
     }
 
     /// The cluster's id: 16 bytes derived from its first key, not secret.

@@ -225,13 +225,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Indexes of entries that the state machine may have applied before this restart, newest first. The log may not
     /// know that they are committed, as it records that with the next entry. Called again after more entries were
     /// applied.
-    fn remembered(&self) -> Vec<u64> {
+    fn recently_applied(&self) -> Vec<u64> {
         Vec::new()
     }
 
     /// Whether the state machine had applied this entry, which the log has at one of those indexes. If so, the entry
     /// and all before it are committed.
-    fn remembers(&self, entry: &Committed) -> bool {
+    fn has_applied(&self, entry: &Committed) -> bool {
         let _ = entry;
         false
     }
@@ -257,7 +257,7 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. It must not depend on
     /// further entries to get there.
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 

@@ -122,9 +122,9 @@ impl Machine {
         let known = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
         let newer = |index: &u64| Some(*index) > known && *index >= first && Some(*index) <= last;
-        for index in self.target.remembered().into_iter().filter(newer) {
+        for index in self.target.recently_applied().into_iter().filter(newer) {
             let entry = log.read_batch(index, index + 1).await?.into_iter().next();
-            if entry.is_some_and(|entry| self.target.remembers(&to_committed(entry))) {
+            if entry.is_some_and(|entry| self.target.has_applied(&to_committed(entry))) {
                 tracing::info!(index, known, "the log holds entries that were applied before the restart");
                 return Ok(Some(index));
             }
@@ -171,7 +171,7 @@ impl Machine {
         };
         let Some(entries) = log.cached_entries(next, upto) else { return };
         let are_commands = entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
-        if !are_commands || self.target.room().now_or_never().is_none() {
+        if !are_commands || self.target.wait_for_capacity().now_or_never().is_none() {
             return;
         }
         let proposers = entries.iter().filter_map(|entry| match &entry.payload {
@@ -233,7 +233,7 @@ impl RaftStateMachine<C> for Machine {
     {
         let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
         while let Some(chunk) = chunks.next().await {
-            self.target.room().await;
+            self.target.wait_for_capacity().await;
             let mut batch = Vec::with_capacity(chunk.len());
             let mut responders = Vec::new();
             for item in chunk {

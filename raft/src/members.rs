@@ -13,12 +13,13 @@ impl Raft {
     /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
     pub fn successor(&self) -> Option<NodeId> {
         let now = self.status();
-        let others = now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.answers(**id));
+        let others =
+            now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.is_responsive(**id));
         others.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
     }
 
     /// Whether a member has recently responded to a heartbeat. Leader only.
-    pub fn answers(&self, id: NodeId) -> bool {
+    pub fn is_responsive(&self, id: NodeId) -> bool {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
@@ -42,7 +43,7 @@ impl Raft {
             Some(to) if !now.voters.contains(&to) => {
                 return refused(format!("node {to} does not vote, so it can't lead"));
             }
-            Some(to) if !self.answers(to) => {
+            Some(to) if !self.is_responsive(to) => {
                 return refused(format!("node {to} does not answer, so it can't lead now"));
             }
             Some(to) => to,
@@ -104,8 +105,8 @@ impl Raft {
     }
 
     /// Whether the cluster was recovered without this node id ([`crate::recover`]); it must never be used again.
-    pub fn is_given_up(&self, id: NodeId) -> bool {
-        self.inner.given_up.contains(&id)
+    pub fn is_abandoned(&self, id: NodeId) -> bool {
+        self.inner.abandoned.contains(&id)
     }
 }
 

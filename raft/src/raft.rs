@@ -67,7 +67,7 @@ pub(crate) struct Inner {
     pub(crate) elections: Arc<Elections>,
     pub(crate) timing: Arc<Timing>,
     /// Members that a recovery has abandoned.
-    pub(crate) given_up: BTreeSet<NodeId>,
+    pub(crate) abandoned: BTreeSet<NodeId>,
     recovered_at: u64,
     admission: Arc<Admission>,
     history: Arc<History>,
@@ -172,7 +172,7 @@ impl Raft {
         recover::check_applied(&applied, &log)?;
         machine.log_opened(Commands(log.reader()));
         let target = machine.clone();
-        let (given_up, recovered_at) = recover::given_up(&config.dir, &log)?;
+        let (abandoned, recovered_at) = recover::abandoned(&config.dir, &log)?;
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);
         let bad_machine = |e: std::io::Error| StartError::StateMachine(e.to_string());
         let announced = Arc::<AnnouncedCommit>::default();
@@ -233,7 +233,7 @@ impl Raft {
             append_frame: codec::max_append_frame(limits.command_bytes, limits.append_frame_bytes),
             append_window: limits.append_window_bytes,
             request_bytes: limits.request_bytes,
-            given_up: given_up.clone(),
+            abandoned: abandoned.clone(),
             admission: admission.clone(),
             node_id: config.node_id,
             status: status.clone(),
@@ -266,7 +266,7 @@ impl Raft {
             links,
             elections,
             timing,
-            given_up,
+            abandoned,
             recovered_at,
             admission,
             history,
@@ -555,7 +555,7 @@ impl Raft {
 
     /// Why the log can't allocate another segment, if it can't. Proposals that fit into the current one are still
     /// accepted.
-    pub fn log_stuck(&self) -> Option<String> {
+    pub fn log_growth_error(&self) -> Option<String> {
         self.inner.log.check_space(u64::MAX).err().map(|error| error.to_string())
     }
 
@@ -683,7 +683,7 @@ impl Raft {
 
     /// Briefly sends a member each entry and commit at once instead of in batches, because a client there is waiting.
     /// Has an effect only on the leader.
-    pub fn hurry(&self, member: NodeId) {
+    pub fn notify_eagerly(&self, member: NodeId) {
         self.inner.links.eager.enable(member);
     }
 

@@ -68,7 +68,7 @@ impl Raft {
 
     /// The highest index that another node, or a local app, can know to be committed. On a leader that has committed an
     /// entry of its term, no client can have read a later one.
-    pub fn told(&self) -> u64 {
+    pub fn announced_commit(&self) -> u64 {
         self.inner.links.announced.index()
     }
 
@@ -76,7 +76,7 @@ impl Raft {
     /// that, it may not know all committed entries. `None` if this node doesn't lead.
     fn lead(&self) -> Option<(LeaderView, Option<u64>)> {
         // Read this first: entries that are committed later needn't be included.
-        let announced = self.told();
+        let announced = self.announced_commit();
         let lead = LeaderView::of(&self.inner.core, &self.inner.log)?;
         let leader = lead.vote.leader_id();
         let at = self.inner.log.position_at(announced);

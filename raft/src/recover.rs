@@ -89,7 +89,7 @@ pub struct RecoveryPlan {
 
 impl RecoveryPlan {
     /// The members that the recovery abandons.
-    pub fn given_up(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+    pub fn abandoned(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.members.iter().filter(|(id, _)| **id != self.node_id).map(|(id, peer)| (*id, peer))
     }
 }
@@ -174,7 +174,7 @@ impl Recovery {
 
         let mut lines = load(&dir)?;
         lines.retain(|line| line.is_complete(&log));
-        lines.push(RecoveryRecord { at, abandoned_ids: plan.given_up().map(|(id, _)| id).collect() });
+        lines.push(RecoveryRecord { at, abandoned_ids: plan.abandoned().map(|(id, _)| id).collect() });
         store(&dir, &lines)?;
 
         log.save_vote(&Vote::new_committed(at.term, me)).await.map_err(|e| failed(&e))?;
@@ -299,7 +299,7 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
 
 /// Returns the ids that completed recoveries have abandoned, and the log index of the last recovery (0 if none).
 /// Removes the record of an incomplete recovery.
-pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
+pub(crate) fn abandoned(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
     let mut lines = load(dir)?;
     let before = lines.len();
     lines.retain(|line| line.is_complete(log));
@@ -318,7 +318,7 @@ fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
         Err(source) => return Err(LogError::Io { path, source }),
         Ok(m) if m.len() > MAX_FILE_BYTES => {
             let reason = format!("the file is too large ({} bytes)", m.len());
-            return Err(LogError::Damaged { path, offset: MAX_FILE_BYTES, reason });
+            return Err(LogError::Corrupt { path, offset: MAX_FILE_BYTES, reason });
         }
         Ok(_) => std::fs::read(&path),
     };

@@ -147,7 +147,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
     let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
     let lag_seconds = status.replication.iter().map(|(id, at)| (id, age(*at)));
-    let up = status.replication.keys().map(|id| (id, flag(node.raft().answers(*id))));
+    let up = status.replication.keys().map(|id| (id, flag(node.raft().is_responsive(*id))));
     let requests = super::counts::all().map(|(path, _, count)| (path, count as f64));
     let mut all = vec![
         gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),

@@ -38,7 +38,7 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
 
 fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {
     let given_up: Vec<_> =
-        plan.given_up().map(|(id, peer)| json!({ "id": id.to_string(), "addr": peer.raft_addr })).collect();
+        plan.abandoned().map(|(id, peer)| json!({ "id": id.to_string(), "addr": peer.raft_addr })).collect();
     json!({
         "cluster_id": cluster,
         "node_id": plan.node_id.to_string(),
@@ -61,7 +61,7 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
         Some(index) => println!("  known as committed    up to {index}"),
         None => println!("  known as committed    nothing"),
     }
-    for (id, peer) in plan.given_up() {
+    for (id, peer) in plan.abandoned() {
         let role = if plan.voters.contains(&id) { "voter" } else { "read replica" };
         println!("  given up for good     node {id} at {} ({role})", peer.raft_addr);
     }

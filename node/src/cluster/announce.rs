@@ -98,7 +98,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         {
             heard = heard.max(at);
         }
-        let misses = |id: &NodeId| *id != status.node_id && !node.raft().answers(*id);
+        let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
         if misses_somebody && looked.is_none_or(|at| at.elapsed() >= PAUSE_MAX) {
             // If both have moved, a member can't announce itself here. It may be where this node was told to join.

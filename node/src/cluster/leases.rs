@@ -15,7 +15,7 @@
 //!   ([`crate::db::alive`]). An earlier version refuses it, which counts as no sign of life.
 //!
 //! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
-//! for leases at once what was committed (`Raft::hurry`).
+//! for leases at once what was committed (`Raft::notify_eagerly`).
 
 pub(crate) mod message;
 

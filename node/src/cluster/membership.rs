@@ -80,7 +80,7 @@ fn check_lost(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftEr
 async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     let raft = node.raft();
     let status = raft.status();
-    if raft.is_given_up(id) {
+    if raft.is_abandoned(id) {
         return Err(RaftError::Refused(format!(
             "node id {id} belonged to a member that this cluster was recovered without; use an id that was never used"
         )));
@@ -122,7 +122,7 @@ pub(crate) async fn announced(
     raft.peer_moved(id, &peer.raft_addr);
     if !raft.confirm_member(id).await? {
         // "No member" only counts for a node that was one: another cluster may use the same key.
-        return Ok(if raft.is_given_up(id) || committed.is_some_and(|at| raft.has_entry(at)) {
+        return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {
             PeerResponse::NotMember
         } else {
             PeerResponse::Unavailable("not a member here, and with another history".into())

@@ -134,7 +134,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::ReadIndex { confirm: false } => {
             node.leadership().leading()?;
             // Another node may have told an app of entries that this node hasn't applied yet.
-            return Ok(PeerResponse::Index(node.raft().told()));
+            return Ok(PeerResponse::Index(node.raft().announced_commit()));
         }
         PeerRequest::ReadIndex { confirm: true } => {
             return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT).await?));

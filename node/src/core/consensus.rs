@@ -93,7 +93,7 @@ impl Consensus for Raft {
     }
 
     fn hurry(&self, member: NodeId) {
-        Raft::hurry(self, member);
+        Raft::notify_eagerly(self, member);
     }
 
     fn disk_full(&self) -> Option<String> {
@@ -101,7 +101,7 @@ impl Consensus for Raft {
     }
 
     fn answers(&self, member: NodeId) -> bool {
-        Raft::answers(self, member)
+        Raft::is_responsive(self, member)
     }
 
     fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>> {

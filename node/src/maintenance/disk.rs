@@ -2,7 +2,7 @@
 //! over to a voter whose disks work, and stays a member that lags until its own do.
 //!
 //! The log and the databases may be on different disks. The log reports by itself whether it has room
-//! ([`quire_raft::Raft::log_stuck`]; purged segments are room of its own), and which batch it is writing. The
+//! ([`quire_raft::Raft::log_growth_error`]; purged segments are room of its own), and which batch it is writing. The
 //! databases' disk is probed. A disk is *stalled* while the same batch or probe is unfinished for too many checks in a
 //! row. Unlike a clock, that count doesn't advance while the process is paused.
 
@@ -118,7 +118,7 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
 async fn with_room(node: &Arc<Node>) -> Option<NodeId> {
     let status = node.raft_status();
     let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
-    voters.retain(|id| node.raft().answers(*id));
+    voters.retain(|id| node.raft().is_responsive(*id));
     voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
     for id in voters {
         match cluster::ask(node, id, &PeerRequest::HasRoom, ASK_TIMEOUT).await {

@@ -42,7 +42,7 @@ pub(crate) async fn remove_dead(node: Arc<Node>) {
             continue;
         };
         let status = node.raft_status();
-        let now = status.replication.keys().filter(|id| !node.raft().answers(**id));
+        let now = status.replication.keys().filter(|id| !node.raft().is_responsive(**id));
         silent = now
             .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
             .collect();

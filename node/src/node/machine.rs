@@ -348,13 +348,13 @@ impl StateMachine for Machine {
         let _ = self.context.commands.set(commands);
     }
 
-    fn remembered(&self) -> Vec<u64> {
+    fn recently_applied(&self) -> Vec<u64> {
         let mut all: Vec<_> = self.registry.open_ones().iter().flat_map(|db| db.remembered()).collect();
         all.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
         all
     }
 
-    fn remembers(&self, entry: &Committed) -> bool {
+    fn has_applied(&self, entry: &Committed) -> bool {
         let Payload::Command(bytes) = &entry.payload else { return false };
         let Ok(Command::Transaction { head, body }) = Command::decode(bytes) else { return false };
         let (database, txn) = (self.registry.get(head.database), Transaction::decode(&body));
@@ -384,7 +384,7 @@ impl StateMachine for Machine {
         self.completed(abridged, max)
     }
 
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         let context = self.context.clone();
         Box::pin(async move { context.room().await })
     }

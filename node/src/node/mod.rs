@@ -274,7 +274,7 @@ impl Node {
 
     /// Why another node should lead: "disk is full: …", or "disk is stalled: …".
     pub fn why_not_lead(&self) -> Option<String> {
-        let full = self.raft().log_stuck().or_else(|| self.no_room());
+        let full = self.raft().log_growth_error().or_else(|| self.no_room());
         full.map(|why| format!("disk is full: {why}"))
             .or_else(|| Some(format!("disk is stalled: {}", self.disk_stalled()?)))
     }

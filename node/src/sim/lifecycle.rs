@@ -175,9 +175,9 @@ impl World {
         let (Some(log), replica) = (&member.log, &mut member.replica) else { return Ok(()) };
         let (first, next) = log.range();
         let newer = |index: &u64| *index >= replica.commit && *index >= first && *index < next;
-        for index in machine.remembered().into_iter().filter(newer) {
+        for index in machine.recently_applied().into_iter().filter(newer) {
             let found = log.read(index, index + 1).map_err(|error| error.to_string())?;
-            if found.first().is_some_and(|entry| machine.remembers(entry)) {
+            if found.first().is_some_and(|entry| machine.has_applied(entry)) {
                 self.saw(Visit::Remembered);
                 replica.commit = index + 1;
                 break;

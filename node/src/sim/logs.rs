@@ -67,7 +67,7 @@ impl World {
         // Now and then it doesn't get far.
         while self.rng(|rng| rng.chance(150)) {
             let power = self.rng(|rng| rng.chance(500));
-            member.disk = Log::open_in_vain(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))
+            member.disk = Log::open_and_crash(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))
                 .map_err(|error| error.to_string())?;
         }
         let mut log = Log::open(&member.disk, id).map_err(|error| error.to_string())?;
@@ -139,7 +139,7 @@ impl World {
         let Some(member) = inner.members.get_mut(&id) else { return };
         let given_up = if self.rng(|rng| rng.chance(hasty)) { member.durable } else { all_have };
         let Some(log) = &mut member.log else { return };
-        log.rest();
+        log.run_idle();
         let Some(upto) = given_up.checked_sub(1) else { return };
         let purged = log.purge(upto);
         member.replica.first = log.range().0;

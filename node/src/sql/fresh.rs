@@ -48,7 +48,7 @@ pub(super) async fn fresh(asked: Serving<'_>, database: &Arc<Database>) -> Resul
     }
     // Also on the leader, which may not have applied an app's commit on another node yet.
     if level == Level::Weak && node.leadership().leading().is_ok() {
-        return reached(asked, database, node.raft().told()).await;
+        return reached(asked, database, node.raft().announced_commit()).await;
     }
     let left = deadline.saturating_duration_since(Instant::now());
     if options.redirect

@@ -100,7 +100,7 @@ impl Fault {
         if foreign {
             LogError::Foreign { path, offset, reason }
         } else {
-            LogError::Damaged { path, offset, reason }
+            LogError::Corrupt { path, offset, reason }
         }
     }
 }

@@ -100,7 +100,7 @@ impl Log {
     }
 
     /// Opens a log, and crashes somewhere in the middle.
-    pub fn open_in_vain(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, LogError> {
+    pub fn open_and_crash(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, LogError> {
         let mut opened = Ok(());
         let left = interrupted(&disk.0, power, draw, |busy| opened = prepared(busy, node).map(drop));
         opened.map(|()| left)
@@ -224,7 +224,7 @@ impl Log {
     }
 
     /// Does what the writer does when idle.
-    pub fn rest(&mut self) {
+    pub fn run_idle(&mut self) {
         self.writer.idle();
     }
 

@@ -328,7 +328,7 @@ fn recycled_segments_expose_no_old_records() {
 
 fn expect_corrupt(r: Result<LogStore, LogError>) -> (String, u64) {
     match r.err() {
-        Some(LogError::Damaged { path, offset, .. }) => (path.display().to_string(), offset),
+        Some(LogError::Corrupt { path, offset, .. }) => (path.display().to_string(), offset),
         other => panic!("must be refused as corrupt, got {other:?}"),
     }
 }
@@ -637,7 +637,7 @@ proptest! {
             let offset = position.index(end);
             bad.corrupt(&segment::file_name(1), |b| b[offset] ^= 1 << bit);
             match open(&bad) {
-                Err(LogError::Damaged { .. } | LogError::Foreign { .. }) => {}
+                Err(LogError::Corrupt { .. } | LogError::Foreign { .. }) => {}
                 Err(e) => panic!("{e}"),
                 Ok(mut log) => {
                     let entries = all(&mut log).await;

@@ -40,7 +40,7 @@ impl StateMachine for Arc<Target> {
         Ok(())
     }
 
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         match self.is_full.load(Ordering::Relaxed) {
             true => Box::pin(std::future::pending()),
             false => Box::pin(std::future::ready(())),

@@ -75,7 +75,7 @@ pub(crate) struct Server {
     pub(crate) append_window: usize,
     pub(crate) request_bytes: usize,
     /// Members that a recovery has abandoned (`recover.rs`).
-    pub(crate) given_up: BTreeSet<NodeId>,
+    pub(crate) abandoned: BTreeSet<NodeId>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
     pub(crate) status: watch::Receiver<RaftStatus>,
@@ -126,7 +126,7 @@ impl Server {
         };
         tracing::info!(peer, %addr, "peer connected");
         self.links.close_stale(peer, &connection);
-        if self.given_up.contains(&peer) {
+        if self.abandoned.contains(&peer) {
             tracing::warn!(
                 peer, %addr,
                 "this cluster was recovered without that node; its Raft messages are refused: stop it, remove its \
@@ -178,7 +178,7 @@ impl Server {
         if self.history.diverged().is_some() {
             return Err(gone(DIVERGED));
         }
-        if self.given_up.contains(&peer) && !matches!(kind, StreamKind::Request) {
+        if self.abandoned.contains(&peer) && !matches!(kind, StreamKind::Request) {
             return Err(gone("the cluster was recovered without this peer"));
         }
         // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.

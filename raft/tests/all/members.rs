@@ -86,7 +86,7 @@ async fn leadership_transfer_to_a_dead_voter() {
     let (gone, other) = ((l + 1) % 3, (l + 2) % 3);
     assert!(matches!(nodes[l].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
     assert!(matches!(nodes[gone].raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
-    until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.answers(nodes[n].id))).await;
+    until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.is_responsive(nodes[n].id))).await;
 
     // The voter has just responded, so the transfer begins and then fails. (Rarely, its death is detected first, or it
     // takes over in time.)
@@ -107,7 +107,7 @@ async fn leadership_transfer_to_a_dead_voter() {
     propose(&two, Bytes::from_static(b"goes on")).await;
 
     // Once the voter is known to be unresponsive, the transfer is refused.
-    until("it is missed", || !nodes[other].raft.answers(nodes[gone].id)).await;
+    until("it is missed", || !nodes[other].raft.is_responsive(nodes[gone].id)).await;
     let refused = || async { nodes[other].raft.hand_over(Some(nodes[gone].id)).await };
     let term = nodes[other].raft.status().term;
     assert!(matches!(refused().await, Err(RaftError::Refused(_))));
@@ -169,7 +169,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
 
     let recovery = open(1, &nodes[0].dir).await.unwrap();
     let plan = recovery.plan().clone();
-    assert_eq!(plan.given_up().map(|(id, _)| id).collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(plan.abandoned().map(|(id, _)| id).collect::<Vec<_>>(), [2, 3]);
     assert_eq!(plan.voters.len(), 3);
     assert!(
         plan.last.index >= last && plan.committed >= Some(last) && plan.term > plan.last.term,
@@ -189,7 +189,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     assert_eq!(one.raft.status().voters.iter().copied().collect::<Vec<_>>(), [1]);
     propose(std::slice::from_ref(&one.raft), Bytes::from_static(b"alone")).await;
     assert_eq!(one.machine.commands().len(), 21);
-    assert!(one.raft.is_given_up(2) && one.raft.is_given_up(3) && !one.raft.is_given_up(1));
+    assert!(one.raft.is_abandoned(2) && one.raft.is_abandoned(3) && !one.raft.is_abandoned(1));
 
     // The other nodes come back. They have a majority of the old cluster, which includes this node, so their leader
     // contacts it with ever higher terms.
@@ -228,7 +228,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     converge(&new, last).await;
     new[0].raft.shutdown().await;
     new[0] = new[0].restart().await;
-    assert!(new[0].raft.is_given_up(2), "for good");
+    assert!(new[0].raft.is_abandoned(2), "for good");
     leader(&new).await;
     for n in nodes[1..].iter().chain(&new) {
         n.raft.shutdown().await;
@@ -237,7 +237,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     // A crash after the file was written and before the entry was: as if nothing had been done.
     std::fs::copy(nodes[0].dir.join("recovered"), before.join("recovered")).unwrap();
     let as_before = start_with(config(1, &before, any_port()), Arc::default()).await.unwrap();
-    assert!(!as_before.raft.is_given_up(2));
+    assert!(!as_before.raft.is_abandoned(2));
     assert_eq!(as_before.raft.status().voters.len(), 3);
     let heard = as_before.raft.leader_heard().await;
     assert!(heard.is_none_or(|d| d < Duration::from_secs(60)), "{heard:?}");

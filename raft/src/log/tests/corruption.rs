@@ -44,7 +44,7 @@ async fn flip_everywhere(disk: &SimDisk, model: &Model, unmarked: Option<usize>,
             bad.corrupt(name, |b| b[at] ^= 1 << rng.below(8));
             flips += 1;
             match open_small(&bad) {
-                Err(LogError::Damaged { path, offset, .. } | LogError::Foreign { path, offset, .. }) => {
+                Err(LogError::Corrupt { path, offset, .. } | LogError::Foreign { path, offset, .. }) => {
                     assert_eq!(path.file_name().unwrap().to_str().unwrap(), name);
                     let in_header = start == 0 && offset < 128;
                     assert!(offset == start || in_header, "flip at {at} reported at {offset}");

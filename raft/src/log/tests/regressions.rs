@@ -342,7 +342,7 @@ fn the_maximum_index_is_corruption() {
         let file = disk.create(&file_name(1), SMALL).unwrap();
         file.write_at(&bytes, 0).unwrap();
         let refused = open_small(&disk).map(drop).unwrap_err();
-        assert!(matches!(refused, LogError::Damaged { offset: DATA_START, .. }), "{kind:?}: {refused}");
+        assert!(matches!(refused, LogError::Corrupt { offset: DATA_START, .. }), "{kind:?}: {refused}");
     }
 }
 
@@ -365,7 +365,7 @@ fn a_segment_of_number_0_is_refused() {
     };
     disk.create(&file_name(0), SMALL).unwrap().write_at(&header.encode(), 0).unwrap();
     let refused = open_small(&disk).map(drop).unwrap_err();
-    assert!(matches!(refused, LogError::Damaged { offset: 0, .. }), "{refused}");
+    assert!(matches!(refused, LogError::Corrupt { offset: 0, .. }), "{refused}");
 }
 
 /// In an unpurged log that begins far above 0, a read from the start scanned every index before the first entry. Such a
@@ -385,7 +385,7 @@ fn a_log_with_a_leading_hole_is_read_quickly_and_refused_at_open() {
             close(log).await;
         });
         let refused = open(&disk).map(drop).unwrap_err();
-        assert!(matches!(refused, LogError::Damaged { offset: 0, .. }), "{refused}");
+        assert!(matches!(refused, LogError::Corrupt { offset: 0, .. }), "{refused}");
         assert!(refused.to_string().contains("neither in the log nor purged"), "{refused}");
     }
 }
@@ -399,7 +399,7 @@ fn a_missing_first_segment_is_detected() {
     disk.remove(&segment::file_name(first)).unwrap();
     disk.sync_names().unwrap();
     let refused = open_small(&disk).map(drop).unwrap_err();
-    assert!(matches!(refused, LogError::Damaged { .. }), "{refused}");
+    assert!(matches!(refused, LogError::Corrupt { .. }), "{refused}");
 }
 
 /// Each write modified only part of its last block. If that block wasn't cached, every commit waited for it to be read.
