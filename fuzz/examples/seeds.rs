@@ -125,7 +125,7 @@ fn main() -> std::io::Result<()> {
         ("refused", Response::Refused(Refusal::new(RefusalCode::Busy, "later"))),
         ("granted", Response::Granted { token: 1, base: 2, pages: 3 }),
         ("committed", Response::Outcome(Outcome::Committed(4))),
-        ("taken", Response::Taken { sequence: 5 }),
+        ("taken", Response::PartAccepted { sequence: 5 }),
     ] {
         write("gate_proto", name, &[&[1], &response.encode()[4..]].concat())?;
     }

@@ -283,7 +283,7 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft.adapts = config.adapts;
     raft.segment_bytes = config.segment_bytes;
     raft.await_admission = true;
-    if fault::is_earlier() {
+    if fault::emulates_old_protocol() {
         raft.protocol = 1;
     }
     raft

@@ -58,19 +58,19 @@ fn die_at(name: &str) {
 }
 
 /// Whether this process speaks only the first version of the peer protocol.
-pub fn is_earlier() -> bool {
-    static EARLIER: OnceLock<bool> = OnceLock::new();
-    ENABLED && *EARLIER.get_or_init(|| env::var_os("QUIRE_AS_EARLIER").is_some())
+pub fn emulates_old_protocol() -> bool {
+    static IS_SET: OnceLock<bool> = OnceLock::new();
+    ENABLED && *IS_SET.get_or_init(|| env::var_os("QUIRE_AS_EARLIER").is_some())
 }
 
 /// Whether timeouts for slow clients are disabled.
-pub fn is_patient() -> bool {
-    static PATIENT: OnceLock<bool> = OnceLock::new();
-    ENABLED && *PATIENT.get_or_init(|| env::var_os("QUIRE_PATIENT").is_some())
+pub fn disables_client_timeouts() -> bool {
+    static IS_SET: OnceLock<bool> = OnceLock::new();
+    ENABLED && *IS_SET.get_or_init(|| env::var_os("QUIRE_PATIENT").is_some())
 }
 
 /// Whether a node delays its shutdown.
-pub fn lingers() -> bool {
+pub fn delays_shutdown() -> bool {
     ENABLED && env::var_os("QUIRE_LINGERS").is_some()
 }
 

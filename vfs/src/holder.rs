@@ -304,7 +304,7 @@ impl Holder {
     }
 
     /// Truncates the database *file* to a number of pages, and syncs it. Readers must be kept out.
-    pub fn cut_and_sync(&self, pages: u32, size: PageSize) -> Result<(), HoldError> {
+    pub fn truncate_and_sync(&self, pages: u32, size: PageSize) -> Result<(), HoldError> {
         let bytes = i64::from(pages) * i64::from(size.get());
         if self.file_size()? > bytes as u64 {
             self.checked("truncating it", self.file.truncate(bytes))?;

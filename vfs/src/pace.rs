@@ -29,7 +29,7 @@ impl Pace {
     }
 
     /// Records a write of `bytes`. If a sync is due, calls `sync`, and then sleeps for as long as it took.
-    pub fn wrote<E>(&mut self, bytes: usize, sync: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+    pub fn record_write<E>(&mut self, bytes: usize, sync: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         self.0 = self.0.saturating_sub(bytes);
         if self.0 > 0 {
             return Ok(());
@@ -51,7 +51,7 @@ mod tests {
         let syncs = |bytes: usize| {
             let (mut pace, mut syncs) = (Pace::default(), 0);
             for _ in 0..bytes / 4096 {
-                let synced = pace.wrote(4096, || {
+                let synced = pace.record_write(4096, || {
                     syncs += 1;
                     Ok::<_, ()>(())
                 });
@@ -61,6 +61,6 @@ mod tests {
         };
         assert_eq!(syncs(UNPACED_BYTES - 4096), 0);
         assert_eq!(syncs(UNPACED_BYTES + 3 * SYNC_INTERVAL_BYTES), 4);
-        assert_eq!(Pace::default().wrote(usize::MAX, || Err("the disk")), Err("the disk"));
+        assert_eq!(Pace::default().record_write(usize::MAX, || Err("the disk")), Err("the disk"));
     }
 }

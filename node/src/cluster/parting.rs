@@ -57,7 +57,7 @@ pub(crate) async fn lend_vote(node: &Arc<Node>) {
         Ok(Err(why)) => info!("keeps its vote: {why}"),
         Err(_) => info!("keeps its vote: node {other} did not answer in time"),
     }
-    if fault::lingers() {
+    if fault::delays_shutdown() {
         tokio::time::sleep(LINGER).await;
     }
 }

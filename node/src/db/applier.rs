@@ -295,7 +295,7 @@ impl Wal {
             let start = end - self.batch.len() as u64;
             let written = self.file.write_all_at(&self.batch, start);
             written.map_err(DbError::io(&self.path, "writing frames"))?;
-            let synced = self.pace.wrote(self.batch.len(), || self.file.sync_data());
+            let synced = self.pace.record_write(self.batch.len(), || self.file.sync_data());
             synced.map_err(DbError::io(&self.path, "syncing frames"))?;
             self.batch.clear();
         }

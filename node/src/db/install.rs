@@ -192,7 +192,7 @@ pub(super) fn install_into_file(
     for (page, image) in incoming.pages() {
         holder.write_page(page, size, image)?;
     }
-    holder.cut_and_sync(hashes.len(), size)?;
+    holder.truncate_and_sync(hashes.len(), size)?;
     wal.reset(holder, hashes.len())?;
     let all: Vec<_> = (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect();
     side.write_hashes(&all)?;

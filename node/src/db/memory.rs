@@ -139,7 +139,7 @@ fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     let mut total = lock(&TOTAL);
     let began = Instant::now();
     loop {
-        let is_patient = fault::is_patient() || is_patient(Instant::now(), began, total.freed);
+        let is_patient = fault::disables_client_timeouts() || is_patient(Instant::now(), began, total.freed);
         let may = IS_OVER.try_with(|is_over| match &*is_over.borrow() {
             None => Some(true),
             Some(is_over) => {

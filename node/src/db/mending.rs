@@ -28,7 +28,7 @@ pub(super) fn mend(database: &Path, page_size: PageSize) -> Result<Option<String
     // Apps may still have a retired index mapped.
     let mut head = [0; 4];
     let index = File::open(beside(database, "-shm")).and_then(|file| file.read_exact_at(&mut head, 0));
-    if index.is_ok() && wal_index::are_retired(&head) {
+    if index.is_ok() && wal_index::is_retired_file(&head) {
         for suffix in ["-shm", "-wal"] {
             let path = beside(database, suffix);
             remove_if_there(&path).map_err(DbError::io(&path, "removing it"))?;

@@ -192,7 +192,7 @@ pub(super) fn first_difference(holder: &Holder, hashes: &PageHashes) -> Result<O
         }
     }
     if found > expected {
-        holder.cut_and_sync(hashes.len(), size)?;
+        holder.truncate_and_sync(hashes.len(), size)?;
     }
     Ok(None)
 }

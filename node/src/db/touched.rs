@@ -235,7 +235,7 @@ impl Database {
         {
             // Bytes after the last page don't belong to any page. The cut changes the stamp, so another read follows.
             self.placement.is_doubtful.store(true, Ordering::SeqCst);
-            self.holder.cut_and_sync(durable.pages, self.page_size)?;
+            self.holder.truncate_and_sync(durable.pages, self.page_size)?;
         }
         self.put_on_record(|durable| durable)
     }
@@ -270,7 +270,7 @@ mod tests {
                 assert_eq!(database.summary().durable.stamp.is_blank(), is_written);
                 if is_written {
                     let pages = database.summary().durable.pages;
-                    database.holder.cut_and_sync(pages, database.page_size).unwrap();
+                    database.holder.truncate_and_sync(pages, database.page_size).unwrap();
                 }
             }
         };

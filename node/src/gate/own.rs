@@ -94,7 +94,7 @@ impl Gate for OwnGate {
 
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
         match self.runtime.block_on(self.session.part(&self.database, grant.token, body(message))) {
-            Ok(Response::Taken { .. }) => Ok(()),
+            Ok(Response::PartAccepted { .. }) => Ok(()),
             Ok(Response::Outcome(Outcome::Refused(why))) => Err(Refusal::new(RefusalCode::Unavailable, why)),
             other => Err(refusal(other)),
         }

@@ -33,7 +33,7 @@ pub(super) fn leave_out(message: &mut BytesMut, known: &[PageNo]) -> Result<u32,
     if known.is_empty() {
         return Ok(0);
     }
-    let (length, left_out) = transaction::leave_out(&mut message[COMMIT_PREFIX..], known)?;
+    let (length, left_out) = transaction::omit_pages(&mut message[COMMIT_PREFIX..], known)?;
     message.truncate(COMMIT_PREFIX + length);
     Ok(left_out)
 }
@@ -66,7 +66,7 @@ impl Session {
         let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.left_out);
         self.unfinished = Some(Unfinished { id, left_out: before + left_out });
         match self.propose(database, id, begun, message, None).await {
-            Outcome::Committed(_) => Ok(Response::Taken { sequence }),
+            Outcome::Committed(_) => Ok(Response::PartAccepted { sequence }),
             Outcome::Refused(why) | Outcome::Unknown(why) => refused(why),
         }
     }

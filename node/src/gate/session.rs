@@ -277,7 +277,7 @@ impl Session {
                 | Request::Page { .. } => {
                     return Err(SessionError::Order("what only a new connection may ask for"));
                 }
-                Request::Under { claim } => {
+                Request::UseClaim { claim } => {
                     self.node.claims.bind(self.id, claim);
                     continue;
                 }
@@ -402,7 +402,7 @@ impl Session {
         if let Some(large) = self.unfinished
             && proto::commit_transaction(&message)?.id() == large.id
         {
-            transaction::left_out_before(&mut message[COMMIT_PREFIX..], large.left_out);
+            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
         }
         let begun = {
             let txn = proto::commit_transaction(&message)?;

@@ -166,7 +166,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
             before.parts += 1;
             before.pages += piece.len() as u32;
             match session.part(database, token, message).await? {
-                Response::Taken { .. } => continue,
+                Response::PartAccepted { .. } => continue,
                 Response::Outcome(Outcome::Refused(why)) => return Ok(Attempt::Later(why)),
                 _ => return Err(SessionError::Order("no answer to Part")),
             }

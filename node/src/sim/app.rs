@@ -325,7 +325,7 @@ impl App {
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
             match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + GRACE, "Part").await {
-                Ok(Response::Taken { .. }) => {}
+                Ok(Response::PartAccepted { .. }) => {}
                 Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
                 Ok(other) => return self.odd("Part", &other),
                 Err(End::Cut) => return Ok(Outcome::Refused("its node ended before the last part".into())),

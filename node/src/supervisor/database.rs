@@ -140,7 +140,7 @@ impl SupervisedDb {
         // reference, which drops the mapping last.
         let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
         let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
-        connection.mapped(index, false);
+        connection.attach_index(index, false);
         connection.guard(index.into());
         let state = Mutex::new(State {
             connection,
@@ -250,11 +250,12 @@ impl SupervisedDb {
         slots: ReaderSlots,
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
-        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.lets_read()) {
+        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.allows_direct_read())
+        {
             // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
             // useless if another connection of the process is reading: the WAL couldn't restart.
             let is_alone = !lock(&open.locks).is_reading();
-            if first > READER && is_alone && state.connection.lacks_room(BACKPRESSURE_TIMEOUT) {
+            if first > READER && is_alone && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
                 return SyscallReply::Fail(EAGAIN);
             }
             // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
@@ -308,7 +309,7 @@ impl SupervisedDb {
             if let Some(Err(error)) = &installed
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
-                report::tell(&format!(
+                report::log(&format!(
                     "no write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
                     self.path().display()
                 ));
@@ -384,7 +385,7 @@ impl SupervisedDb {
         notification.read(from, &mut head[..head_len])?;
         let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
             Some(restarted) => restarted.progress,
-            None => match state.connection.wal_passes(at, len, &head[..head_len]) {
+            None => match state.connection.classify_wal_write(at, len, &head[..head_len]) {
                 Ok(None) => Ok(SyscallReply::Continue),
                 Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
                 Ok(Some(action)) => Err(action),
@@ -457,14 +458,14 @@ impl State {
             self.connection.close_gate_lock();
         }
         // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
-        self.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
         let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
-        if verdict == Verdict::Answer(SQLITE_OK) {
+        if verdict == Verdict::Return(SQLITE_OK) {
             (self.refused, self.is_revoked) = (None, false);
             return Ok(());
         }
         self.release();
-        if verdict == Verdict::Answer(SQLITE_FULL) {
+        if verdict == Verdict::Return(SQLITE_FULL) {
             return Err(ENOSPC);
         }
         self.refused = Some((Instant::now(), self.header()));
@@ -477,8 +478,8 @@ impl State {
         if self.connection.is_writing() {
             self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
         }
-        self.connection.leave_room_to_next();
-        self.connection.shm_locked(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        self.connection.defer_backpressure();
+        self.connection.record_shm_lock(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
     }
 
     /// Performs a write on the program's behalf, and commits if it completes the transaction.

@@ -214,7 +214,7 @@ impl Supervisor {
         {
             return SyscallReply::Continue;
         }
-        report::tell(&format!(
+        report::log(&format!(
             "can't create {}: it would be a second link to a replicated database, not a copy. To copy a database, use \
              SQLite's backup: sqlite3 FILE '.backup COPY'",
             link.display()
@@ -253,7 +253,7 @@ impl Supervisor {
         match directory.change(&paths, self.settings.claim, &mut run) {
             Ok(result) => result.map(|()| SyscallReply::Done(0)),
             Err(why) => {
-                report::tell(&format!("can't rename or delete {}: {why}", paths[0].display()));
+                report::log(&format!("can't rename or delete {}: {why}", paths[0].display()));
                 Ok(SyscallReply::Fail(libc::EIO))
             }
         }

@@ -90,7 +90,7 @@ fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
     })
 }
 
-/// Passes one end of a socket pair to a command that will call [`submit`]. Returns the other end.
+/// Passes one end of a socket pair to a command that will call [`attach`]. Returns the other end.
 pub(super) fn prepare_command(
     command: &mut Command,
     settings: &SupervisorSettings,
@@ -112,7 +112,7 @@ pub(super) fn prepare_command(
 
 /// Puts this process, and every program that it execs or starts, under the supervisor named in the environment. Returns
 /// whether a filter was installed.
-pub fn submit() -> io::Result<bool> {
+pub fn attach() -> io::Result<bool> {
     let offered = std::env::var(VARIABLE).unwrap_or_default();
     let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
     let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
@@ -139,7 +139,7 @@ fn numbers(limit: u32) -> io::Result<ReservedFds> {
     ReservedFds::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
-/// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process
+/// Waits for the listener from [`attach`], and the descriptor numbers of the program's databases; `None` if the process
 /// exited first.
 pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, ReservedFds)>> {
     let mut bytes = [0; 12];

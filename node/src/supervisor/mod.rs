@@ -51,7 +51,7 @@ mod process;
 
 pub use credentials::loses_privileges;
 pub use directory::{DirectoryError, ManagedDirectory};
-pub use launch::{SUPERVISED, Unsupported, VARIABLE, check, submit};
+pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
 
 use crate::core::lock::lock;
 use crate::db::alive;
@@ -98,7 +98,7 @@ pub struct SupervisorSettings {
     /// Whether all of the program's signal handlers get `SA_RESTART`.
     pub restarts_syscalls: bool,
     /// Prints a warning for the user.
-    pub tell: fn(&str),
+    pub warn: fn(&str),
 }
 
 struct Supervisor {
@@ -115,7 +115,7 @@ struct Supervisor {
 pub struct Launch(UnixStream, SupervisorSettings);
 
 impl Launch {
-    /// Prepares the command, which calls [`submit`] before it execs the program.
+    /// Prepares the command, which calls [`attach`] before it execs the program.
     pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
         Ok(Launch(launch::prepare_command(command, &settings)?, settings))
     }
@@ -172,7 +172,7 @@ impl Supervisor {
         let mut warnings = lock(&self.warnings);
         if warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned()) {
             drop(warnings);
-            (self.settings.tell)(text);
+            (self.settings.warn)(text);
         }
     }
 

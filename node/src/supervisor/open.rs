@@ -56,7 +56,7 @@ impl Supervisor {
         let (mut resolved, mut flags) = (resolve(), flags);
         if !self.matches_main_file(thread, &path, &resolved) {
             let shown = path.display();
-            report::tell(&format!(
+            report::log(&format!(
                 "can't open {shown}: its database was renamed or deleted while it was open; close it first"
             ));
             return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
@@ -66,7 +66,7 @@ impl Supervisor {
                 Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
                 Ok(false) => {}
                 Err(why) => {
-                    report::tell(&format!("can't open {}: {why}", entry.path().display()));
+                    report::log(&format!("can't open {}: {why}", entry.path().display()));
                     return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
                 }
             }
@@ -77,7 +77,7 @@ impl Supervisor {
             }
             Ok(Resolved::Database(target)) => return self.open_database(notification, &path, target, flags),
             Ok(Resolved::MissingLink) => {
-                report::tell(&report::replaced_link(&path));
+                report::log(&report::replaced_link(&path));
                 SyscallReply::Fail(CANT_OPEN)
             }
             // If the kernel opened it, writes to it would bypass the node.
@@ -154,7 +154,7 @@ impl Supervisor {
         {
             Ok(database) => database,
             Err(why) => {
-                report::tell(&format!("can't open {}: {why}", main.display()));
+                report::log(&format!("can't open {}: {why}", main.display()));
                 return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
             }
         };
@@ -211,7 +211,7 @@ impl Supervisor {
 
 /// Logs that a file can't be copied over a database, and what to do instead.
 pub(super) fn log_refused_copy(path: &Path, main: &Path) {
-    report::tell(&format!(
+    report::log(&format!(
         "can't copy a file over {}, which is a replicated database: use `quire restore FILE --db {}`",
         path.display(),
         main.file_stem().unwrap_or_default().display()

@@ -326,7 +326,7 @@ fn parts_that_make_no_transaction_are_refused() {
     };
     let taken = |raw: &mut Raw, message: &[u8], n| {
         raw.send(message);
-        assert_eq!(raw.receive(), Some(Response::Taken { sequence: n }));
+        assert_eq!(raw.receive(), Some(Response::PartAccepted { sequence: n }));
     };
 
     // In the wrong order, in pieces that don't fit, or without their end.

@@ -160,7 +160,7 @@ pub fn encode_piece(
 
 /// Removes the pages in `known` (ascending) from a transaction or a piece, in place. At least one page is kept. Returns
 /// the new length in bytes and the number of pages removed.
-pub fn leave_out(bytes: &mut [u8], known: &[PageNo]) -> Result<(usize, u32), FormatError> {
+pub fn omit_pages(bytes: &mut [u8], known: &[PageNo]) -> Result<(usize, u32), FormatError> {
     let txn = Transaction::decode(bytes)?;
     let (header, count, size) = (txn.piece.header_size(), txn.page_count(), txn.page_size.bytes());
     let mut known = known.iter().copied().peekable();
@@ -186,7 +186,7 @@ pub fn leave_out(bytes: &mut [u8], known: &[PageNo]) -> Result<(usize, u32), For
 }
 
 /// Updates a last part after `fewer` pages were removed from the parts before it.
-pub fn left_out_before(last: &mut [u8], fewer: u32) {
+pub fn subtract_omitted_pages(last: &mut [u8], fewer: u32) {
     if let Some(pages) = last.get_mut(40..44) {
         let now = le32(pages, 0).saturating_sub(fewer);
         pages.copy_from_slice(&now.to_le_bytes());
@@ -405,7 +405,7 @@ mod tests {
             encode_piece(&mut bytes, piece, TxnId([3; 16]), size, 60, &numbers, 0);
             pages.values().for_each(|&fill| bytes.extend([fill; 512]));
             let left_out: Vec<_> = known.iter().map(|&page| PageNo(page)).collect();
-            let (length, fewer) = leave_out(&mut bytes, &left_out).unwrap();
+            let (length, fewer) = omit_pages(&mut bytes, &left_out).unwrap();
             let txn = Transaction::decode(&bytes[..length]).unwrap();
             prop_assert_eq!(txn.piece(), piece);
             prop_assert_eq!(txn.page_count() + fewer as usize, pages.len());
@@ -416,7 +416,7 @@ mod tests {
             }
             prop_assert_eq!(found, expected.into_iter().map(|(&page, &fill)| (page, fill)).collect::<Vec<_>>());
             if is_last {
-                left_out_before(&mut bytes, 4);
+                subtract_omitted_pages(&mut bytes, 4);
                 let txn = Transaction::decode(&bytes[..length]).unwrap();
                 prop_assert_eq!(txn.before(), Before { parts: 1, pages: 5, fills: 2 });
             }

@@ -209,7 +209,7 @@ pub fn is_retired(region0: &Region) -> bool {
 }
 
 /// Like [`is_retired`], given the first bytes of the index file.
-pub fn are_retired(bytes: &[u8]) -> bool {
+pub fn is_retired_file(bytes: &[u8]) -> bool {
     bytes.starts_with(&RETIRED.to_ne_bytes())
 }
 

@@ -232,7 +232,7 @@ impl SocketGate {
 
     /// Like [`SocketGate::open`], but retries while the node restarts. All opens in the process share one deadline, so
     /// a busy app waits only once for a node that stays down.
-    pub fn open_patiently(
+    pub fn open_with_retry(
         socket: PathBuf,
         database: PathBuf,
         hello: Hello,
@@ -443,7 +443,7 @@ fn handshake(
         Response::Welcome(welcome) => {
             let info = DatabaseInfo::of(&hello.name, &welcome);
             if let Some(claim) = claim {
-                let message = Request::Under { claim }.encode();
+                let message = Request::UseClaim { claim }.encode();
                 let sent = wire.send(&message, deadline);
                 sent.map_err(|error| ClientError::Io { path: socket.to_owned(), error })?;
             }
@@ -501,7 +501,7 @@ impl Gate for SocketGate {
         let deadline = Instant::now() + self.info.commit_deadline + RESPONSE_GRACE_PERIOD;
         let message = proto::finish_part(message, grant.token);
         match self.call(&message, deadline) {
-            Ok(Response::Taken { .. }) => Ok(()),
+            Ok(Response::PartAccepted { .. }) => Ok(()),
             Ok(Response::Outcome(Outcome::Refused(why) | Outcome::Unknown(why))) => {
                 Err(Refusal::new(RefusalCode::Unavailable, why))
             }

@@ -14,8 +14,8 @@
 //!   7 Read     u8 kind, u8 goal (0 index, 1 newest, 2 age), 2 × 0, u32 wait in ms, u64 index, 0 or age in ms
 //!   8 Status   u8 kind
 //!   9 Claim    u8 kind, string app, string address
-//!  10 Under    u8 kind, 7 × 0, u64 claim
-//!  11 Past     u8 kind, 3 × 0, u32 wait in ms, string name, string moment
+//!  10 UseClaim u8 kind, 7 × 0, u64 claim
+//!  11 Past     u8 kind, 3 × 0, u32 wait in ms, string name, string point in time
 //!  12 Page     u8 kind, 3 × 0, u32 number
 //!  13 Reserve  u8 kind, 3 × 0, u32 wait in ms
 //!  14 Report   u8 kind, 3 × 0, u32 size, JSON
@@ -25,7 +25,7 @@
 //!   2 Refused  u8 kind, u8 code, string message
 //!   3 Granted  u8 kind, 3 × 0, u32 pages, u64 token, u64 base
 //!   4 Outcome  u8 kind, u8 (0 committed, 1 refused, 2 unknown), 6 × 0, u64 index, string message
-//!   5 Taken    u8 kind, 3 × 0, u32 sequence
+//!   5 PartAccepted u8 kind, 3 × 0, u32 sequence
 //!   6 Reached  u8 kind, 3 × 0, u32 age in ms, u64 index
 //!   7 Status   u8 kind, 7 × 0, u64 index, u64 leader or 0, string its address, string checksum, string JSON
 //!   8 Claim    u8 kind, u8 (0 another has it, 1 yours, 2 lost), 6 × 0, u64 node or 0, or claim, string address or reason
@@ -37,12 +37,12 @@
 //! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Past and Report.
 //!
 //! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused; Commit and
-//! Resolve by Outcome; Part by `Response::Taken`, or by a refusing Outcome; Release has no response; Read by Reached or
+//! Resolve by Outcome; Part by `Response::PartAccepted`, or by a refusing Outcome; Release has no response; Read by Reached or
 //! Refused; Status by Status.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on one node of
 //! the cluster at a time. The node answers with Claim, and again whenever the claim's state changes. The claim ends
-//! with the connection. The app's own connections send `Request::Under` after Welcome, which has no response, and can
+//! with the connection. The app's own connections send `Request::UseClaim` after Welcome, which has no response, and can
 //! write only as long as the claim lasts.
 //!
 //! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
@@ -250,7 +250,7 @@ pub enum Request {
         address: String,
     },
     /// Names the claim under which this connection's app runs.
-    Under {
+    UseClaim {
         /// The claim's number.
         claim: u64,
     },
@@ -329,7 +329,7 @@ pub enum Response {
     /// The outcome of a Commit or Resolve, or the refusal of a Part.
     Outcome(Outcome),
     /// A part is in the log.
-    Taken {
+    PartAccepted {
         /// The number of the part that is in the log.
         sequence: u32,
     },

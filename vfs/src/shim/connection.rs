@@ -37,7 +37,7 @@ pub enum Verdict {
     /// Pass it to the host's file.
     Forward,
     /// Return this result code to SQLite.
-    Answer(c_int),
+    Return(c_int),
 }
 
 /// One open database file: the state that its main file and its WAL share.
@@ -169,7 +169,7 @@ impl Connection {
     }
 
     /// Records the first region of the wal-index, which SQLite has just mapped.
-    pub fn mapped(&mut self, region0: &'static Region, is_read_only: bool) {
+    pub fn attach_index(&mut self, region0: &'static Region, is_read_only: bool) {
         self.region0 = Some(region0);
         if is_read_only {
             self.set_read_only();
@@ -213,7 +213,7 @@ impl Connection {
     }
 
     /// Whether a reader may take its slot without going through [`Connection::shm_lock`].
-    pub fn lets_read(&self) -> bool {
+    pub fn allows_direct_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
             && self.backpressure.is_none()
@@ -262,12 +262,12 @@ impl Connection {
         if flags & SQLITE_SHM_LOCK != 0
             && let Err(code) = self.check_current()
         {
-            return Verdict::Answer(code);
+            return Verdict::Return(code);
         }
         if flags & SQLITE_SHM_EXCLUSIVE == 0 {
             let locking = flags & SQLITE_SHM_LOCK != 0;
             if locking && offset > WAL_READ_LOCK0 && self.await_checkpoint() {
-                return Verdict::Answer(SQLITE_BUSY);
+                return Verdict::Return(SQLITE_BUSY);
             }
             if locking && offset >= WAL_READ_LOCK0 && self.read_locks == 0 {
                 return self.begin_read();
@@ -279,20 +279,20 @@ impl Connection {
         if covers(WAL_WRITE_LOCK) {
             if !locking {
                 self.release();
-                return Verdict::Answer(SQLITE_OK);
+                return Verdict::Return(SQLITE_OK);
             }
-            return Verdict::Answer(self.acquire(handle));
+            return Verdict::Return(self.acquire(handle));
         }
         if covers(WAL_CKPT_LOCK) || covers(WAL_RECOVER_LOCK) {
             // The node's holder has the real lock.
             let granted = !locking || self.gate.is_checkpointer();
-            return Verdict::Answer(if granted { SQLITE_OK } else { SQLITE_BUSY });
+            return Verdict::Return(if granted { SQLITE_OK } else { SQLITE_BUSY });
         }
         Verdict::Forward
     }
 
     /// Records the host's result for a forwarded lock call.
-    pub fn shm_locked(&mut self, offset: c_int, flags: c_int, code: c_int) {
+    pub fn record_shm_lock(&mut self, offset: c_int, flags: c_int, code: c_int) {
         if flags & SQLITE_SHM_SHARED == 0 || offset < WAL_READ_LOCK0 {
             return;
         }
@@ -345,7 +345,7 @@ impl Connection {
                 let (name, level) = (&self.gate.info().name, self.reads.level());
                 let text = format!("can't read {name} with reads={level}: {refusal}");
                 self.log(SQLITE_IOERR_SHMLOCK, &text);
-                return Verdict::Answer(SQLITE_IOERR_SHMLOCK);
+                return Verdict::Return(SQLITE_IOERR_SHMLOCK);
             }
         }
         self.is_read_confirmed = header(self.region0) != before;
@@ -494,14 +494,14 @@ impl Connection {
     fn apply_backpressure(&mut self, before: u64) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
         self.request_backpressure(before);
-        while self.lacks_room(BACKPRESSURE_TIMEOUT) {
+        while self.has_backpressure(BACKPRESSURE_TIMEOUT) {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// Skips the checkpoint wait at the end of this transaction. The next one must poll [`Connection::lacks_room`]
+    /// Skips the checkpoint wait at the end of this transaction. The next one must poll [`Connection::has_backpressure`]
     /// instead.
-    pub fn leave_room_to_next(&mut self) {
+    pub fn defer_backpressure(&mut self) {
         if let Some(before) = self.frames_before_write.take() {
             self.request_backpressure(before);
         }
@@ -530,7 +530,7 @@ impl Connection {
 
     /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
     /// finish.
-    pub fn lacks_room(&mut self, timeout: Duration) -> bool {
+    pub fn has_backpressure(&mut self, timeout: Duration) -> bool {
         /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
         const CHECKPOINT_START_TIMEOUT: Duration = Duration::from_secs(2);
         let Some(Backpressure { since, frames }) = self.backpressure else { return false };
@@ -692,7 +692,7 @@ impl Connection {
     /// `xWrite` on the WAL. The second half of a commit frame blocks until the outcome is known.
     pub fn wal_write(&mut self, wal: HostFile, data: &[u8], offset: u64) -> c_int {
         match self.capture_write(offset, data.len(), data) {
-            Ok(action) => self.wal_act(wal, action, data, offset),
+            Ok(action) => self.perform_wal_write(wal, action, data, offset),
             Err(code) => code,
         }
     }
@@ -713,18 +713,23 @@ impl Connection {
     }
 
     /// Classifies a WAL write of a SQLite in another process. Returns `None` if that process may do the write itself;
-    /// otherwise the caller passes the action to [`Connection::wal_act`].
-    pub fn wal_passes(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Option<Action>, c_int> {
+    /// otherwise the caller passes the action to [`Connection::perform_wal_write`].
+    pub fn classify_wal_write(
+        &mut self,
+        offset: u64,
+        len: usize,
+        head: &[u8],
+    ) -> Result<Option<Action>, c_int> {
         let action = self.capture_write(offset, len, head)?;
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
         match pace.filter(|pace| action == Action::Forward && offset != 0 && !pace.is_due(len)) {
-            Some(pace) => pace.wrote(len, || Ok(())).map(|()| None),
+            Some(pace) => pace.record_write(len, || Ok(())).map(|()| None),
             None => Ok(Some(action)),
         }
     }
 
     /// Carries out the action for a write to the WAL.
-    pub fn wal_act(&mut self, wal: HostFile, action: Action, data: &[u8], offset: u64) -> c_int {
+    pub fn perform_wal_write(&mut self, wal: HostFile, action: Action, data: &[u8], offset: u64) -> c_int {
         match action {
             Action::Forward => {
                 let pace = self.writer.as_mut().map_or(&mut self.pace, |writer| &mut writer.pace);
@@ -751,14 +756,14 @@ impl Connection {
             return Verdict::Forward;
         }
         self.log_refusal(SQLITE_IOERR_TRUNCATE, "to truncate the WAL without the node's grant");
-        Verdict::Answer(SQLITE_IOERR_TRUNCATE)
+        Verdict::Return(SQLITE_IOERR_TRUNCATE)
     }
 
     /// `xWrite` on the main file.
     pub fn main_write(&mut self, main: HostFile, data: &[u8], offset: u64) -> c_int {
         match self.main_change() {
             Verdict::Forward => write_paced(&mut self.pace, main, data, offset),
-            Verdict::Answer(code) => code,
+            Verdict::Return(code) => code,
         }
     }
 
@@ -768,7 +773,7 @@ impl Connection {
             return Verdict::Forward;
         }
         self.log_refusal(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
-        Verdict::Answer(SQLITE_IOERR_WRITE)
+        Verdict::Return(SQLITE_IOERR_WRITE)
     }
 
     fn log_not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
@@ -841,7 +846,7 @@ impl Connection {
 /// Writes a message to the host's error log, in several lines if it is long: `sqlite3_log` truncates lines after some
 /// 200 bytes.
 pub fn log(api: &Api, code: c_int, message: &str) {
-    report::tell(message);
+    report::log(message);
     for line in lines(message) {
         if let Ok(text) = CString::new(line.replace('\0', " ")) {
             // SAFETY: `sqlite3_log` takes a format and its arguments; "%s" with one C string is complete.
@@ -858,7 +863,7 @@ fn write_paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_i
                 SQLITE_OK => Ok(()),
                 code => Err(code),
             };
-            pace.wrote(data.len(), sync).err().unwrap_or(SQLITE_OK)
+            pace.record_write(data.len(), sync).err().unwrap_or(SQLITE_OK)
         }
         code => code,
     }

@@ -236,7 +236,7 @@ unsafe extern "C" fn main_truncate(file: *mut sqlite3_file, size: i64) -> c_int 
         unsafe {
             match with(file, |c| c.main_change()) {
                 Verdict::Forward => host(file).truncate(size),
-                Verdict::Answer(code) => code,
+                Verdict::Return(code) => code,
             }
         }
     })
@@ -349,7 +349,7 @@ unsafe extern "C" fn main_shm_map(
             if let Some(mapped) = NonNull::new(mapped.cast()).filter(|_| size as usize == REGION_SIZE) {
                 with(file, |c| c.guard(mapped));
                 if region == 0 {
-                    with(file, |c| c.mapped(mapped.as_ref(), is_read_only));
+                    with(file, |c| c.attach_index(mapped.as_ref(), is_read_only));
                 }
             }
             *out = mapped;
@@ -374,10 +374,10 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
                 }
             }
             match with(file, |c| c.shm_lock(offset, n, flags, caller.address())) {
-                Verdict::Answer(code) => code,
+                Verdict::Return(code) => code,
                 Verdict::Forward => {
                     let code = host(file).shm_lock(offset, n, flags);
-                    with(file, |c| c.shm_locked(offset, flags, code));
+                    with(file, |c| c.record_shm_lock(offset, flags, code));
                     code
                 }
             }
@@ -460,7 +460,7 @@ unsafe extern "C" fn wal_truncate(file: *mut sqlite3_file, size: i64) -> c_int {
         unsafe {
             match with(file, |c| c.wal_truncate()) {
                 Verdict::Forward => host(file).truncate(size),
-                Verdict::Answer(code) => code,
+                Verdict::Return(code) => code,
             }
         }
     })

@@ -47,12 +47,12 @@ impl PlainFile {
         Box::new(PlainFile { base: sqlite3_file { methods: &METHODS }, file })
     }
 
-    /// Performs a write to this WAL through `connection` ([`Connection::wal_act`]).
+    /// Performs a write to this WAL through `connection` ([`Connection::perform_wal_write`]).
     pub fn act(&mut self, connection: &mut Connection, action: Action, data: &[u8], offset: u64) -> c_int {
         // SAFETY: `base` comes first, so this is a file object. It is open as long as `self`, and the connection keeps no copy of
         // the value.
         let file = unsafe { HostFile::new(std::ptr::from_mut(self).cast()) };
-        connection.wal_act(file, action, data, offset)
+        connection.perform_wal_write(file, action, data, offset)
     }
 }
 

@@ -71,7 +71,7 @@ pub fn replaced_link(path: &Path) -> String {
 }
 
 /// Logs a message, and keeps it for `quire_error()`.
-pub fn tell(message: &str) {
+pub fn log(message: &str) {
     let Some(target) = TARGET.get() else { return };
     if let Ok(mut newest) = LAST_MESSAGE.try_lock() {
         message.clone_into(&mut newest);

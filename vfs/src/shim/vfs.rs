@@ -248,7 +248,7 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         directory: (metadata.dev(), metadata.ino()),
         name,
     };
-    let gate = SocketGate::open_patiently(socket, request.path.clone(), hello, claim).map_err(|error| {
+    let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
         match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
             Some(hint) if is_named => OpenError::WrongSocket { error, hint },
             Some(hint) => OpenError::WrongDirectory { error, hint },

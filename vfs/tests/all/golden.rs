@@ -114,7 +114,7 @@ fn golden_gate_messages() {
         Response::Outcome(Outcome::Committed(6)),
         Response::Outcome(Outcome::Refused("no".into())),
         Response::Outcome(Outcome::Unknown("who knows".into())),
-        Response::Taken { sequence: 5 },
+        Response::PartAccepted { sequence: 5 },
         Response::Reached { index: 4, age_ms: 3 },
         status(None),
         status(Some((2, "10.0.0.2:4001".into()))),
@@ -144,7 +144,7 @@ fn golden_dialogue(name: &str, requests: &[Request], responses: &[Response]) {
 #[test]
 fn golden_messages_of_claims() {
     let (app, address) = ("app".to_owned(), "10.0.0.2:80".to_owned());
-    let requests = [Request::Claim { app, address: address.clone() }, Request::Under { claim: 77 }];
+    let requests = [Request::Claim { app, address: address.clone() }, Request::UseClaim { claim: 77 }];
     let responses = [
         Response::Claim(ClaimState::StandsBy { node: Some(2), address }),
         Response::Claim(ClaimState::StandsBy { node: None, address: String::new() }),

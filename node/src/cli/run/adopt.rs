@@ -159,7 +159,7 @@ impl Databases {
             directory: (directory.dev(), directory.ino()),
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
         };
-        SocketGate::open_patiently(socket, database.to_owned(), hello, self.claim)
+        SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
     }
 
     fn open_or_create(&self, database: &Path, new: PageSize) -> anyhow::Result<Connection> {

@@ -113,7 +113,7 @@ impl<'a> Launcher<'a> {
             databases: self.expectation.databases.clone(),
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             restarts_syscalls: self.args.restart_syscalls,
-            tell: |text| note!("{text}"),
+            warn: |text| note!("{text}"),
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
         let child = command.spawn().context("can't start the app")?;

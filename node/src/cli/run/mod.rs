@@ -99,7 +99,7 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     // An app with a claim must not outlive it, even if it ignores SIGTERM.
     let is_single = std::env::var_os(CLAIM_VARIABLE).is_some();
     // A supervised app can't run without its supervisor.
-    let is_supervised = supervisor::submit()?;
+    let is_supervised = supervisor::attach()?;
     end_with_parent(if is_single || is_supervised { Signal::SIGKILL } else { Signal::SIGTERM })?;
     let (program, arguments) = app.split_first().context("no app is named")?;
     let mut app = Command::new(program);

@@ -151,7 +151,7 @@ impl WalCommits {
     pub(super) fn copy(&self, holder: &Holder, size: PageSize) -> Result<(), DbError> {
         info!(database = %holder.path().display(), frames = self.last.0, "copying what a program has left in its WAL");
         self.for_each_frame(size, |page, image| Ok(holder.write_page(page, size, image)?))?;
-        Ok(holder.cut_and_sync(self.pages, size)?)
+        Ok(holder.truncate_and_sync(self.pages, size)?)
     }
 
     /// Size of the database after the last transaction, in pages.

@@ -132,7 +132,7 @@ impl Inspection<'_> {
             let differing: Vec<_> = found.differing(self.hashes).collect();
             if differing.is_empty() && proposed.is_none() {
                 // Bytes after the last page don't belong to any page.
-                self.holder.cut_and_sync(self.hashes.len(), size)?;
+                self.holder.truncate_and_sync(self.hashes.len(), size)?;
                 return self.conclude(None);
             }
             // A checkpoint of the node's WAL is incomplete: a program's, or its own in a directory that was copied.

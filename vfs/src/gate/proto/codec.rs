@@ -150,7 +150,7 @@ impl Request {
                 put_string(&mut out, app);
                 put_string(&mut out, address);
             }
-            Request::Under { claim } => {
+            Request::UseClaim { claim } => {
                 out.extend_from_slice(&[10, 0, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&claim.to_le_bytes());
             }
@@ -241,7 +241,7 @@ impl Request {
             9 => Request::Claim { app: r.string()?, address: r.string()? },
             10 => {
                 r.zeros(7)?;
-                Request::Under { claim: r.u64()? }
+                Request::UseClaim { claim: r.u64()? }
             }
             11 => {
                 r.zeros(3)?;
@@ -298,7 +298,7 @@ impl Response {
                 out.extend_from_slice(&index.to_le_bytes());
                 put_string(&mut out, message);
             }
-            Response::Taken { sequence } => {
+            Response::PartAccepted { sequence } => {
                 out.extend_from_slice(&[5, 0, 0, 0]);
                 out.extend_from_slice(&sequence.to_le_bytes());
             }
@@ -394,7 +394,7 @@ impl Response {
             }
             5 => {
                 r.zeros(3)?;
-                Response::Taken { sequence: r.u32()? }
+                Response::PartAccepted { sequence: r.u32()? }
             }
             6 => {
                 r.zeros(3)?;

@@ -33,7 +33,7 @@ fn request() -> impl Strategy<Value = Request> {
         (goal(), any::<u32>()).prop_map(|(goal, wait_ms)| Request::Read { goal, wait_ms }),
         Just(Request::Status),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),
-        any::<u64>().prop_map(|claim| Request::Under { claim }),
+        any::<u64>().prop_map(|claim| Request::UseClaim { claim }),
         (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Past {
             wait_ms,
             name,
@@ -60,7 +60,7 @@ fn response() -> impl Strategy<Value = Response> {
                 })
             }
         ),
-        any::<u32>().prop_map(|sequence| Response::Taken { sequence }),
+        any::<u32>().prop_map(|sequence| Response::PartAccepted { sequence }),
         (0usize..7, ".{0,80}").prop_map(|(c, m)| Response::Refused(Refusal::new(RefusalCode::ALL[c], m))),
         (any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(token, base, pages)| Response::Granted {
             token,
