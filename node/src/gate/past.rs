@@ -4,7 +4,7 @@ use super::session::{Session, SessionError};
 use crate::archive::past::Past;
 use crate::archive::pasts::Pasts;
 use quire_vfs::format::PageNo;
-use quire_vfs::gate::proto::{PastState, Refusal, RefusalCode, Request, Response};
+use quire_vfs::gate::proto::{HistoricalState, Refusal, RefusalCode, Request, Response};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -35,8 +35,8 @@ impl Session {
             Err(refusal) => return self.send(&Response::Refused(refusal)).await,
         };
         let (page_size, pages) = (past.page_size(), past.pages());
-        let state = PastState { page_size, pages, index: past.index, time: past.time };
-        self.send(&Response::Past(state)).await?;
+        let state = HistoricalState { page_size, pages, index: past.index, time: past.time };
+        self.send(&Response::Historical(state)).await?;
         while let Some(message) = self.inbox.next().await? {
             let Request::Page { page } = Request::decode(&message)? else {
                 return Err(SessionError::Order("a past state can only be read"));

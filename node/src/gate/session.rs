@@ -193,7 +193,7 @@ pub(crate) async fn run(
             session.node.apps.remove(id);
             return result;
         }
-        Ok(Request::Past { wait_ms, name, at }) => {
+        Ok(Request::Historical { wait_ms, name, at }) => {
             return session.past(&pasts, &name, &at, Duration::from_millis(wait_ms.into())).await;
         }
         Ok(_) => return Err(SessionError::Order("the first message was not Hello")),
@@ -273,7 +273,7 @@ impl Session {
                 Request::Hello(_)
                 | Request::Claim { .. }
                 | Request::Report(_)
-                | Request::Past { .. }
+                | Request::Historical { .. }
                 | Request::Page { .. } => {
                     return Err(SessionError::Order("what only a new connection may ask for"));
                 }

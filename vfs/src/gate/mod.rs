@@ -6,14 +6,14 @@
 //! | [`address`] | short paths for sockets |
 //! | [`client`] | the blocking client over the node's unix socket |
 //! | [`fork`] | descriptors that forked children don't inherit |
-//! | [`past`] | point-in-time reads through the node |
+//! | [`historical`] | point-in-time reads through the node |
 //! | [`lock`] | the kernel lock that guards the WAL on this machine |
 
 pub mod address;
 pub mod client;
 pub mod fork;
+pub mod historical;
 pub mod lock;
-pub mod past;
 pub mod proto;
 
 use crate::format::PageSize;

@@ -15,7 +15,7 @@
 //!   8 Status   u8 kind
 //!   9 Claim    u8 kind, string app, string address
 //!  10 UseClaim u8 kind, 7 × 0, u64 claim
-//!  11 Past     u8 kind, 3 × 0, u32 wait in ms, string name, string point in time
+//!  11 Historical u8 kind, 3 × 0, u32 wait in ms, string name, string point in time
 //!  12 Page     u8 kind, 3 × 0, u32 number
 //!  13 Reserve  u8 kind, 3 × 0, u32 wait in ms
 //!  14 Report   u8 kind, 3 × 0, u32 size, JSON
@@ -29,12 +29,12 @@
 //!   6 Reached  u8 kind, 3 × 0, u32 age in ms, u64 index
 //!   7 Status   u8 kind, 7 × 0, u64 index, u64 leader or 0, string its address, string checksum, string JSON
 //!   8 Claim    u8 kind, u8 (0 another has it, 1 yours, 2 lost), 6 × 0, u64 node or 0, or claim, string address or reason
-//!   9 Past     u8 kind, 3 × 0, u32 page size, u32 pages, u64 index, u64 time in ms since 1970
+//!   9 Historical u8 kind, 3 × 0, u32 page size, u32 pages, u64 index, u64 time in ms since 1970
 //!  10 Page     u8 kind, 3 × 0, u32 size, the page
 //!  11 Summary  u8 kind, 3 × 0, u32 size, JSON
 //! ```
 //!
-//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Past and Report.
+//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and Report.
 //!
 //! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused; Commit and
 //! Resolve by Outcome; Part by `Response::PartAccepted`, or by a refusing Outcome; Release has no response; Read by Reached or
@@ -53,7 +53,7 @@
 //! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
 //! doesn't know Reserve closes the connection.
 //!
-//! To read a past state (`at=`), an app sends Past instead of Hello; the node answers Past or Refused. Then the app sends Page
+//! To read a past state (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then the app sends Page
 //! for each page that it needs; the node answers Page or Refused.
 //!
 //! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
@@ -255,7 +255,7 @@ pub enum Request {
         claim: u64,
     },
     /// Opens a database as of a point in time.
-    Past {
+    Historical {
         /// How long the app waits, in milliseconds.
         wait_ms: u32,
         /// The database.
@@ -345,7 +345,7 @@ pub enum Response {
     /// The current state of a claim.
     Claim(ClaimState),
     /// The state at the requested point in time.
-    Past(PastState),
+    Historical(HistoricalState),
     /// The requested page.
     Page(Vec<u8>),
     /// The state of the node for `quire run`, as JSON.
@@ -354,7 +354,7 @@ pub enum Response {
 
 /// A past state of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PastState {
+pub struct HistoricalState {
     /// The page size.
     pub page_size: PageSize,
     /// The size in pages.

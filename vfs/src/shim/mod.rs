@@ -9,7 +9,7 @@
 //! | [`connection`] | the logic behind the trampolines, in safe code |
 //! | [`reads`] | read consistency levels |
 //! | [`pragma`] | Quire's own pragmas, and those that it overrides |
-//! | `past` | the read-only file of a point in time |
+//! | `historical` | the read-only file of a point in time |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
 //! | `write_intent` | predicts which transactions write after reading |
@@ -26,9 +26,9 @@ pub mod connection;
 pub mod extension;
 pub mod ffi;
 pub mod file;
+mod historical;
 pub mod host;
 mod pages;
-mod past;
 pub mod plain;
 pub mod pragma;
 pub mod reads;

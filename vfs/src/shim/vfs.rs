@@ -5,13 +5,13 @@ use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
 use super::reads::{ParseError, ReadLevel, Reads, parse_token};
-use super::{busy_timeout, past, report};
+use super::{busy_timeout, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
 use crate::gate::client::{ClientError, SocketGate, claim};
+use crate::gate::historical::HistoricalGate;
 use crate::gate::lock::mark;
-use crate::gate::past::PastGate;
 use crate::gate::proto::Hello;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr, c_char, c_double, c_int, c_void};
@@ -265,10 +265,11 @@ fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
 }
 
 /// Opens a database as of a point in time. The database may have been dropped since.
-fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, OpenError> {
+fn open_historical(request: &OpenRequest, at: &str) -> Result<HistoricalGate, OpenError> {
     let (directory, name) = locate(&request.path)?;
     let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
-    PastGate::open(socket, name, at).map_err(|error| OpenError::PointInTime { at: at.to_owned(), error })
+    HistoricalGate::open(socket, name, at)
+        .map_err(|error| OpenError::PointInTime { at: at.to_owned(), error })
 }
 
 /// Explains why a directory or a file can't be read, with the remedy.
@@ -515,9 +516,9 @@ unsafe extern "C" fn x_open(
                 SQLITE_CANTOPEN
             };
             if let Some(at) = &request.at {
-                return match open_past(&request, at) {
-                    Ok(past) => {
-                        past::install(file, past, vfs);
+                return match open_historical(&request, at) {
+                    Ok(historical) => {
+                        historical::install(file, historical, vfs);
                         if !out.is_null() {
                             *out = SQLITE_OPEN_READONLY | SQLITE_OPEN_MAIN_DB;
                         }

@@ -10,8 +10,8 @@ use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_p
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
-    ClaimState, Hello, NodeStatus, Outcome, PastState, ReadGoal, Refusal, RefusalCode, Request, Response,
-    WalTarget, Welcome, commit_buffer, finish_commit, finish_part, message_length,
+    ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Request,
+    Response, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, message_length,
 };
 
 const ID: TxnId = TxnId([0xa1; 16]);
@@ -163,9 +163,9 @@ fn golden_messages_of_reports() {
 #[test]
 fn golden_point_in_time_messages() {
     let (name, at) = ("app".to_owned(), "-10m".to_owned());
-    let requests = [Request::Past { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];
-    let state = PastState { page_size: small(), pages: 9, index: 4711, time: 1_777_630_830_000 };
-    golden_dialogue("gate-3-past", &requests, &[Response::Past(state), Response::Page(vec![5; 512])]);
+    let requests = [Request::Historical { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];
+    let state = HistoricalState { page_size: small(), pages: 9, index: 4711, time: 1_777_630_830_000 };
+    golden_dialogue("gate-3-past", &requests, &[Response::Historical(state), Response::Page(vec![5; 512])]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Encodes and decodes each message; the tables are in the header of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, Hello, NodeStatus, Outcome, PastState, ReadGoal, Refusal, RefusalCode,
+    COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode,
     Request, Response, VERSION, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, frame,
 };
 use crate::format::transaction::TxnId;
@@ -154,7 +154,7 @@ impl Request {
                 out.extend_from_slice(&[10, 0, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&claim.to_le_bytes());
             }
-            Request::Past { wait_ms, name, at } => {
+            Request::Historical { wait_ms, name, at } => {
                 out.extend_from_slice(&[11, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
                 put_string(&mut out, name);
@@ -245,7 +245,7 @@ impl Request {
             }
             11 => {
                 r.zeros(3)?;
-                Request::Past { wait_ms: r.u32()?, name: r.string()?, at: r.string()? }
+                Request::Historical { wait_ms: r.u32()?, name: r.string()?, at: r.string()? }
             }
             12 => {
                 r.zeros(3)?;
@@ -326,7 +326,7 @@ impl Response {
                 out.extend_from_slice(&number.to_le_bytes());
                 put_string(&mut out, text);
             }
-            Response::Past(PastState { page_size, pages, index, time }) => {
+            Response::Historical(HistoricalState { page_size, pages, index, time }) => {
                 out.extend_from_slice(&[9, 0, 0, 0]);
                 out.extend_from_slice(&page_size.get().to_le_bytes());
                 out.extend_from_slice(&pages.to_le_bytes());
@@ -424,7 +424,12 @@ impl Response {
                 let size = r.u32()?;
                 let page_size =
                     PageSize::new(size).ok_or_else(|| r.err(format!("{size} is not a valid page size")))?;
-                Response::Past(PastState { page_size, pages: r.u32()?, index: r.u64()?, time: r.u64()? })
+                Response::Historical(HistoricalState {
+                    page_size,
+                    pages: r.u32()?,
+                    index: r.u64()?,
+                    time: r.u64()?,
+                })
             }
             10 => {
                 r.zeros(3)?;

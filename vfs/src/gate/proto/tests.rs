@@ -34,7 +34,7 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::Status),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),
         any::<u64>().prop_map(|claim| Request::UseClaim { claim }),
-        (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Past {
+        (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Historical {
             wait_ms,
             name,
             at
@@ -81,7 +81,7 @@ fn response() -> impl Strategy<Value = Response> {
         any::<u64>().prop_map(|claim| Response::Claim(ClaimState::Holds(claim))),
         ".{0,80}".prop_map(|why| Response::Claim(ClaimState::Lost(why))),
         any::<(u32, u64, u64)>().prop_map(|(pages, index, time)| {
-            Response::Past(PastState { page_size: PageSize::DEFAULT, pages, index, time })
+            Response::Historical(HistoricalState { page_size: PageSize::DEFAULT, pages, index, time })
         }),
         proptest::collection::vec(any::<u8>(), 1..600).prop_map(Response::Page),
         ".{0,80}".prop_map(Response::Summary),

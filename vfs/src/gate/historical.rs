@@ -1,7 +1,7 @@
 //! Point-in-time reads (`at=` in the URI). The node fetches the pages from its archive.
 
 use super::client::{ClientError, RESPONSE_GRACE_PERIOD, Wire, exchange};
-use super::proto::{MAX_PAGE, PastState, Refusal, Request, Response};
+use super::proto::{HistoricalState, MAX_PAGE, Refusal, Request, Response};
 use crate::format::PageNo;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection that reads a database as of a point in time.
 #[derive(Debug)]
-pub struct PastGate {
+pub struct HistoricalGate {
     socket: PathBuf,
     name: String,
-    state: PastState,
+    state: HistoricalState,
     wire: Option<Wire>,
     pid: u32,
     /// The page that was read last: SQLite reads the first one in pieces.
@@ -26,14 +26,14 @@ fn unexpected_response(socket: &Path, response: &Response) -> ClientError {
     ClientError::Protocol { path: socket.to_owned(), reason }
 }
 
-fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), ClientError> {
+fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, HistoricalState), ClientError> {
     let deadline = Instant::now() + ARCHIVE_READ_TIMEOUT + RESPONSE_GRACE_PERIOD;
     let wire = Wire::connect(socket, MAX_PAGE, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
     let wait_ms = ARCHIVE_READ_TIMEOUT.as_millis() as u32;
-    let request = Request::Past { wait_ms, name: name.to_owned(), at: at.to_owned() };
+    let request = Request::Historical { wait_ms, name: name.to_owned(), at: at.to_owned() };
     match exchange(&wire, socket, &request.encode(), deadline)? {
-        Response::Past(state) => Ok((wire, state)),
+        Response::Historical(state) => Ok((wire, state)),
         // This is how a node responds that is too old for this request.
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
             let why = "this node is of an older version, which can't read past states: upgrade it";
@@ -44,15 +44,15 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, PastState), Cli
     }
 }
 
-impl PastGate {
+impl HistoricalGate {
     /// Opens a database as of the point in time `at`.
-    pub fn open(socket: PathBuf, name: String, at: &str) -> Result<PastGate, ClientError> {
+    pub fn open(socket: PathBuf, name: String, at: &str) -> Result<HistoricalGate, ClientError> {
         let (wire, state) = connect(&socket, &name, at)?;
-        Ok(PastGate { socket, name, state, wire: Some(wire), pid: std::process::id(), last: None })
+        Ok(HistoricalGate { socket, name, state, wire: Some(wire), pid: std::process::id(), last: None })
     }
 
     /// The state that was found.
-    pub fn state(&self) -> &PastState {
+    pub fn state(&self) -> &HistoricalState {
         &self.state
     }
 
@@ -94,7 +94,7 @@ impl PastGate {
             None => {
                 let (wire, reopened) = connect(&self.socket, &self.name, &self.state.index.to_string())?;
                 if (reopened.index, reopened.pages) != (self.state.index, self.state.pages) {
-                    return Err(unexpected_response(&self.socket, &Response::Past(reopened)));
+                    return Err(unexpected_response(&self.socket, &Response::Historical(reopened)));
                 }
                 wire
             }

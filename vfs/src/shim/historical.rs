@@ -5,39 +5,42 @@ use super::connection::log;
 use super::ffi::*;
 use super::file::{HOST_OFFSET, guard};
 use super::vfs::QuireVfs;
-use crate::gate::past::PastGate;
+use crate::gate::historical::HistoricalGate;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 /// The file, as SQLite sees it.
 #[repr(C)]
-struct PastFile {
+struct HistoricalFile {
     base: sqlite3_file,
     /// From `Box::into_raw`; dropped by `xClose`.
-    past: *mut PastGate,
+    historical: *mut HistoricalGate,
     vfs: *const QuireVfs,
 }
 
 // SQLite allocates at least `HOST_OFFSET` bytes for each file of this VFS.
-const _: () = assert!(size_of::<PastFile>() <= HOST_OFFSET);
+const _: () = assert!(size_of::<HistoricalFile>() <= HOST_OFFSET);
 
 /// Initializes `file` as a point-in-time file.
 ///
 /// # Safety
 /// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS, `vfs` to one that lives for ever.
-pub(super) unsafe fn install(file: *mut sqlite3_file, past: PastGate, vfs: *const QuireVfs) {
-    let ours =
-        PastFile { base: sqlite3_file { methods: &METHODS }, past: Box::into_raw(Box::new(past)), vfs };
+pub(super) unsafe fn install(file: *mut sqlite3_file, historical: HistoricalGate, vfs: *const QuireVfs) {
+    let ours = HistoricalFile {
+        base: sqlite3_file { methods: &METHODS },
+        historical: Box::into_raw(Box::new(historical)),
+        vfs,
+    };
     // SAFETY: the caller guarantees that the allocation is large enough.
-    unsafe { file.cast::<PastFile>().write(ours) };
+    unsafe { file.cast::<HistoricalFile>().write(ours) };
 }
 
 /// # Safety
 /// `file` must be one of ours and open; SQLite uses each file on one thread at a time.
-unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut PastGate, &QuireVfs) -> T) -> T {
+unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut HistoricalGate, &QuireVfs) -> T) -> T {
     // SAFETY: `install` left both pointers there; the first lives until `x_close`.
     unsafe {
-        let ours = &*file.cast::<PastFile>();
-        body(&mut *ours.past, &*ours.vfs)
+        let ours = &*file.cast::<HistoricalFile>();
+        body(&mut *ours.historical, &*ours.vfs)
     }
 }
 
@@ -67,9 +70,9 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite closes each file once; the pointer is the one that `install` made.
         unsafe {
-            let ours = &mut *file.cast::<PastFile>();
+            let ours = &mut *file.cast::<HistoricalFile>();
             ours.base.methods = std::ptr::null();
-            drop(Box::from_raw(ours.past));
+            drop(Box::from_raw(ours.historical));
         }
         SQLITE_OK
     })
@@ -80,12 +83,12 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
         // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes.
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
-            with(file, |past, vfs| {
+            with(file, |historical, vfs| {
                 let offset = offset.max(0) as u64;
-                let available = past.size().saturating_sub(offset).min(out.len() as u64) as usize;
+                let available = historical.size().saturating_sub(offset).min(out.len() as u64) as usize;
                 let (inside, beyond) = out.split_at_mut(available);
                 beyond.fill(0);
-                match past.read(inside, offset) {
+                match historical.read(inside, offset) {
                     Ok(()) if beyond.is_empty() => SQLITE_OK,
                     Ok(()) => SQLITE_IOERR_SHORT_READ,
                     Err(error) => {
@@ -119,7 +122,7 @@ unsafe extern "C" fn x_check_reserved_lock(_: *mut sqlite3_file, out: *mut c_int
 unsafe extern "C" fn x_file_size(file: *mut sqlite3_file, size: *mut i64) -> c_int {
     // SAFETY: SQLite passes an open file of ours and a valid out-pointer.
     guard(SQLITE_IOERR, || unsafe {
-        *size = with(file, |past, _| past.size() as i64);
+        *size = with(file, |historical, _| historical.size() as i64);
         SQLITE_OK
     })
 }
@@ -146,9 +149,9 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
             if !name.starts_with("quire_") {
                 return SQLITE_NOTFOUND;
             }
-            with(file, |past, vfs| {
+            with(file, |historical, vfs| {
                 let (code, text) = match name.as_str() {
-                    "quire_index" => (SQLITE_OK, past.state().index.to_string()),
+                    "quire_index" => (SQLITE_OK, historical.state().index.to_string()),
                     _ => (
                         SQLITE_ERROR,
                         format!("{name} is not available on a past state; use quire_index to identify it"),
