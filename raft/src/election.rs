@@ -4,9 +4,9 @@
 //! This task reacts faster:
 //!
 //! - **The leader** sends a heartbeat at each interval.
-//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. This is detected sooner if it requests
-//!   votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed only when
-//!   heartbeats are late.
+//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. This is detected sooner if it
+//!   requests votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed
+//!   only when heartbeats are late.
 //! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses it. So a false alarm
 //!   costs only a message, and a leader that reaches a majority stays in place.
 //! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't

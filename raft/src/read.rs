@@ -10,8 +10,8 @@
 //!
 //! Nothing here waits for openraft's core, neither on the leader nor on the voters:
 //!
-//! - *What is committed*: the leader records the commit index in [`AnnouncedCommit`] before it sends it to a node or passes the
-//!   entries to the state machine, so no client can have read a later entry.
+//! - *What is committed*: the leader records the commit index in [`AnnouncedCommit`] before it sends it to a node or
+//!   passes the entries to the state machine, so no client can have read a later entry.
 //! - *Whom a node follows* is in its log: a vote is written there before any other node learns of it.
 
 use std::collections::BTreeSet;

@@ -142,8 +142,8 @@ unsafe fn load(env: *mut JNIEnv, class: jclass, open: Open) -> Result<(), LoadEr
     let Some(extension) = std::env::var_os("QUIRE_EXTENSION") else { return Ok(()) };
     let extension = extension.into_string().map_err(LoadError::PathNotUtf8)?;
     let sql = format!("SELECT load_extension('{}')", extension.replace('\'', "''"));
-    // SAFETY: the VM passed `env` and the class to this thread. Methods are called with the arguments that their signatures
-    // name, and nothing but `take_exception` is called while an exception is pending.
+    // SAFETY: the VM passed `env` and the class to this thread. Methods are called with the arguments that their
+    // signatures name, and nothing but `take_exception` is called while an exception is pending.
     unsafe {
         let java = &(**env).v1_2;
         let bytes = |text: &str| {

@@ -1,8 +1,8 @@
 //! Receives seccomp notifications, and dispatches them to threads.
 //!
 //! Only one thread listens at a time, as the kernel wakes all listeners. It handles quick calls itself and then listens
-//! again, which costs two context switches. Before it blocks, it lets another thread listen ([`Notification::yield_listener`]), so
-//! that no call of the program waits for another one.
+//! again, which costs two context switches. Before it blocks, it lets another thread listen
+//! ([`Notification::yield_listener`]), so that no call of the program waits for another one.
 
 use super::kernel::{Installed, Listener, SyscallReply};
 use super::process;

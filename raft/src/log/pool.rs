@@ -11,8 +11,8 @@
 //! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
 //!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
 //!   fails if it needs a segment and none is available or being recycled.
-//! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger than a
-//!   spare, spares are removed, and no new one is made.
+//! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger
+//!   than a spare, spares are removed, and no new one is made.
 //!
 //! # Failures
 //! A spare that can't be made (its sync included) is discarded, as nothing depends on it, and another one is tried

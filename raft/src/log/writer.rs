@@ -13,10 +13,10 @@
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
 //! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
-//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]). A leader
-//! rarely gets there, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its leader: the
-//! others form a majority without it, and it catches up later. If the log is closed first, or may not wait, the append
-//! fails with [`std::io::ErrorKind::StorageFull`].
+//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]).
+//! A leader rarely gets there, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its
+//! leader: the others form a majority without it, and it catches up later. If the log is closed first, or may not wait,
+//! the append fails with [`std::io::ErrorKind::StorageFull`].
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,5 @@
-//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`QuorumTracker`]. Every
-//! committed entry must be in the log of every later leader. Disabling any one rule must violate that.
+//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`QuorumTracker`].
+//! Every committed entry must be in the log of every later leader. Disabling any one rule must violate that.
 
 use super::*;
 use crate::rng::Rng;

@@ -5,13 +5,14 @@
 //!
 //! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
-//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every [`BATCH_INTERVAL`], and
-//!   syncs its log once for all entries in it. If another member falls silent, one commit waits for that batch.
-//! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request without entries
-//!   for each commit; most of these are merged with the next append.
+//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every
+//!   [`BATCH_INTERVAL`], and syncs its log once for all entries in it. If another member falls silent, one commit waits
+//!   for that batch.
+//! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request
+//!   without entries for each commit; most of these are merged with the next append.
 //!
-//! If a client on the member waits for a commit ([`EagerMode`]), the member gets each entry at once, and this module sends
-//! it a *commit notice*, an append without entries, as soon as the leader has counted a majority.
+//! If a client on the member waits for a commit ([`EagerMode`]), the member gets each entry at once, and this module
+//! sends it a *commit notice*, an append without entries, as soon as the leader has counted a majority.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -60,7 +61,8 @@ pub(crate) struct RequestSink {
     pub(crate) window: usize,
 }
 
-/// Sends `input`, and returns the responses. After `stall_timeout` without progress, the stream ends with the error `stalled`.
+/// Sends `input`, and returns the responses. After `stall_timeout` without progress, the stream ends with the error
+/// `stalled`.
 pub(crate) fn exchange<S>(
     member: Member,
     input: S,

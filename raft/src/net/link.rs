@@ -363,7 +363,8 @@ impl Link {
         *self.missing_content_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
     }
 
-    /// Sends one frame and receives one. The caller applies the timeout, and reports it through [`Link::record_timeout`].
+    /// Sends one frame and receives one. The caller applies the timeout, and reports it through
+    /// [`Link::record_timeout`].
     pub(crate) async fn exchange(
         self: &Arc<Self>,
         kind: StreamKind,

@@ -7,7 +7,8 @@
 //! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it is the only voter.
 //!   Then only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id
 //!   lost its disk.
-//! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves nothing.
+//! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
+//!   nothing.
 //! - A malformed frame closes its connection, with one log line; other connections are unaffected.
 //! - Memory is bounded: connections, streams per connection (`endpoint.rs`), bytes of appends being handled per stream,
 //!   bytes of request bodies in total.

@@ -34,16 +34,17 @@
 //!  11 Summary  u8 kind, 3 × 0, u32 size, JSON
 //! ```
 //!
-//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and Report.
+//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and
+//! Report.
 //!
 //! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused; Commit and
-//! Resolve by Outcome; Part by `Response::PartAccepted`, or by a refusing Outcome; Release has no response; Read by Reached or
-//! Refused; Status by Status.
+//! Resolve by Outcome; Part by `Response::PartAccepted`, or by a refusing Outcome; Release has no response; Read by
+//! Reached or Refused; Status by Status.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on one node of
 //! the cluster at a time. The node answers with Claim, and again whenever the claim's state changes. The claim ends
-//! with the connection. The app's own connections send `Request::UseClaim` after Welcome, which has no response, and can
-//! write only as long as the claim lasts.
+//! with the connection. The app's own connections send `Request::UseClaim` after Welcome, which has no response, and
+//! can write only as long as the claim lasts.
 //!
 //! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
 //! node answers each with a Summary of its own state, and keeps the last one until the connection ends.
@@ -53,8 +54,8 @@
 //! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
 //! doesn't know Reserve closes the connection.
 //!
-//! To read a past state (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then the app sends Page
-//! for each page that it needs; the node answers Page or Refused.
+//! To read a past state (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then
+//! the app sends Page for each page that it needs; the node answers Page or Refused.
 //!
 //! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
 //! answered, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a

@@ -164,8 +164,8 @@ mod tests {
         (delay > 0).then_some(delay * MS)
     }
 
-    /// Fails a writer's attempts until its busy handler gives up. `latency` maps the allowed wait to the node's response
-    /// time. Returns the elapsed time and the number of requests.
+    /// Fails a writer's attempts until its busy handler gives up. `latency` maps the allowed wait to the node's
+    /// response time. Returns the elapsed time and the number of requests.
     fn run_until_timeout(timeout: u32, latency: impl Fn(Duration) -> Duration) -> (Duration, u32) {
         let mut busy_timeout = fresh();
         let begin = Instant::now();

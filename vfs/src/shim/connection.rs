@@ -354,8 +354,8 @@ impl Connection {
 
     /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
     /// waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then reads without one. If
-    /// this returns true, the caller must call the busy handler, pass the result to [`Connection::record_busy_handler_result`], and call
-    /// this again.
+    /// this returns true, the caller must call the busy handler, pass the result to
+    /// [`Connection::record_busy_handler_result`], and call this again.
     pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
         if self.writer.is_some() || self.is_read_confirmed || self.read_locks != 0 {
             return false;
@@ -499,8 +499,8 @@ impl Connection {
         }
     }
 
-    /// Skips the checkpoint wait at the end of this transaction. The next one must poll [`Connection::has_backpressure`]
-    /// instead.
+    /// Skips the checkpoint wait at the end of this transaction. The next one must poll
+    /// [`Connection::has_backpressure`] instead.
     pub fn defer_backpressure(&mut self) {
         if let Some(before) = self.frames_before_write.take() {
             self.request_backpressure(before);

@@ -49,8 +49,8 @@ impl PlainFile {
 
     /// Performs a write to this WAL through `connection` ([`Connection::perform_wal_write`]).
     pub fn act(&mut self, connection: &mut Connection, action: Action, data: &[u8], offset: u64) -> c_int {
-        // SAFETY: `base` comes first, so this is a file object. It is open as long as `self`, and the connection keeps no copy of
-        // the value.
+        // SAFETY: `base` comes first, so this is a file object. It is open as long as `self`, and the connection keeps
+        // no copy of the value.
         let file = unsafe { HostFile::new(std::ptr::from_mut(self).cast()) };
         connection.perform_wal_write(file, action, data, offset)
     }

@@ -148,8 +148,8 @@ impl Reads {
         goals.into_iter().flatten()
     }
 
-    /// Records the confirmation of a goal that was requested at `requested_at`: the replica has everything up to `index`, and
-    /// everything that was committed `age` before the response.
+    /// Records the confirmation of a goal that was requested at `requested_at`: the replica has everything up to
+    /// `index`, and everything that was committed `age` before the response.
     pub fn record_confirmation(&mut self, goal: ReadGoal, requested_at: Instant, index: u64, age: Duration) {
         self.confirmed = self.confirmed.max(index);
         // Measure from the request, not the response, so that the age is never underestimated.

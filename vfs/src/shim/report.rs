@@ -5,7 +5,8 @@
 //!
 //! Nothing here may block or kill the app: a line that can't be written at once is dropped. So there is no lock, which
 //! a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
-//! writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is renamed to `FILE.1`.
+//! writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is renamed to
+//! `FILE.1`.
 
 use nix::errno::Errno;
 use nix::libc;

@@ -4,8 +4,8 @@
 //! doesn't report a crash in between. Here the second may be refused after the first is on all nodes. So a handle may
 //! write to one replicated database at a time; the second is read-only to it until the transaction ends.
 //!
-//! A transaction may wait for a reservation before it reads ([`super::write_intent`]). To avoid deadlock, it must not hold
-//! anything that another transaction waits for, and must not wait for its own thread.
+//! A transaction may wait for a reservation before it reads ([`super::write_intent`]). To avoid deadlock, it must not
+//! hold anything that another transaction waits for, and must not wait for its own thread.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
