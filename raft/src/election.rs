@@ -1,21 +1,21 @@
-//! Decides whether this node has a leader, when it stands for election, and whom it lets stand.
+//! Decides whether this node has a live leader, when it campaigns, and which candidates it considers.
 //!
-//! openraft elects by itself, but by times that suit the longest distance (`timing.rs`). This task is quicker:
+//! openraft has its own election timer, but with timeouts sized for the longest supported round trip (`timing.rs`).
+//! This task reacts faster:
 //!
 //! - **The leader** sends a heartbeat at each interval.
-//! - **A leader counts as gone** when it was silent for [`Timing::patience`]. It counts as gone sooner if it asks for
-//!   votes itself, as it has restarted then, or if the kernel at its address refuses a packet, as no process has its
-//!   port any more (`net/probe.rs`). The kernel is asked only when heartbeats are late.
-//! - **Standing** always begins with a pre-vote. Each voter checks whether its own leader is gone, and refuses if not.
-//!   So a wrong guess costs a message, and a leader that a majority hears stays.
-//! - **Turns**: the voters stand one after the other, in the order of their ids, each with enough time to be elected,
-//!   so that they don't split the votes. After each attempt they wait longer. A term without a leader has a candidate
-//!   that a majority agreed to: it gets a whole round of turns. A voter whose log is shorter than this node's, as that of
-//!   a spare member is (`majority.rs`), can't get this node's vote, so this node doesn't wait for its turn to end.
+//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. This is detected sooner if it
+//!   requests votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed
+//!   only when heartbeats are late.
+//! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses it. So a false alarm
+//!   costs only a message, and a leader that reaches a majority stays in place.
+//! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
+//!   split the vote. They back off after each attempt. A term without a leader means that some candidate won a
+//!   pre-vote: it gets a full round of slots. A voter whose log is shorter than this node's, such as a spare member
+//!   (`majority.rs`), can't get this node's vote, so this node doesn't wait for its slot to end.
 //!
-//! openraft refuses to stand, and to vote, while the lease lasts that its leader's last message gave. That lease only
-//! serves stability, as no read and no write relies on it; a node whose leader is gone ends it
-//! ([`Elections::end_lease`]).
+//! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only serves
+//! stability: no read or write relies on it. A node whose leader is down ends it early ([`Elections::end_lease`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,27 +26,27 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::{Notify, watch};
 
 use crate::history::History;
-use crate::machine::{Core, look};
+use crate::machine::{Core, read_core_state};
 use crate::net::link::Links;
 use crate::net::probe;
 use crate::timing::Timing;
 
 use crate::{NodeId, RaftStatus, ServerState};
 
-/// How often a node that can't stand checks again; also the longest pause between two checks.
-const IDLE: Duration = Duration::from_secs(1);
-/// A node that hasn't checked for this long was stalled.
-const PAUSED: Duration = Duration::from_secs(3);
-/// Pause between two attempts of a node that is the only voter.
-const ALONE: Duration = Duration::from_millis(500);
-/// Pause between two probes of the leader's port.
-const PROBE_PAUSE: Duration = Duration::from_millis(50);
-/// Time for the nodes to store a vote on disk; two round trips are added.
-const ELECTION: Duration = Duration::from_millis(150);
-/// After this many attempts, the waits stop growing.
-const MAX_GROWTH: u32 = 4;
+/// The longest delay between two ticks, and the tick interval of a node that can't campaign.
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// A gap this long between ticks means that the process was stalled.
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+/// The delay between election attempts of a sole voter.
+const SINGLE_VOTER_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The interval between probes of the leader's port.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for the voters to sync a vote. An election slot is this plus two round trips.
+const VOTE_SYNC_TIME: Duration = Duration::from_millis(150);
+/// The backoff stops doubling after this many attempts.
+const MAX_BACKOFF_EXPONENT: u32 = 4;
 /// An id that no node has.
-const NOBODY: NodeId = 0;
+const NO_NODE: NodeId = 0;
 
 /// The election timer of one node.
 pub(crate) struct Elections {
@@ -56,32 +56,32 @@ pub(crate) struct Elections {
     timing: Arc<Timing>,
     status: watch::Receiver<RaftStatus>,
     history: Arc<History>,
-    stands: AtomicBool,
-    heard: Mutex<Heard>,
-    /// This node's turn has come closer.
-    sooner: Notify,
+    may_campaign: AtomicBool,
+    contact: Mutex<LeaderContact>,
+    /// Wakes the timer when this node's slot has moved earlier.
+    reschedule: Notify,
 }
 
-/// The leader's last message.
-struct Heard {
-    /// When it came; at first, when this node started.
+/// The last contact with the leader.
+struct LeaderContact {
+    /// When the leader's last message arrived; initially, when this node started.
     at: Instant,
     from: Option<SocketAddr>,
-    /// The term whose leader is known to be gone.
-    gone: Option<u64>,
-    /// Turns that candidates with a shorter log have taken since.
-    lost_turns: u32,
-    /// When this node last led with a quorum; at first, when it started.
-    led: Instant,
-    /// When this node last checked for a leader, and since when it has done so without a long break. After a
-    /// stall, silence says nothing about the leader.
-    looked: Instant,
-    awake: Instant,
+    /// The term whose leader is known to be down.
+    dead_term: Option<u64>,
+    /// Slots that candidates with a shorter log have used up since then.
+    forfeited_slots: u32,
+    /// When this node last led with a quorum; initially, when it started.
+    last_led: Instant,
+    /// The last tick, and since when ticks have run without a stall. Silence during a stall says nothing about the
+    /// leader.
+    last_tick: Instant,
+    awake_since: Instant,
 }
 
-impl Heard {
-    fn was_paused(&self) -> bool {
-        self.looked.elapsed() > PAUSED
+impl LeaderContact {
+    fn was_stalled(&self) -> bool {
+        self.last_tick.elapsed() > STALL_THRESHOLD
     }
 }
 
@@ -95,14 +95,14 @@ impl Elections {
         history: Arc<History>,
     ) -> Self {
         let now = Instant::now();
-        let heard = Mutex::new(Heard {
+        let contact = Mutex::new(LeaderContact {
             at: now,
             from: None,
-            gone: None,
-            lost_turns: 0,
-            led: now,
-            looked: now,
-            awake: now,
+            dead_term: None,
+            forfeited_slots: 0,
+            last_led: now,
+            last_tick: now,
+            awake_since: now,
         });
         Elections {
             node,
@@ -111,81 +111,82 @@ impl Elections {
             timing,
             status,
             history,
-            stands: AtomicBool::new(true),
-            heard,
-            sooner: Notify::new(),
+            may_campaign: AtomicBool::new(true),
+            contact,
+            reschedule: Notify::new(),
         }
     }
 
-    fn last_heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn contact(&self) -> MutexGuard<'_, LeaderContact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this node may stand for election.
-    pub(crate) fn stand(&self, stand: bool) {
-        self.stands.store(stand, Ordering::Relaxed);
+    /// Sets whether this node may campaign.
+    pub(crate) fn set_may_campaign(&self, enabled: bool) {
+        self.may_campaign.store(enabled, Ordering::Relaxed);
     }
 
-    /// A message has come from the leader of a term.
-    pub(crate) fn heard(&self, term: u64, from: SocketAddr) {
+    /// Records a message from the leader of `term`.
+    pub(crate) fn record_leader_message(&self, term: u64, from: SocketAddr) {
         if term < self.status.borrow().term {
             return;
         }
-        let mut heard = self.last_heard();
-        heard.at = Instant::now();
-        heard.from = Some(from);
-        heard.gone = heard.gone.filter(|gone| *gone != term);
-        heard.lost_turns = 0;
+        let mut contact = self.contact();
+        contact.at = Instant::now();
+        contact.from = Some(from);
+        contact.dead_term = contact.dead_term.filter(|dead_term| *dead_term != term);
+        contact.forfeited_slots = 0;
     }
 
-    /// A candidate has asked for a pre-vote with a shorter log than this node's.
-    pub(crate) fn candidate_lags(&self) {
-        let mut heard = self.last_heard();
-        heard.lost_turns = heard.lost_turns.saturating_add(1);
-        self.sooner.notify_one();
+    /// Records a pre-vote request from a candidate whose log is shorter than this node's.
+    pub(crate) fn record_lagging_candidate(&self) {
+        let mut contact = self.contact();
+        contact.forfeited_slots = contact.forfeited_slots.saturating_add(1);
+        self.reschedule.notify_one();
     }
 
-    /// The leader, as far as this node can tell now, or how long it has had none.
+    /// Returns the live leader, or how long this node has been without one.
     pub(crate) fn leader(&self) -> Result<NodeId, Duration> {
         let status = self.status.borrow();
-        let is_led = self.is_led(&status);
-        let heard = self.last_heard();
+        let has_live_leader = self.has_live_leader(&status);
+        let contact = self.contact();
         let silence = if status.state == ServerState::Leader {
-            let silence = status.silence_of_quorum();
-            match silence.filter(|silence| *silence > self.timing.patience()) {
+            let silence = status.time_since_quorum_ack();
+            match silence.filter(|silence| *silence > self.timing.liveness_timeout()) {
                 None => return Ok(self.node),
                 Some(silence) => silence,
             }
         } else {
             match status.leader {
-                // Right after a start, the core still names the leader from before.
-                Some(leader) if is_led && heard.from.is_some() => return Ok(leader),
-                _ => heard.at.max(heard.led).elapsed(),
+                // Right after a restart, the core still reports the previous leader.
+                Some(leader) if has_live_leader && contact.from.is_some() => return Ok(leader),
+                _ => contact.at.max(contact.last_led).elapsed(),
             }
         };
-        Err(if heard.was_paused() { Duration::ZERO } else { silence.min(heard.awake.elapsed()) })
+        Err(if contact.was_stalled() { Duration::ZERO } else { silence.min(contact.awake_since.elapsed()) })
     }
 
-    /// Whether this node follows a live leader, as far as it can tell.
-    fn is_led(&self, status: &RaftStatus) -> bool {
-        let heard = self.last_heard();
+    /// Whether this node follows a live leader, as far as it knows.
+    fn has_live_leader(&self, status: &RaftStatus) -> bool {
+        let contact = self.contact();
         status.leader.is_some_and(|leader| leader != self.node)
-            && heard.gone != Some(status.term)
-            && heard.at.elapsed() < self.timing.patience()
+            && contact.dead_term != Some(status.term)
+            && contact.at.elapsed() < self.timing.liveness_timeout()
     }
 
-    /// Whether the core may judge a candidate's request for a vote. If not, this node has a leader, and refuses.
-    pub(crate) async fn lets_stand(&self, candidate: NodeId) -> bool {
+    /// Whether to pass a candidate's vote request to the core. False if this node has a live leader. Otherwise ends
+    /// that leader's lease first.
+    pub(crate) async fn admit_candidate(&self, candidate: NodeId) -> bool {
         let term = {
             let status = self.status.borrow();
             if status.state == ServerState::Leader {
                 return true;
             }
             if status.leader == Some(candidate) {
-                // A leader asks for no votes: this one has restarted.
-                self.last_heard().gone = Some(status.term);
+                // A leader never requests votes, so this one has restarted.
+                self.contact().dead_term = Some(status.term);
             }
-            if self.is_led(&status) {
+            if self.has_live_leader(&status) {
                 return false;
             }
             status.term
@@ -194,13 +195,13 @@ impl Elections {
         true
     }
 
-    /// Ends the lease that the leader of a term has from this node. openraft ends it only when a leader hands
-    /// over to a certain node.
+    /// Ends the lease of the leader of `term`. openraft does that only for a leadership transfer, so this fakes a
+    /// transfer to no node.
     async fn end_lease(&self, term: u64) {
-        let Ok(vote) = look(&self.core, |state| *state.vote_ref()).await else { return };
+        let Ok(vote) = read_core_state(&self.core, |state| *state.vote_ref()).await else { return };
         if vote.is_committed() && vote.leader_id().term == term {
             // Fails only if the core has stopped.
-            let _ = self.core.handle_transfer_leader(TransferLeaderRequest::new(vote, NOBODY, None)).await;
+            let _ = self.core.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await;
         }
     }
 
@@ -208,64 +209,64 @@ impl Elections {
     pub(crate) async fn run(self: Arc<Self>) {
         let key = |s: &RaftStatus| (s.term, s.leader, s.state, s.voters.len());
         let mut status = self.status.clone();
-        let mut turns = Turns::default();
+        let mut schedule = Schedule::default();
         loop {
             let now = status.borrow_and_update().clone();
             if now.running.is_err() {
                 return;
             }
-            let pause = self.look(&now, &mut turns).await;
-            let pause = pause.min(IDLE);
+            let delay = self.tick(&now, &mut schedule).await;
+            let delay = delay.min(MAX_TICK_INTERVAL);
             let changed = status.wait_for(|s| key(s) != key(&now) || s.running.is_err());
             tokio::select! {
                 changed = changed => if changed.is_err() {
                     return;
                 },
-                () = self.sooner.notified() => {}
-                () = tokio::time::sleep(pause) => {}
+                () = self.reschedule.notified() => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    /// Does what is due, and returns how long nothing else is.
-    async fn look(&self, status: &RaftStatus, turns: &mut Turns) -> Duration {
+    /// Sends a heartbeat, probes the leader or campaigns, as needed. Returns the delay until the next tick.
+    async fn tick(&self, status: &RaftStatus, schedule: &mut Schedule) -> Duration {
         {
-            let (now, mut heard) = (Instant::now(), self.last_heard());
-            if heard.was_paused() {
-                heard.awake = now;
+            let (now, mut contact) = (Instant::now(), self.contact());
+            if contact.was_stalled() {
+                contact.awake_since = now;
             }
-            heard.looked = now;
+            contact.last_tick = now;
         }
         if status.state == ServerState::Leader {
-            *turns = Turns::default();
-            let silence = status.silence_of_quorum().unwrap_or_default();
+            *schedule = Schedule::default();
+            let silence = status.time_since_quorum_ack().unwrap_or_default();
             if let Some(at) = Instant::now().checked_sub(silence) {
-                self.last_heard().led = at;
+                self.contact().last_led = at;
             }
             let _ = self.core.trigger().heartbeat().await;
             return self.timing.heartbeat;
         }
-        if !self.stands.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
-            return IDLE;
+        if !self.may_campaign.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
+            return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {
             let _ = self.core.trigger().elect(true).await;
-            return ALONE;
+            return SINGLE_VOTER_RETRY_DELAY;
         }
-        if self.is_led(status) {
-            *turns = Turns::default();
+        if self.has_live_leader(status) {
+            *schedule = Schedule::default();
             return self.watch_leader(status).await;
         }
-        if !self.history.may_stand() {
-            return IDLE;
+        if !self.history.may_campaign() {
+            return MAX_TICK_INTERVAL;
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
-            && self.last_heard().gone != Some(status.term);
-        // A leader that is only silent may come back.
+            && self.contact().dead_term != Some(status.term);
+        // A leader that is merely silent may come back.
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
-        let slot = ELECTION + 2 * self.timing.round_trip();
-        let due = turns.due(Instant::now(), status, grace, slot);
-        let due = due.saturating_sub(slot * turns.skipped(status, self.last_heard().lost_turns));
+        let slot = VOTE_SYNC_TIME + 2 * self.timing.round_trip();
+        let due = schedule.due(Instant::now(), status, grace, slot);
+        let due = due.saturating_sub(slot * schedule.skipped(status, self.contact().forfeited_slots));
         if !due.is_zero() {
             return due;
         }
@@ -277,89 +278,89 @@ impl Elections {
         );
         self.end_lease(status.term).await;
         let _ = self.core.trigger().elect(true).await;
-        turns.has_stood(Instant::now(), status, slot)
+        schedule.record_campaign(Instant::now(), status, slot)
     }
 
-    /// Notices early that the leader's process has ended.
+    /// Probes the leader's port when heartbeats are late, to detect early that its process has exited.
     async fn watch_leader(&self, status: &RaftStatus) -> Duration {
         let (silence, from) = {
-            let heard = self.last_heard();
-            (heard.at.elapsed(), heard.from)
+            let contact = self.contact();
+            (contact.at.elapsed(), contact.from)
         };
         let late = 2 * (self.timing.heartbeat + self.timing.round_trip());
         if silence < late {
             return late - silence;
         }
-        // The leader hasn't spoken since this node started, so its address is unknown.
-        let Some(from) = from else { return PROBE_PAUSE };
-        if !probe::refuses(from, PROBE_PAUSE + 2 * self.timing.round_trip()).await {
-            return PROBE_PAUSE;
+        // No message has arrived since this node started, so the leader's address is unknown.
+        let Some(from) = from else { return PROBE_INTERVAL };
+        if !probe::refuses(from, PROBE_INTERVAL + 2 * self.timing.round_trip()).await {
+            return PROBE_INTERVAL;
         }
-        let mut heard = self.last_heard();
-        // Unless it has spoken meanwhile.
-        if heard.at.elapsed() >= late {
-            heard.gone = Some(status.term);
-            drop(heard);
+        let mut contact = self.contact();
+        // Unless a message has arrived during the probe.
+        if contact.at.elapsed() >= late {
+            contact.dead_term = Some(status.term);
+            drop(contact);
             tracing::info!(leader = status.leader, %from, "the leader's process has ended: its port refuses packets");
             // Requests to it fail now, instead of when the connection times out.
-            status.leader.into_iter().for_each(|leader| self.links.lost(leader));
+            status.leader.into_iter().for_each(|leader| self.links.disconnect(leader));
         }
         Duration::ZERO
     }
 }
 
-/// This node's turn to stand for election.
+/// When this node campaigns next.
 #[derive(Debug, Default)]
-struct Turns {
-    /// The term that it was computed in, and when it comes.
+struct Schedule {
+    /// The term for which the time was computed, and the time.
     due: Option<(u64, Instant)>,
     attempts: u32,
 }
 
-impl Turns {
-    /// The time until then. `grace` passes before the first turn, and an election takes one `slot`.
+impl Schedule {
+    /// The time until this node's slot. `grace` elapses before the first slot.
     fn due(&mut self, now: Instant, status: &RaftStatus, grace: Duration, slot: Duration) -> Duration {
         let rank = rank(status);
         let due = match self.due {
             Some((term, due)) if term == status.term => due,
-            // Notes a candidate: this node, or the one that it has voted for.
+            // No leader in this term: there is a candidate, either this node or the one that it voted for.
             before if status.leader.is_none() => {
                 let elected = now + slot * (round(status) + rank);
                 before.map_or(elected, |(_, due)| due.max(elected))
             }
-            _ => now + grace + slot * rank + part_of(slot / 4),
+            _ => now + grace + slot * rank + jitter(slot / 4),
         };
         self.due = Some((status.term, due));
         due.saturating_duration_since(now)
     }
 
-    /// How many of the turns before its first one this node skips, after other voters have `lost` theirs.
+    /// How many earlier slots this node skips in the first round, given that `lost` voters have forfeited theirs.
     fn skipped(&self, status: &RaftStatus, lost: u32) -> u32 {
         if self.attempts == 0 && status.leader.is_some() { lost.min(rank(status)) } else { 0 }
     }
 
-    /// Notes that this node has stood; returns the time until it does so again.
-    fn has_stood(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
-        let pause = slot * round(status) * 2u32.pow(self.attempts.min(MAX_GROWTH)) + part_of(slot);
+    /// Records a campaign, and returns the backoff until the next one.
+    fn record_campaign(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
+        let delay = slot * round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + jitter(slot);
         self.attempts += 1;
-        self.due = Some((status.term, now + pause));
-        pause
+        self.due = Some((status.term, now + delay));
+        delay
     }
 }
 
-/// Turns in a round: one for each voter.
+/// The number of slots in a round: one per voter.
 fn round(status: &RaftStatus) -> u32 {
     status.voters.len().min(8) as u32
 }
 
-/// Voters whose turn comes before this node's.
+/// The number of voters whose slot comes before this node's.
 fn rank(status: &RaftStatus) -> u32 {
     let before = status.voters.iter().filter(|id| **id < status.node_id && Some(**id) != status.leader);
     before.count().min(8) as u32
 }
 
 /// A random fraction of a duration.
-fn part_of(time: Duration) -> Duration {
+fn jitter(time: Duration) -> Duration {
     use std::hash::{BuildHasher, RandomState};
     time * (RandomState::new().hash_one(0) as u16).into() / u32::from(u16::MAX)
 }
@@ -386,45 +387,47 @@ mod tests {
             replication: Default::default(),
             heard: Default::default(),
             quorum_acked: None,
-            patience: Duration::ZERO,
+            liveness_timeout: Duration::ZERO,
             running: Ok(()),
         }
     }
 
     #[test]
-    fn voters_take_turns_and_leave_each_other_time() {
+    fn voters_campaign_in_separate_slots() {
         let now = Instant::now();
-        let first = |node, leader| Turns::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
-        let turns = [1, 3, 4, 5].map(|node| first(node, Some(2)));
-        assert!(turns[0] <= SLOT / 4, "the first waits for nobody: {turns:?}");
-        assert!(turns.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{turns:?}");
+        let first =
+            |node, leader| Schedule::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
+        let schedule = [1, 3, 4, 5].map(|node| first(node, Some(2)));
+        assert!(schedule[0] <= SLOT / 4, "the first waits for nobody: {schedule:?}");
+        assert!(schedule.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{schedule:?}");
     }
 
     #[test]
-    fn turns_of_voters_with_shorter_logs_are_skipped_in_the_first_round() {
-        let mut turns = Turns::default();
-        assert_eq!([0, 1, 9].map(|lost| turns.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
-        assert_eq!(turns.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
-        turns.has_stood(Instant::now(), &status(4, Some(2), 7), SLOT);
-        assert_eq!(turns.skipped(&status(4, Some(2), 7), 1), 0);
+    fn slots_of_lagging_voters_are_skipped_in_the_first_round() {
+        let mut schedule = Schedule::default();
+        assert_eq!([0, 1, 9].map(|lost| schedule.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
+        assert_eq!(schedule.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
+        schedule.record_campaign(Instant::now(), &status(4, Some(2), 7), SLOT);
+        assert_eq!(schedule.skipped(&status(4, Some(2), 7), 1), 0);
     }
 
-    /// The old leader had no turn yet, and took its first one at once.
+    /// Regression: the old leader had no schedule yet, and campaigned immediately.
     #[test]
-    fn who_takes_the_lead_over_is_given_time_by_the_old_leader() {
-        let mut turns = Turns::default();
-        assert_eq!(turns.due(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT), 5 * SLOT);
+    fn the_old_leader_waits_for_its_successor() {
+        let mut schedule = Schedule::default();
+        assert_eq!(schedule.due(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT), 5 * SLOT);
     }
 
     #[test]
-    fn a_candidate_is_given_time_and_attempts_become_rarer() {
+    fn campaigns_wait_for_a_candidate_and_back_off() {
         let now = Instant::now();
-        let mut turns = Turns::default();
-        assert!(turns.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
-        // Node 2 stands.
-        assert_eq!(turns.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
-        let pauses: Vec<_> = (0..8).map(|_| turns.has_stood(now, &status(3, None, 8), SLOT)).collect();
-        assert!(pauses[0] >= 5 * SLOT && pauses[2] >= 20 * SLOT, "{pauses:?}");
-        assert!(pauses[7] <= 81 * SLOT, "{pauses:?}");
+        let mut schedule = Schedule::default();
+        assert!(schedule.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
+        // Node 2 campaigns.
+        assert_eq!(schedule.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
+        let delays: Vec<_> =
+            (0..8).map(|_| schedule.record_campaign(now, &status(3, None, 8), SLOT)).collect();
+        assert!(delays[0] >= 5 * SLOT && delays[2] >= 20 * SLOT, "{delays:?}");
+        assert!(delays[7] <= 81 * SLOT, "{delays:?}");
     }
 }

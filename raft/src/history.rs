@@ -1,26 +1,27 @@
 //! Protects a node's history from disks that went back in time: VM snapshots, restored backups, lost writes.
 //!
-//! Raft assumes that a node never loses what it has synced. If that is false, one of two things shows in the
-//! messages of a leader, which are therefore checked here before openraft gets them.
+//! Raft assumes that a node never loses what it has synced. A violation shows up in a leader's messages in one of two
+//! ways, so they are checked here before openraft sees them.
 //!
 //! # Divergence
-//! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a
-//! majority has lost that entry and gone on without it. This node's state then has effects that the cluster's lacks,
-//! and no replication can undo them. The node records that in `DIR/diverged`, stops, and refuses to start again.
+//! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a majority
+//! has lost that entry and continued without it. This node's state then has effects that the cluster's lacks, and no
+//! replication can undo them. The node records that in `DIR/diverged`, stops, and refuses to start again.
 //!
-//! - Along a log, leaders never decrease. So two positions can contradict each other even if their indexes differ.
+//! - Along a log, the leader id (term, node) never decreases. So two positions can contradict each other even if their
+//!   indexes differ.
 //! - A snapshot has one position only. Its offer carries the *boundaries* of the leader's history: the first and
 //!   the last entry of each earlier leader. They outlive the log, in `DIR/history` (`history/file.rs`).
 //! - After a restore, a node can be elected twice in one term, and give a position to a second entry. So an entry
 //!   that arrives again is compared with the one in the log.
-//! - The log of a deposed leader proves nothing, but what it calls committed does. A node that has no leader
-//!   stops for that too, or its higher term would depose the leader of the running cluster.
+//! - The log of a deposed leader proves nothing, but what it reports as committed does. A node that has no leader stops
+//!   for that too, or its higher term would depose the leader of the running cluster.
 //!
 //! # Rollback
-//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks it, the log
-//! was rolled back. The node records the entry, and only then answers, which makes the leader send the log again
-//! (`net/appends.rs`). Until it has caught up, it doesn't stand for election, and votes only for candidates that
-//! its lost log would have allowed. Refusing all candidates would deadlock a cluster of two.
+//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks it, the log was
+//! rolled back. The node records the entry, and only then responds, which makes the leader send the log again
+//! (`net/appends.rs`). Until it has caught up, it doesn't stand for election, and votes only for candidates that its
+//! lost log would have allowed. Refusing all candidates would deadlock a cluster of two.
 
 pub(crate) mod file;
 
@@ -45,7 +46,7 @@ pub(crate) const MAX_BOUNDARIES: usize = 8192;
 /// caller checks before it opens its own files.
 ///
 /// # Errors
-/// [`StartError::Diverged`], or that the directory can't be read.
+/// [`StartError::Diverged`], or [`StartError::Log`] if the directory can't be read.
 pub fn refuse_diverged(dir: &Path) -> Result<(), StartError> {
     file::divergence(dir)?.map_or(Ok(()), |why| Err(StartError::Diverged(why)))
 }
@@ -61,7 +62,7 @@ pub(crate) struct History {
     log: LogStore,
     machine: Machine,
     record: Mutex<Record>,
-    /// What the file has. Held while it is written.
+    /// The record as it is on disk. Locked while the file is written.
     stored: tokio::sync::Mutex<Record>,
     diverged: OnceLock<String>,
 }
@@ -84,16 +85,16 @@ impl History {
         (self.log.last() < Some(acknowledged)).then_some(acknowledged)
     }
 
-    pub(crate) fn may_stand(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         self.diverged.get().is_none() && self.lost().is_none()
     }
 
-    /// Whether a candidate with this last entry can have what this node has lost, and what it knows to be committed.
-    /// Raft prefers a higher term to a longer log, which is right only within one history.
+    /// Whether a candidate whose log ends at `last` can have the entries that this node has lost or knows to be
+    /// committed. Raft prefers a higher term to a longer log, which is only correct within one history.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         let last = last.map(position);
         let is_long_enough = self.committed().is_none_or(|committed| {
-            last.is_some_and(|last| last.index >= committed.index && fit_one_log(last, committed))
+            last.is_some_and(|last| last.index >= committed.index && are_compatible(last, committed))
         });
         is_long_enough && last >= self.lost()
     }
@@ -104,7 +105,7 @@ impl History {
         self.log.vote().is_some_and(|ours| id(&ours) > id(leader))
     }
 
-    /// Checks positions that a leader calls committed.
+    /// Checks positions that a leader reports as committed.
     pub(crate) fn check_committed(
         &self,
         positions: impl IntoIterator<Item = LogPosition>,
@@ -126,21 +127,21 @@ impl History {
             None => self.compare_resent(&append.entries).await?,
             found => found,
         };
-        // Last, as a later leader may have had this node commit other entries meanwhile.
+        // Checked last: a later leader may have made this node commit other entries meanwhile.
         Ok(found.filter(|_| !self.is_deposed(&append.vote)))
     }
 
-    /// Takes the entry that a leader's heartbeat names as acknowledged by this node.
-    pub(crate) async fn note_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
+    /// Records a rollback if the log lacks the entry that a heartbeat reports as acknowledged by this node.
+    pub(crate) async fn record_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
         let has = self.log.position_at(acknowledged.index) == Some(acknowledged)
             || self.committed().is_some_and(|committed| committed.index >= acknowledged.index);
-        // In this order, as a later leader may have truncated the entry.
+        // Check the log before the vote: a later leader may have truncated the entry.
         if !has && !self.is_deposed(leader) {
             if self.lost().is_none() {
                 tracing::warn!(
                     %acknowledged,
                     last = self.log.last().map(|last| last.index),
-                    "this node's log was rolled back: it lacks entries that it had acknowledged, and catches up"
+                    "this node's log was rolled back: it lacks entries that it had acknowledged, and is catching up"
                 );
             }
             return self
@@ -161,7 +162,7 @@ impl History {
     }
 
     /// Stores boundaries of the committed history: those of the log before a purge, or those of an installed snapshot.
-    pub(crate) async fn keep_boundaries(&self, boundaries: &[LogPosition]) {
+    pub(crate) async fn store_boundaries(&self, boundaries: &[LogPosition]) {
         self.update(|record| record.boundaries = merge(&record.boundaries, boundaries)).await;
     }
 
@@ -181,7 +182,7 @@ impl History {
         if self.diverged.set(why.clone()).is_ok() {
             tracing::error!("{why}");
             if let Err(error) = self.write(move |dir| file::store_divergence(dir, &why)).await {
-                tracing::error!(error, "the divergence can't be recorded: don't start this node again");
+                tracing::error!(%error, "the divergence can't be recorded: don't start this node again");
             }
         }
     }
@@ -192,7 +193,7 @@ impl History {
     }
 
     fn contradicts(&self, theirs: LogPosition, committed: LogPosition) -> bool {
-        if !fit_one_log(theirs, committed) {
+        if !are_compatible(theirs, committed) {
             return true;
         }
         if theirs.index >= committed.index {
@@ -202,11 +203,11 @@ impl History {
         let is_current = self.log.position_at(committed.index) == Some(committed);
         match self.log.position_at(theirs.index).filter(|_| is_current) {
             Some(ours) => ours != theirs,
-            None => self.record().boundaries.iter().any(|ours| !fit_one_log(theirs, *ours)),
+            None => self.record().boundaries.iter().any(|ours| !are_compatible(theirs, *ours)),
         }
     }
 
-    /// Finds an entry that the log has at the same position, with another payload.
+    /// Finds a resent entry whose payload differs from the log's entry at the same position.
     async fn compare_resent(&self, entries: &[Entry]) -> io::Result<Option<Contradiction>> {
         // Each node that initializes a cluster writes its own entry 0.
         for theirs in entries.iter().filter(|entry| entry.log_id.index() > 0) {
@@ -214,7 +215,7 @@ impl History {
             if self.log.position_at(at.index) != Some(at) {
                 continue;
             }
-            let ours = self.log.read_some(at.index, at.index + 1).await?;
+            let ours = self.log.read_batch(at.index, at.index + 1).await?;
             if ours
                 .first()
                 .is_some_and(|ours| ours.log_id == theirs.log_id && !has_same_payload(ours, theirs))
@@ -245,7 +246,7 @@ impl History {
         let new = record.clone();
         match self.write(move |dir| file::store(dir, &new)).await {
             Ok(()) => *stored = record,
-            Err(error) if is_changed => tracing::warn!(error, "the log's history can't be stored"),
+            Err(error) if is_changed => tracing::warn!(%error, "the log's history can't be stored"),
             Err(_) => {}
         }
     }
@@ -253,10 +254,10 @@ impl History {
     async fn write(
         &self,
         write: impl FnOnce(&Path) -> Result<(), LogError> + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), LogError> {
         let dir = self.dir.clone();
         let written = tokio::task::spawn_blocking(move || write(&dir)).await;
-        written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        written.map_err(|error| LogError::Io { path: self.dir.clone(), source: error.into() })?
     }
 }
 
@@ -265,7 +266,7 @@ fn leader_of(at: LogPosition) -> (u64, NodeId) {
 }
 
 /// Whether one log can have both entries.
-fn fit_one_log(a: LogPosition, b: LogPosition) -> bool {
+fn are_compatible(a: LogPosition, b: LogPosition) -> bool {
     match a.index.cmp(&b.index) {
         Ordering::Less => leader_of(a) <= leader_of(b),
         Ordering::Equal => a == b,
@@ -282,7 +283,7 @@ fn has_same_payload(a: &Entry, b: &Entry) -> bool {
     }
 }
 
-/// Of positions in one history, keeps the first and the last of each leader. Of the newest leader it keeps only the
+/// Merges positions of one history, keeping each leader's first and last. For the newest leader it keeps only the
 /// first, so that the result changes with elections, not with commits.
 fn merge(a: &[LogPosition], b: &[LogPosition]) -> Vec<LogPosition> {
     let mut all = [a, b].concat();
@@ -309,7 +310,7 @@ mod tests {
     }
 
     proptest! {
-        /// What a snapshot's offer carries decides as the whole log would, however that was purged.
+        /// The boundaries in a snapshot offer give the same verdict as the full log, however that was purged.
         #[test]
         fn boundaries_tell_whether_a_purged_log_had_an_entry(
             terms in proptest::collection::vec(1..8u64, 1..30),
@@ -325,7 +326,7 @@ mod tests {
             }
             prop_assert!(boundaries.len() < 2 * 7);
             let entry = LogPosition { term, ..*index.get(&log) };
-            let fits = boundaries.iter().chain(&purge_mark).all(|at| fit_one_log(entry, *at));
+            let fits = boundaries.iter().chain(&purge_mark).all(|at| are_compatible(entry, *at));
             prop_assert_eq!(fits, log.contains(&entry));
         }
     }

@@ -1,13 +1,13 @@
 //! Reads a Raft directory without opening it for writing: what `quire inspect log` prints.
 //!
-//! Works beside a running node, and on a log that a node refuses to open.
+//! Works while the node is running, and on a log that a node refuses to open.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::log::record::{self, Bad, Kind};
+use crate::log::record::{self, Kind, RecordError};
 use crate::log::segment::{self, SegmentHeader};
 use crate::log::vote;
 use crate::{LogPosition, NodeId};
@@ -22,7 +22,17 @@ pub struct SegmentInfo {
     /// Sequence in its name.
     pub sequence: u64,
     /// Its header, or the fault in it.
-    pub header: Result<SegmentHead, String>,
+    pub header: Result<SegmentHead, HeaderError>,
+}
+
+/// A segment header or a vote slot can't be decoded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("at offset {offset}: {reason}")]
+pub struct HeaderError {
+    /// Offset of the fault in the file.
+    pub offset: u64,
+    /// What is wrong there.
+    pub reason: String,
 }
 
 /// A segment's header.
@@ -34,7 +44,7 @@ pub struct SegmentHead {
     pub node_id: NodeId,
     /// Index of the next entry when the segment was started.
     pub next_index: u64,
-    /// Where the records of the previous segment end; 0 for the first.
+    /// The offset at which the records of the previous segment end; 0 for the first.
     pub previous_end: u64,
     seed: u64,
 }
@@ -52,7 +62,7 @@ pub enum RecordKind {
     Base,
     /// The purge mark.
     Purge,
-    /// Carries `synced` and `committed` only.
+    /// A record that carries only `synced` and `committed`.
     Mark,
     /// Not a valid record.
     Invalid,
@@ -74,11 +84,11 @@ pub struct RecordInfo {
     pub payload_bytes: u32,
     /// The first bytes of a command, at most [`HEAD_BYTES`].
     pub payload_head: Vec<u8>,
-    /// How far the segment was durable when it was written.
+    /// The segment's synced offset when the record was written.
     pub synced: u64,
-    /// Committed index known then.
+    /// The commit index known at that time.
     pub committed: Option<u64>,
-    /// Why it isn't valid; no record after it can be read.
+    /// Why the record is invalid. No later record can be read.
     pub fault: Option<String>,
 }
 
@@ -93,8 +103,8 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
         let bytes = file.metadata()?.len();
         let mut head = vec![0; bytes.min(segment::DATA_START) as usize];
         file.read_exact_at(&mut head, 0)?;
-        let header =
-            SegmentHeader::decode(&head, None).map_err(|f| format!("at offset {}: {}", f.offset, f.reason));
+        let header = SegmentHeader::decode(&head, None)
+            .map_err(|f| HeaderError { offset: f.offset, reason: f.reason });
         let header = header.map(|h| SegmentHead {
             cluster_id: h.owner.cluster,
             node_id: h.owner.node,
@@ -109,7 +119,8 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
 }
 
 impl SegmentInfo {
-    /// The segment's records. Ends before free space; a damaged record is the last item, with its fault.
+    /// Iterates over the segment's records, up to its free space. A corrupt record is the last item, and carries its
+    /// fault.
     pub fn records(&self) -> io::Result<Records> {
         let seed = self.header.as_ref().map(|h| h.seed);
         let seed = seed.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.clone()))?;
@@ -130,7 +141,7 @@ impl Records {
     fn read(&mut self, offset: u64) -> io::Result<Option<RecordInfo>> {
         let mut head = vec![0; record::HEADER_BYTES.min((self.bytes - offset) as usize)];
         self.file.read_exact_at(&mut head, offset)?;
-        let fault = |kind, bad: Bad| RecordInfo {
+        let fault = |kind, bad: RecordError| RecordInfo {
             offset,
             kind,
             position: LogPosition::default(),
@@ -142,7 +153,7 @@ impl Records {
         };
         let (h, _) = match record::header(&head, self.seed) {
             Ok(h) => h,
-            Err(Bad::NoRecord) => return Ok(None),
+            Err(RecordError::NoRecord) => return Ok(None),
             Err(bad) => return Ok(Some(fault(RecordKind::Invalid, bad))),
         };
         let kind = match h.kind {
@@ -154,7 +165,7 @@ impl Records {
             Kind::Mark => RecordKind::Mark,
         };
         let size = record::size(h.len as usize);
-        let mut info = fault(kind, Bad::Payload);
+        let mut info = fault(kind, RecordError::Payload);
         (info.position, info.payload_bytes, info.synced) = (h.position, h.len, h.synced);
         info.committed = h.committed.checked_sub(1);
         if size as u64 <= self.bytes - offset {
@@ -189,19 +200,19 @@ impl Iterator for Records {
 /// One slot of the vote file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteSlot {
-    /// Grows by one with each save.
+    /// Incremented by each save.
     pub sequence: u64,
     /// Term and node voted for, and whether that node is known to lead; `None` before the first vote.
     pub vote: Option<(u64, NodeId, bool)>,
 }
 
-/// Both slots of the vote file of a Raft directory; the error says what is wrong with a slot.
-pub fn votes(dir: impl AsRef<Path>) -> io::Result<[Result<VoteSlot, String>; 2]> {
+/// Reads both slots of the vote file of a Raft directory.
+pub fn votes(dir: impl AsRef<Path>) -> io::Result<[Result<VoteSlot, HeaderError>; 2]> {
     let bytes = std::fs::read(dir.as_ref().join("log").join(vote::FILE_NAME))?;
     let slot = |at: u64| {
         let bytes = bytes.get(at as usize..).unwrap_or_default();
         let slot =
-            vote::decode(bytes, None).map_err(|f| format!("at offset {}: {}", at + f.offset, f.reason))?;
+            vote::decode(bytes, None).map_err(|f| HeaderError { offset: at + f.offset, reason: f.reason })?;
         let vote = slot.vote.map(|v| (v.leader_id().term, v.leader_id().node_id, v.is_committed()));
         Ok(VoteSlot { sequence: slot.sequence, vote })
     };

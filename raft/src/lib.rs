@@ -4,18 +4,18 @@
 //! is used only inside and does not appear in any public signature.
 //!
 //! # The life of a commit, by file name
-//! `propose.rs` takes a proposal (bounded in bytes) → `log/store.rs` makes it readable and queues it →
-//! `log/writer.rs` writes and syncs it, while `net/client.rs` sends it to the followers, whose `net/server.rs`
-//! hands it to their own log store → a majority has it on disk → `machine.rs` hands it to the caller's
-//! [`StateMachine`], in log order, and the proposal resolves.
+//! `propose.rs` accepts a proposal (bounded in bytes) → `log/store.rs` makes it readable and queues it →
+//! `log/writer.rs` writes and syncs it, while `net/client.rs` sends it to the followers, whose `net/server.rs` hands it
+//! to their own log store → a majority has it on disk → `machine.rs` hands it to the caller's [`StateMachine`], in log
+//! order, and the proposal resolves.
 //!
-//! `election.rs` holds elections, by times that `timing.rs` derives from the distance between the nodes; `read.rs`
-//! confirms who leads, for reads.
+//! `election.rs` runs elections, with timeouts that `timing.rs` derives from round-trip times. `read.rs` confirms
+//! leadership for reads.
 //!
 //! # Invariants
 //! - Nothing is acknowledged, to a client or to a leader, before the local `fdatasync` that covers it has returned.
-//! - A failed write or sync is final: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
-//! - A node refuses to start on a damaged log, and names file and offset. Only a torn tail is cut.
+//! - A failed write or sync is fatal: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
+//! - A node refuses to start on a corrupt log, and names file and offset. Only a torn tail is truncated.
 //! - A committed entry is never truncated or replaced. A node whose leader contradicts one stops (`history.rs`).
 //! - Only peers with the cluster key get Raft messages; every length from the wire is checked before memory
 //!   is allocated for it.
@@ -24,6 +24,97 @@
 //! # Threads
 //! [`Raft::start`] spawns on the current tokio runtime. Each node has two more threads: the log writer (the only
 //! one that writes to the log) and the segment preparer (zero-fills spare segments ahead of need).
+//!
+//! # Example
+//!
+//! Three nodes on loopback elect a leader and replicate one command.
+//!
+//! ```
+//! use bytes::Bytes;
+//! use futures_util::future::BoxFuture;
+//! use quire_raft::*;
+//! use std::{collections::BTreeMap, io, sync::Arc, sync::Mutex};
+//!
+//! /// Keeps commands in memory. It reports nothing as durable, so the log is never purged and needs no snapshots.
+//! #[derive(Default)]
+//! struct Replica(Mutex<Vec<Bytes>>);
+//!
+//! impl StateMachine for Replica {
+//!     fn applied(&self) -> io::Result<AppliedState> {
+//!         Ok(AppliedState::default())
+//!     }
+//!
+//!     fn apply(&self, batch: Vec<Committed>) -> io::Result<()> {
+//!         for entry in batch {
+//!             if let Payload::Command(command) = entry.payload {
+//!                 self.0.lock().unwrap().push(command);
+//!             }
+//!         }
+//!         Ok(())
+//!     }
+//!
+//!     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
+//!         Ok((AppliedState::default(), Bytes::new()))
+//!     }
+//!
+//!     fn fetch(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+//!         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+//!     }
+//!
+//!     fn install(self: Arc<Self>, _: AppliedState, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+//!         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+//!     }
+//!
+//!     fn abandon(&self) {}
+//! }
+//!
+//! impl RequestHandler for Replica {
+//!     fn handle(&self, _from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
+//!         Box::pin(async { request })
+//!     }
+//!
+//!     fn bulk(&self, _from: NodeId, _stream: Bulk) -> BoxFuture<'static, ()> {
+//!         Box::pin(async {})
+//!     }
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # tokio::time::timeout(std::time::Duration::from_secs(120), async {
+//! let dir = tempfile::tempdir()?;
+//! let key = ClusterKey::generate(dir.path().join("key"))?;
+//! let (mut nodes, mut members) = (Vec::new(), BTreeMap::new());
+//! for id in 1..=3 {
+//!     let (log_dir, listen) = (dir.path().join(id.to_string()), "127.0.0.1:0".parse()?);
+//!     let mut config = RaftConfig::new(id, log_dir, listen, Peer::default(), key.clone());
+//!     config.segment_bytes = 1 << 20;
+//!     let replica = Arc::new(Replica::default());
+//!     let raft = Raft::start(config, replica.clone(), replica.clone()).await?;
+//!     members.insert(id, Peer { raft_addr: raft.local_addr().to_string(), ..Peer::default() });
+//!     nodes.push((raft, replica));
+//! }
+//! nodes[0].0.initialize(members).await?;
+//!
+//! // `NotLeader` means that nothing was appended, so it is safe to try the next node.
+//! let mut candidates = nodes.iter().map(|(raft, _)| raft).cycle();
+//! let position = loop {
+//!     match candidates.next().unwrap().propose(Bytes::from("hello")).await {
+//!         Err(ProposeError::NotLeader { .. }) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+//!         result => break result?,
+//!     }
+//! };
+//!
+//! for (raft, replica) in &nodes {
+//!     raft.watch().wait_for(|status| status.applied_index >= Some(position.index)).await?;
+//!     assert_eq!(*replica.0.lock().unwrap(), ["hello"]);
+//! }
+//! for (raft, _) in &nodes {
+//!     raft.shutdown().await;
+//! }
+//! # Ok(())
+//! # }).await?
+//! # }
+//! ```
 
 mod admission;
 mod commands;
@@ -68,7 +159,9 @@ use std::sync::Arc;
 
 pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
-pub use crate::error::{KeyError, LogError, ProposeError, RaftError, RequestError, StartError};
+pub use crate::error::{
+    KeyError, LogError, ProposeError, RaftError, RequestError, RotationError, StartError,
+};
 pub use crate::histogram::{Histogram, Latencies};
 pub use crate::history::refuse_diverged;
 pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
@@ -76,7 +169,7 @@ pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
 pub use crate::raft::Raft;
-pub use crate::status::{RaftStatus, ServerState};
+pub use crate::status::{RaftStatus, ServerState, StopReason};
 
 /// One committed entry, as a [`StateMachine`] gets it.
 #[derive(Clone, Debug)]
@@ -109,10 +202,10 @@ impl std::fmt::Debug for Payload {
     }
 }
 
-/// The ids of all nodes in a membership ([`Payload::Membership`]), with a vote or without.
+/// The ids of all nodes in a membership ([`Payload::Membership`]), voters and learners.
 ///
 /// # Errors
-/// Bytes that are none.
+/// The bytes are not a valid membership.
 pub fn members_of(membership: &Bytes) -> std::io::Result<std::collections::BTreeSet<NodeId>> {
     let membership = encode::read_membership(membership.clone())?;
     Ok(membership.membership().nodes().map(|(id, _)| *id).collect())
@@ -120,30 +213,31 @@ pub fn members_of(membership: &Bytes) -> std::io::Result<std::collections::BTree
 
 /// The consumer of the log.
 pub trait StateMachine: Send + Sync + 'static {
-    /// The durable state. Called once, at start, on a blocking thread. Entries after it are handed over
-    /// again.
+    /// The durable state. Called once, at start, on a blocking thread. Entries after it are passed to
+    /// [`StateMachine::apply`] again.
     fn applied(&self) -> std::io::Result<AppliedState>;
 
-    /// Takes a reader of the log. Called once, before the first entry is handed over.
+    /// Receives a reader for the log. Called once, before the first entry is applied.
     fn log_opened(&self, commands: Commands) {
         let _ = commands;
     }
 
-    /// Entries that it may have applied before this start, newest first. The log may not know that they are
-    /// committed, as it records that with the entry that follows. Asked again after entries were handed over.
-    fn remembered(&self) -> Vec<u64> {
+    /// Indexes of entries that the state machine may have applied before this restart, newest first. The log may not
+    /// know that they are committed, as it records that with the next entry. Called again after more entries were
+    /// applied.
+    fn recently_applied(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Whether it had applied this entry, which the log has at one of those indexes. If so, the entry and all
-    /// before it are committed.
-    fn remembers(&self, entry: &Committed) -> bool {
+    /// Whether the state machine had applied this entry, which the log has at one of those indexes. If so, the entry
+    /// and all before it are committed.
+    fn has_applied(&self, entry: &Committed) -> bool {
         let _ = entry;
         false
     }
 
-    /// Takes a batch of committed entries, in log order, each exactly once per process life. It is called on a
-    /// runtime thread and must be quick (queue the work). An error is fatal for the node.
+    /// Applies a batch of committed entries, in log order, each exactly once per process. It is called on a runtime
+    /// thread and must be quick (queue the work). An error is fatal for the node.
     fn apply(&self, batch: Vec<Committed>) -> std::io::Result<()>;
 
     /// Shortens a long command for a member that has most of its content already. `None`: the member needs
@@ -153,17 +247,17 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// Restores a command, of at most `max` bytes, that another node has shortened by
-    /// [`StateMachine::abridge`]. `None`: this node lacks a part of it. The caller checks that the result is
-    /// the same command. Called on a blocking thread.
+    /// Restores a command, of at most `max` bytes, that another node has shortened by [`StateMachine::abridge`].
+    /// `None`: this node lacks a part of it. The caller verifies the result against a digest. Called on a blocking
+    /// thread.
     fn complete(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         let _ = (abridged, max);
         None
     }
 
-    /// Resolves when the state machine has room for more entries, which wait in the log meanwhile. It must
-    /// not need further entries for that.
-    fn room(&self) -> BoxFuture<'static, ()> {
+    /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. It must not depend on
+    /// further entries to get there.
+    fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -178,10 +272,10 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(snapshot)
     }
 
-    /// Fetches from node `from` the parts of the described state that this node lacks, and stores them
-    /// durably for [`StateMachine::install`]. It may also use them at once, as all of them are committed. It
-    /// may take long, and may be dropped and called again at any time, so it should not fetch a part twice.
-    /// Entries are still handed over meanwhile.
+    /// Fetches from node `from` the parts of the described state that this node lacks, and stores them durably for
+    /// [`StateMachine::install`]. It may also use them at once, as all of them are committed. It may take long, and may
+    /// be dropped and called again at any time, so it should not fetch a part twice. Entries are still applied
+    /// meanwhile.
     fn fetch(self: Arc<Self>, from: NodeId, snapshot: Bytes) -> BoxFuture<'static, std::io::Result<()>>;
 
     /// Replaces the state by the fetched one, durably; [`StateMachine::applied`] then returns `state`. A
@@ -192,18 +286,18 @@ pub trait StateMachine: Send + Sync + 'static {
         snapshot: Bytes,
     ) -> BoxFuture<'static, std::io::Result<()>>;
 
-    /// Forgets the fetched state: it has been installed, or won't be.
+    /// Discards the fetched state: it has been installed, or won't be.
     fn abandon(&self);
 }
 
 /// Serves requests that other nodes forward to this one.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Answers one request. `from` is the id in the sender's certificate; the sender holds the cluster key,
-    /// but need not be a member yet. The future is dropped after two minutes. If the caller gives up earlier,
-    /// it goes on, unless [`RequestHandler::ends_with_caller`] says otherwise.
+    /// Handles one request. `from` is the id in the sender's certificate; the sender holds the cluster key, but need
+    /// not be a member yet. The future is dropped after two minutes. If the caller gives up earlier, it keeps running,
+    /// unless [`RequestHandler::ends_with_caller`] says otherwise.
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Whether a request's future is dropped as soon as the caller gives up or is gone.
+    /// Whether to drop a request's future as soon as the caller gives up or disconnects.
     fn ends_with_caller(&self, request: &[u8]) -> bool {
         let _ = request;
         false

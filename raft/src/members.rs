@@ -1,35 +1,36 @@
-//! Hands the lead over, and answers who leads and who is a member. `raft.rs` changes the membership itself.
+//! Leadership transfer, and queries about the leader and the members. Membership changes are in `raft.rs`.
 
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::machine::look;
-use crate::raft::{PING, stopped, timed};
+use crate::machine::read_core_state;
+use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
 use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
 
 impl Raft {
-    /// The voter that could best take the lead over: one that answers, with the longest log; on the leader.
+    /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
     pub fn successor(&self) -> Option<NodeId> {
         let now = self.status();
-        let others = now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.answers(**id));
+        let others =
+            now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.is_responsive(**id));
         others.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
     }
 
-    /// Whether a member has answered a heartbeat lately; on the leader.
-    pub fn answers(&self, id: NodeId) -> bool {
+    /// Whether a member has recently responded to a heartbeat. Leader only.
+    pub fn is_responsive(&self, id: NodeId) -> bool {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
-        last.is_some_and(|at| at.elapsed() <= self.inner.timing.patience())
+        last.is_some_and(|at| at.elapsed() <= self.inner.timing.liveness_timeout())
     }
 
-    /// Hands the lead to a voter, or to the one that can best take it; on the leader. Returns the asked
-    /// voter, once this node has seen another leader.
+    /// Transfers leadership to `to`, or to the best successor. Leader only. Returns the chosen voter once this node has
+    /// seen another leader.
     ///
-    /// A leader that has begun to hand over accepts no more proposals, and can't undo that. So it chooses a
-    /// voter that answers, and asks others if that one fails, until a new leader is elected.
+    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So it only chooses a
+    /// responsive voter, and tries others if that one fails, until a new leader is elected.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let now = self.status();
         if now.state != ServerState::Leader {
@@ -42,49 +43,48 @@ impl Raft {
             Some(to) if !now.voters.contains(&to) => {
                 return refused(format!("node {to} does not vote, so it can't lead"));
             }
-            Some(to) if !self.answers(to) => {
+            Some(to) if !self.is_responsive(to) => {
                 return refused(format!("node {to} does not answer, so it can't lead now"));
             }
             Some(to) => to,
             None => match self.successor() {
                 Some(to) => to,
-                None => return refused("no other voter answers, so nobody could take the lead over".into()),
+                None => return refused("no other voter answers, so leadership can't be transferred".into()),
             },
         };
         let done = self.transfer_leader(to).await;
         if matches!(done, Err(RaftError::TimedOut(_))) {
-            tokio::spawn(insist(self.clone(), now.term));
+            tokio::spawn(retry_transfer(self.clone(), now.term));
         }
         done.map(|()| to)
     }
 
-    /// Notes that a member has announced another address than the membership has. Connections try both
-    /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the
-    /// membership.
+    /// Records that a member has announced an address that differs from the membership's. Connections try both
+    /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the membership.
     pub fn peer_moved(&self, id: NodeId, raft_addr: &str) {
         if self.status().peers.contains_key(&id) {
-            self.inner.links.moved(id, raft_addr);
+            self.inner.links.record_move(id, raft_addr);
         }
     }
 
-    /// Whether a node is a member, confirmed by a quorum; on the leader. During a change, members of the old
-    /// and the new configuration count, as the change may be undone.
+    /// Whether a node is a member, confirmed by a quorum. Leader only. During a change, members of the old and the new
+    /// configuration count, as the change may be undone.
     pub async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError> {
         self.wait_leading().await?;
-        let found = look(&self.inner.core, move |state| {
+        let found = read_core_state(&self.inner.core, move |state| {
             let memberships = [state.membership_state.effective(), state.membership_state.committed()];
             memberships.iter().any(|m| m.membership().get_node(&id).is_some())
         });
-        timed(PING, "membership", found).await?.map_err(stopped)
+        timed(CORE_CALL_TIMEOUT, "membership", found).await?.map_err(stopped)
     }
 
     /// The time since the last message of the leader that this node knows; `None` if it knows none.
     pub async fn leader_heard(&self) -> Option<Duration> {
-        let found = look(&self.inner.core, |state| {
+        let found = read_core_state(&self.inner.core, |state| {
             let vote = state.vote_ref();
             vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
         });
-        timed(PING, "state", found).await.ok()?.ok()?
+        timed(CORE_CALL_TIMEOUT, "state", found).await.ok()?.ok()?
     }
 
     /// The last entry that this node knows to be committed.
@@ -98,28 +98,28 @@ impl Raft {
             || self.inner.log.position_at(at.index) == Some(at)
     }
 
-    /// Whether this node stands for election when it hears from no leader. True at start.
+    /// Sets whether this node campaigns when it has no leader. True at start.
     pub fn stand_for_election(&self, stand: bool) {
         self.inner.core.runtime_config().elect(stand);
-        self.inner.elections.stand(stand);
+        self.inner.elections.set_may_campaign(stand);
     }
 
     /// Whether the cluster was recovered without this node id ([`crate::recover`]); it must never be used again.
-    pub fn is_given_up(&self, id: NodeId) -> bool {
-        self.inner.given_up.contains(&id)
+    pub fn is_abandoned(&self, id: NodeId) -> bool {
+        self.inner.abandoned.contains(&id)
     }
 }
 
-/// Asks one voter after the other to take over, for as long as this node leads in that term.
-async fn insist(raft: Raft, term: u64) {
+/// Retries a leadership transfer with the best successor, for as long as this node leads in `term`.
+async fn retry_transfer(raft: Raft, term: u64) {
     loop {
-        tokio::time::sleep(raft.inner.timing.patience()).await;
+        tokio::time::sleep(raft.inner.timing.liveness_timeout()).await;
         let now = raft.status();
         if now.state != ServerState::Leader || now.term != term || now.running.is_err() {
             return;
         }
         if let Some(to) = raft.successor() {
-            tracing::warn!(to, "nobody has taken the lead over yet; asking again");
+            tracing::warn!(to, "the leadership transfer has not completed; retrying");
             if raft.inner.core.trigger().transfer_leader(to).await.is_err() {
                 return;
             }

@@ -1,5 +1,4 @@
-//! Takes proposals and bounds their bytes before they reach openraft. Reports a refusal only if it is
-//! certain.
+//! Accepts proposals and bounds their bytes before they reach openraft. Reports a refusal only if it is certain.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,142 +9,146 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::log::LogStore;
-use crate::types::{C, Command, HandedOver, Proposer, position};
+use crate::types::{Applied, C, Command, Proposer, position};
 use crate::{LogPosition, ProposeError, Raft, ServerState};
 
-/// Pause between attempts to propose while the leader has no lease.
-const LEASE_POLL: Duration = Duration::from_millis(5);
+/// The interval between attempts to propose while the leader has no lease.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type WriteResult = Result<openraft::raft::ClientWriteResponse<C>, ClientWriteError<C>>;
 
 impl Raft {
-    /// Proposes a command. Resolves when it is committed and was handed to this node's state machine.
+    /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     ///
     /// Every error but [`ProposeError::Unknown`] means that it was not and will not be appended. Dropping the future
-    /// gives up the answer, not the proposal.
+    /// doesn't cancel the proposal.
     pub async fn propose(&self, command: Bytes) -> Result<LogPosition, ProposeError> {
         let inner = &self.inner;
         let (size, limit) = (command.len(), inner.config.limits.command_bytes);
         if size > limit {
             return Err(ProposeError::TooLarge { size, limit });
         }
-        let patience = inner.config.limits.propose_timeout;
+        let timeout = inner.config.limits.propose_timeout;
         let cost = size.clamp(1, inner.config.limits.inflight_bytes) as u32;
-        let room = tokio::time::timeout(patience, inner.room.clone().acquire_many_owned(cost)).await;
-        let room =
-            room.map_err(|_| ProposeError::Overloaded)?.map_err(|e| ProposeError::Stopped(e.to_string()))?;
+        let capacity = tokio::time::timeout(timeout, inner.capacity.clone().acquire_many_owned(cost)).await;
+        let capacity = capacity
+            .map_err(|_| ProposeError::Overloaded)?
+            .map_err(|e| ProposeError::Stopped(e.to_string()))?;
         let bytes = LogStore::record_bytes(size);
-        let flight = Room::take(&inner.inflight, bytes, room);
-        inner.log.room_for(inner.inflight.load(Ordering::Relaxed)).map_err(ProposeError::DiskFull)?;
+        let reservation = Reservation::take(&inner.inflight, bytes, capacity);
+        inner
+            .log
+            .check_space(inner.inflight.load(Ordering::Relaxed))
+            .map_err(|error| ProposeError::DiskFull(error.to_string()))?;
 
-        let mut flight = Some(flight);
+        let mut reservation = Some(reservation);
         let start = std::time::Instant::now();
         let unknown = |reason: String| ProposeError::Unknown { reason, position: None };
         while self.has_lost_quorum() {
             if start.elapsed() >= inner.timing.election() {
                 return Err(ProposeError::NotLeader { leader: None });
             }
-            tokio::time::sleep(LEASE_POLL).await;
+            tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
         loop {
-            let (responder, answer) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
-            let (proposer, handed_over) = Proposer::new();
+            let (responder, response) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
+            let (proposer, applied) = Proposer::new();
             let command = Command { bytes: command.clone(), proposer: Some(proposer) };
             let sent = inner.core.write(command).responder(responder).await;
             sent.map_err(|e| ProposeError::Stopped(e.to_string()))?;
-            let mut pending = Pending { answer: Some(answer), room: flight.take() };
-            let answered = tokio::time::timeout(patience.saturating_sub(start.elapsed()), pending.answer());
-            let answered = tokio::select! {
+            let mut pending = Pending { response: Some(response), capacity: reservation.take() };
+            let result = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.response());
+            let result = tokio::select! {
                 biased;
-                Ok(at) = handed_over => {
-                    pending.answer = None;
+                Ok(at) = applied => {
+                    pending.response = None;
                     return Ok(at);
                 }
-                answered = answered => answered,
+                result = result => result,
             };
-            match answered {
+            match result {
                 Ok(Some(Ok(done))) => {
-                    let _: HandedOver = done.data;
+                    let _: Applied = done.data;
                     return Ok(position(&done.log_id));
                 }
                 Ok(Some(Err(ClientWriteError::ForwardToLeader(f)))) => {
-                    // A leader has no lease in its first moments, until a quorum has answered it once.
-                    let young =
+                    // A new leader has no lease until a quorum has responded once.
+                    let is_new_leader =
                         f.reason == ForwardReason::LeaseExpired && start.elapsed() < inner.timing.election();
-                    if !young || self.status().state != ServerState::Leader {
+                    if !is_new_leader || self.status().state != ServerState::Leader {
                         return Err(ProposeError::NotLeader { leader: self.leader_of(f) });
                     }
-                    flight = pending.room.take();
-                    tokio::time::sleep(LEASE_POLL).await;
+                    reservation = pending.capacity.take();
+                    tokio::time::sleep(LEASE_POLL_INTERVAL).await;
                 }
                 Ok(Some(Err(e))) => return Err(unknown(e.to_string())),
                 Ok(None) => return Err(unknown(self.why_stopped().await)),
-                Err(_) => return Err(unknown(format!("no commit within {patience:?}"))),
+                Err(_) => return Err(unknown(format!("no commit within {timeout:?}"))),
             }
         }
     }
 }
 
 impl Raft {
-    /// Whether this node leads, but hasn't heard from a quorum lately. openraft refuses proposals for the
-    /// same reason, but only after the time that suits the longest distance.
+    /// Whether this node leads, but hasn't heard from a quorum lately. openraft refuses proposals for the same reason,
+    /// but only after a timeout sized for the longest supported round trip.
     fn has_lost_quorum(&self) -> bool {
         let status = self.inner.status.borrow();
-        let patience = self.inner.timing.patience();
+        let timeout = self.inner.timing.liveness_timeout();
         status.state == ServerState::Leader
             && status.voters.len() > 1
-            && status.quorum_acked.is_some_and(|at| at.elapsed() > patience)
+            && status.quorum_acked.is_some_and(|at| at.elapsed() > timeout)
     }
 }
 
-/// The room that a proposal takes until it is resolved.
-struct Room {
+/// A proposal's share of the in-flight byte limit, held until it is resolved.
+struct Reservation {
     total: Arc<AtomicU64>,
     bytes: u64,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Room {
+impl Reservation {
     fn take(total: &Arc<AtomicU64>, bytes: u64, permit: OwnedSemaphorePermit) -> Self {
         total.fetch_add(bytes, Ordering::Relaxed);
-        Room { total: total.clone(), bytes, _permit: permit }
+        Reservation { total: total.clone(), bytes, _permit: permit }
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-type Answer = openraft::type_config::alias::OneshotReceiverOf<C, WriteResult>;
+type ResponseReceiver = openraft::type_config::alias::OneshotReceiverOf<C, WriteResult>;
 
-/// A proposal on its way. If the caller gives up, its room stays taken until the proposal is resolved.
+/// A proposal in flight. If the caller gives up, its reservation is kept until the proposal is resolved.
 struct Pending {
-    answer: Option<Answer>,
-    room: Option<Room>,
+    response: Option<ResponseReceiver>,
+    capacity: Option<Reservation>,
 }
 
 impl Pending {
-    /// The answer; `None` if the core dropped the proposal.
-    async fn answer(&mut self) -> Option<WriteResult> {
-        let answer = match &mut self.answer {
+    /// Waits for the result. Returns `None` if the core dropped the proposal.
+    async fn response(&mut self) -> Option<WriteResult> {
+        let response = match &mut self.response {
             Some(rx) => rx.await.ok(),
             None => None,
         };
-        self.answer = None;
-        answer
+        self.response = None;
+        response
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        if let (Some(answer), Some(room)) = (self.answer.take(), self.room.take())
+        if let (Some(response), Some(capacity)) = (self.response.take(), self.capacity.take())
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(async move {
-                let _ = answer.await;
-                drop(room);
+                let _ = response.await;
+                drop(capacity);
             });
         }
     }

@@ -1,4 +1,4 @@
-//! Recovers a cluster whose quorum is gone for good: an offline operation on one survivor's log.
+//! Recovers a cluster whose quorum is permanently lost: an offline operation on one survivor's log.
 //!
 //! It appends one entry: a membership with the survivor as the only voter, in a higher term than any that
 //! this node has seen. Nothing that is in the log is changed. At its next start the node elects itself, and
@@ -6,21 +6,21 @@
 //!
 //! The changes are made durable in this order, and a crash in between leaves the node as it was:
 //!
-//! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are given up, valid only if the log has the entry
+//! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are abandoned, valid only if the log has the entry
 //!    of step 3;
-//! 2. the vote, for this node in the new term: it has led that term, so no other node can;
+//! 2. the vote, for this node in the new term: it then counts as that term's leader, so no other node can lead it;
 //! 3. the entry.
 //!
 //! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the plan says so: its history
-//! becomes that of a cluster of its own. It forgets either state last; after a crash before that, recover it again.
+//! becomes that of a cluster of its own. Those markers are cleared last; after a crash before that, run the recovery
+//! again.
 //!
 //! # Members that come back
-//! A majority of the *old* members would elect a leader among themselves. That leader would still count this
-//! node as a member, and send it entries, under a higher term sooner or later; and a Raft node follows the
-//! leader of a higher term, whether it knows the sender or not. No choice of terms prevents that. Therefore a
-//! recovered node ignores all Raft messages from the ids that were given up (`net/server.rs`), for good, as
-//! no id is ever used again. The old members don't know nodes that join later. Other requests are answered,
-//! so that an old member learns that it was removed.
+//! A majority of the *old* members would elect a leader among themselves. That leader would still count this node as a
+//! member, and send it entries, under a higher term sooner or later; and a Raft node follows the leader of a higher
+//! term, whether it knows the sender or not. No choice of terms prevents that. Therefore a recovered node ignores all
+//! Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The old members
+//! don't know nodes that join later. Other requests are answered, so that an old member learns that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,20 +31,20 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
 use crate::log::{self, LogOptions, LogStore, segment, vote};
-use crate::recovered::{self, Line};
+use crate::recovered::{self, RecoveryRecord};
 use crate::types::{Entry, Membership, StoredMembership, Vote, log_id, position};
 use crate::{AppliedState, LogError, LogPosition, NodeId, Peer, StartError, encode, history, inspect};
 
 const FILE_NAME: &str = "recovered";
-const MAX_FILE: u64 = 1 << 20;
-const CLOSE: Duration = Duration::from_secs(60);
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of entries read at once.
-const READ: usize = 4 << 20;
+const READ_BYTES: usize = 4 << 20;
 
 /// A node can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// There is nothing to recover, or not on this node.
+    /// There is nothing to recover, or this node is not suitable.
     #[error("{0}")]
     Refused(String),
     /// The log or the applied position can't be used.
@@ -55,7 +55,7 @@ pub enum RecoverError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -77,24 +77,24 @@ pub struct RecoveryPlan {
     pub committed: Option<u64>,
     /// The term of the new membership.
     pub term: u64,
-    /// Voters before.
+    /// The voters before the recovery.
     pub voters: BTreeSet<NodeId>,
-    /// Members before, this node included.
+    /// The members before the recovery, including this node.
     pub members: BTreeMap<NodeId, Peer>,
-    /// Whether the node has diverged: the others have gone on without some of its committed entries.
+    /// Whether the node has diverged: the others have continued without some of its committed entries.
     pub has_diverged: bool,
     /// The last index that the node had acknowledged, if its log was rolled back and lacks that entry.
     pub lost: Option<u64>,
 }
 
 impl RecoveryPlan {
-    /// The members that are given up.
-    pub fn given_up(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+    /// The members that the recovery abandons.
+    pub fn abandoned(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.members.iter().filter(|(id, _)| **id != self.node_id).map(|(id, peer)| (*id, peer))
     }
 }
 
-/// A recovery that can be made. The log is locked for as long as this lives.
+/// A planned recovery. The log stays locked while this value lives.
 pub struct Recovery {
     log: LogStore,
     dir: PathBuf,
@@ -108,8 +108,8 @@ impl std::fmt::Debug for Recovery {
 }
 
 impl Recovery {
-    /// Opens the log of a stopped node as a start does (a torn tail is cut), and looks at what could be recovered.
-    /// `dir` is the Raft directory, `applied` what is durable in the state machine.
+    /// Opens the log of a stopped node as at startup (which truncates a torn tail), and plans the recovery. `dir` is
+    /// the Raft directory, `applied` what is durable in the state machine.
     pub async fn open(
         dir: &Path,
         cluster_id: [u8; 16],
@@ -124,15 +124,15 @@ impl Recovery {
                 dir.display()
             )));
         }
-        // The size of the existing segments, so that spares fit.
+        // Use the size of the existing segments, so that the spares can be reused.
         let segments = inspect::segments(dir).map_err(io_at(dir.to_owned()))?;
         let segment_bytes = segments.iter().map(|s| s.bytes).min().unwrap_or(16 << 20);
         let options = LogOptions {
             owner: segment::Owner { cluster: cluster_id, node: node_id },
             segment_bytes: segment_bytes.clamp(64 << 10, 1 << 30),
-            cache_bytes: READ,
-            read_bytes: READ,
-            wait_for_room: false,
+            cache_bytes: READ_BYTES,
+            read_bytes: READ_BYTES,
+            wait_for_space: false,
         };
         let path = dir.to_owned();
         let opened = tokio::task::spawn_blocking(move || log::open(&path, options)).await;
@@ -140,7 +140,7 @@ impl Recovery {
         match plan(dir, log.clone(), node_id, applied).await {
             Ok(plan) => Ok(Recovery { log, dir: dir.to_owned(), plan }),
             Err(e) => {
-                log.close(CLOSE).await;
+                log.close(CLOSE_TIMEOUT).await;
                 Err(e)
             }
         }
@@ -151,16 +151,16 @@ impl Recovery {
         &self.plan
     }
 
-    /// Ends without a change.
+    /// Closes the log without changing it.
     pub async fn cancel(self) {
-        self.log.close(CLOSE).await;
+        self.log.close(CLOSE_TIMEOUT).await;
     }
 
-    /// Makes the node the only voter of its cluster. Returns the position of the entry that says so.
+    /// Makes the node the only voter of its cluster. Returns the position of the new membership entry.
     pub async fn run(self) -> Result<LogPosition, RecoverError> {
         let log = self.log.clone();
         let done = self.write().await;
-        if !log.close(CLOSE).await && done.is_ok() {
+        if !log.close(CLOSE_TIMEOUT).await && done.is_ok() {
             return Err(StartError::Raft("the log writer didn't end in time".into()).into());
         }
         done
@@ -173,8 +173,8 @@ impl Recovery {
         let failed = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
 
         let mut lines = load(&dir)?;
-        lines.retain(|line| line.holds(&log));
-        lines.push(Line { at, without: plan.given_up().map(|(id, _)| id).collect() });
+        lines.retain(|line| line.is_complete(&log));
+        lines.push(RecoveryRecord { at, abandoned_ids: plan.abandoned().map(|(id, _)| id).collect() });
         store(&dir, &lines)?;
 
         log.save_vote(&Vote::new_committed(at.term, me)).await.map_err(|e| failed(&e))?;
@@ -214,7 +214,7 @@ async fn plan(
     let members: BTreeMap<NodeId, Peer> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
     if !members.contains_key(&me) {
         return Err(RecoverError::Refused(format!(
-            "node {me} is no member of its cluster, whose voters are {voters:?}: it was removed, or it never had \
+            "node {me} is not a member of its cluster, whose voters are {voters:?}: it was removed, or it never had \
              all of the log; recover one of the members"
         )));
     }
@@ -257,32 +257,32 @@ async fn last_membership(log: &LogStore, last: u64) -> io::Result<Option<StoredM
     Ok(found)
 }
 
-impl Line {
+impl RecoveryRecord {
     /// Whether the recovery was completed: its entry is in the log (or was purged from it).
-    fn holds(&self, log: &LogStore) -> bool {
+    fn is_complete(&self, log: &LogStore) -> bool {
         log.purged().is_some_and(|p| p.index >= self.at.index)
             || log.position_at(self.at.index) == Some(self.at)
     }
 }
 
-/// Checks that what the state machine and the log say of the past fits together.
+/// Checks that the state machine's position is consistent with the log.
 pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
     let (purged, last) = (log.purged(), log.last());
-    let say = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
+    let describe = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
     if purged.map(|p| p.index) > applied.position.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log was purged up to {}: entries in between are lost; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(purged)
+            describe(applied.position),
+            describe(purged)
         )));
     }
     if !applied.ahead && applied.position.map(|p| p.index) > last.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log ends at {}: the log is not the one that state came from; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(last)
+            describe(applied.position),
+            describe(last)
         )));
     }
     let in_log = applied.position.and_then(|at| log.position_at(at.index));
@@ -290,35 +290,35 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
         return Err(StartError::StateMachine(format!(
             "it is durable up to {}, but the log has {} there: the log is not the one that state came from; \
              remove the member and join again under a new node id",
-            say(applied.position),
-            say(in_log)
+            describe(applied.position),
+            describe(in_log)
         )));
     }
     Ok(())
 }
 
-/// The ids of members that were given up, and the entry of the last recovery or else 0, if the log confirms the
-/// recovery. The file of an unfinished one is removed.
-pub(crate) fn given_up(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
+/// Returns the ids that completed recoveries have abandoned, and the log index of the last recovery (0 if none).
+/// Removes the record of an incomplete recovery.
+pub(crate) fn abandoned(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
     let mut lines = load(dir)?;
     let before = lines.len();
-    lines.retain(|line| line.holds(log));
+    lines.retain(|line| line.is_complete(log));
     if lines.len() < before {
-        tracing::warn!("a recovery was begun, but not completed; this node is as it was before");
+        tracing::warn!("discarding an incomplete recovery; this node is unchanged");
         store(dir, &lines)?;
     }
     let last = lines.last().map_or(0, |line| line.at.index);
-    Ok((lines.into_iter().flat_map(|line| line.without).collect(), last))
+    Ok((lines.into_iter().flat_map(|line| line.abandoned_ids).collect(), last))
 }
 
-fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
+fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
     let path = dir.join(FILE_NAME);
     let bytes = match std::fs::metadata(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(source) => return Err(LogError::Io { path, source }),
-        Ok(m) if m.len() > MAX_FILE => {
-            let reason = format!("{} bytes are too many", m.len());
-            return Err(LogError::Damaged { path, offset: MAX_FILE, reason });
+        Ok(m) if m.len() > MAX_FILE_BYTES => {
+            let reason = format!("the file is too large ({} bytes)", m.len());
+            return Err(LogError::Corrupt { path, offset: MAX_FILE_BYTES, reason });
         }
         Ok(_) => std::fs::read(&path),
     };
@@ -326,6 +326,6 @@ fn load(dir: &Path) -> Result<Vec<Line>, LogError> {
     recovered::decode(&bytes).map_err(|fault| fault.at(path))
 }
 
-fn store(dir: &Path, lines: &[Line]) -> Result<(), LogError> {
+fn store(dir: &Path, lines: &[RecoveryRecord]) -> Result<(), LogError> {
     history::file::replace(dir, FILE_NAME, &recovered::encode(lines))
 }

@@ -1,6 +1,6 @@
-//! `DIR/recovered`: which members were given up when the cluster was recovered (`recover.rs`).
+//! `DIR/recovered`: which members were abandoned when the cluster was recovered (`recover.rs`).
 //!
-//! Text, replaced as a whole (`recovered.new` is written, synced and renamed):
+//! Text, replaced atomically (`recovered.new` is written, synced and renamed):
 //! ```text
 //! quire recovered, version 1
 //! entry TERM LEADER INDEX without ID ID ...      one line for each recovery
@@ -17,29 +17,29 @@ const VERSION: u32 = 1;
 
 /// One recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct RecoveryRecord {
     /// The entry that it appended. If the log lacks it, the recovery wasn't completed.
     pub(crate) at: LogPosition,
-    /// The members that were given up.
-    pub(crate) without: BTreeSet<NodeId>,
+    /// The members that it abandoned.
+    pub(crate) abandoned_ids: BTreeSet<NodeId>,
 }
 
-/// The file's text.
-pub(crate) fn encode(lines: &[Line]) -> String {
+/// Encodes the file.
+pub(crate) fn encode(lines: &[RecoveryRecord]) -> String {
     let mut text = format!("{HEAD}{VERSION}\n");
-    for Line { at, without } in lines {
+    for RecoveryRecord { at, abandoned_ids } in lines {
         text += &format!("entry {} {} {} without", at.term, at.leader, at.index);
-        without.iter().for_each(|id| text += &format!(" {id}"));
+        abandoned_ids.iter().for_each(|id| text += &format!(" {id}"));
         text.push('\n');
     }
     let crc = crc32fast::hash(text.as_bytes());
     text + &format!("crc32 {crc:08x}\n")
 }
 
-/// The file's content.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
+/// Decodes the file.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<RecoveryRecord>, Fault> {
     let text = std::str::from_utf8(bytes)
-        .map_err(|error| Fault::damaged(error.valid_up_to() as u64, "this is no text"))?;
+        .map_err(|error| Fault::corrupt(error.valid_up_to() as u64, "the file is not valid UTF-8"))?;
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let version = first.strip_prefix(HEAD).and_then(|version| version.parse().ok());
     match version {
@@ -47,7 +47,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
         Some(other) => {
             return Err(Fault { offset: 0, ..Fault::version("file of recoveries", other, VERSION) });
         }
-        None => return Err(Fault::damaged(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
+        None => return Err(Fault::corrupt(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
     }
     let lines = rest
         .lines()
@@ -57,17 +57,17 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Line>, Fault> {
     // Accepts only the exact text that a node writes, checksum included.
     match lines {
         Ok(lines) if encode(&lines) == text => Ok(lines),
-        Ok(_) => Err(Fault::damaged(0, "crc32 does not match")),
-        Err(line) => Err(Fault::damaged(0, format!("malformed line: {line:?}"))),
+        Ok(_) => Err(Fault::corrupt(0, "crc32 does not match")),
+        Err(line) => Err(Fault::corrupt(0, format!("malformed line: {line:?}"))),
     }
 }
 
-fn line(text: &str) -> Option<Line> {
-    let (at, without) = text.strip_prefix("entry ")?.split_once(" without")?;
+fn line(text: &str) -> Option<RecoveryRecord> {
+    let (at, abandoned_ids) = text.strip_prefix("entry ")?.split_once(" without")?;
     let at: Vec<u64> = at.split(' ').map(|n| n.parse().ok()).collect::<Option<_>>()?;
     let [term, leader, index] = at[..] else { return None };
-    let without = without.split_whitespace().map(|id| id.parse().ok()).collect::<Option<_>>()?;
-    Some(Line { at: LogPosition { term, leader, index }, without })
+    let abandoned_ids = abandoned_ids.split_whitespace().map(|id| id.parse().ok()).collect::<Option<_>>()?;
+    Some(RecoveryRecord { at: LogPosition { term, leader, index }, abandoned_ids })
 }
 
 #[cfg(test)]
@@ -75,11 +75,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_reads_back_and_every_changed_byte_shows() {
+    fn the_file_round_trips_and_detects_corruption() {
         let at = |index| LogPosition { term: 7, leader: 1, index };
         let lines = vec![
-            Line { at: at(41), without: BTreeSet::from([2, 3]) },
-            Line { at: at(97), without: BTreeSet::from([4]) },
+            RecoveryRecord { at: at(41), abandoned_ids: BTreeSet::from([2, 3]) },
+            RecoveryRecord { at: at(97), abandoned_ids: BTreeSet::from([4]) },
         ];
         let text = encode(&lines).into_bytes();
         assert_eq!(decode(&text), Ok(lines));
@@ -92,9 +92,9 @@ mod tests {
         }
     }
 
-    /// It was called damaged, with the advice to remove the member.
+    /// Regression: it was reported as corrupt, with the advice to remove the member.
     #[test]
-    fn a_newer_version_names_itself_and_the_way_out() {
+    fn a_newer_version_is_reported_with_its_remedy() {
         let text = encode(&[]).replace("version 1", "version 2");
         let fault = decode(text.as_bytes()).unwrap_err();
         assert!(

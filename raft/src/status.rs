@@ -23,7 +23,7 @@ pub enum ServerState {
     Follower,
     /// A voter that stands for election.
     Candidate,
-    /// Leads. It may have lost its quorum meanwhile: see [`RaftStatus::quorum_acked`].
+    /// The leader. It may have lost its quorum meanwhile: see [`RaftStatus::quorum_acked`].
     Leader,
     /// Is stopping or has stopped.
     Shutdown,
@@ -51,13 +51,13 @@ pub struct RaftStatus {
     pub term: u64,
     /// Its role.
     pub state: ServerState,
-    /// The leader of this term, where known. It may be gone: see [`crate::Raft::leader`].
+    /// The leader of this term, if known. It may be down: see [`crate::Raft::leader`].
     pub leader: Option<NodeId>,
     /// Last index in the log (possibly not durable yet).
     pub last_log_index: Option<u64>,
     /// Last index that is known to be committed and in this node's log.
     pub committed_index: Option<u64>,
-    /// Last index handed to the state machine.
+    /// Last index passed to the state machine.
     pub applied_index: Option<u64>,
     /// Last index covered by the snapshot (the state machine's durable state as last reported).
     pub snapshot_index: Option<u64>,
@@ -69,20 +69,25 @@ pub struct RaftStatus {
     pub peers: BTreeMap<NodeId, Peer>,
     /// Leader only: highest index known to be durable on each other member (0 until known).
     pub replication: BTreeMap<NodeId, u64>,
-    /// Leader only: for each other member, when the last heartbeat that it answered was sent.
+    /// Leader only: for each other member, when the last heartbeat that it acknowledged was sent.
     pub heard: BTreeMap<NodeId, Instant>,
     /// Leader only: when a quorum last acknowledged it.
     pub quorum_acked: Option<Instant>,
-    /// A leader or member that has been silent this long counts as gone; longer where voters are far away.
-    pub patience: Duration,
+    /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
+    pub liveness_timeout: Duration,
     /// Whether the core runs, or why it stopped.
-    pub running: Result<(), String>,
+    pub running: Result<(), StopReason>,
 }
+
+/// Why a Raft node has stopped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct StopReason(pub(crate) String);
 
 impl RaftStatus {
     /// Leader only: how long ago a quorum last acknowledged it. `None` if it is a quorum by itself, or was
     /// just elected.
-    pub(crate) fn silence_of_quorum(&self) -> Option<Duration> {
+    pub(crate) fn time_since_quorum_ack(&self) -> Option<Duration> {
         self.quorum_acked.filter(|_| self.voters.len() > 1).map(|at| at.elapsed())
     }
 
@@ -120,15 +125,15 @@ impl RaftStatus {
                 .filter_map(|(id, at)| Some((*id, Instant::now().checked_sub(at.as_ref()?.elapsed())?)))
                 .collect(),
             quorum_acked: m.last_quorum_acked.as_ref().and_then(|t| Instant::now().checked_sub(t.elapsed())),
-            patience: timing.patience(),
-            running: m.running_state.as_ref().map(|_| ()).map_err(|e| e.to_string()),
+            liveness_timeout: timing.liveness_timeout(),
+            running: m.running_state.as_ref().map(|_| ()).map_err(|e| StopReason(e.to_string())),
         }
     }
 }
 
-/// Pause between two reports. The core's metrics change several times with each commit; waking all who watch each
-/// time cost more than the commit.
-const PACE: Duration = Duration::from_millis(10);
+/// The minimum interval between status updates. The core's metrics change several times per commit, and waking all
+/// watchers each time would cost more than the commit.
+const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Keeps `tx` up to date until the core ends, and logs changes of the leader and the membership.
 pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sender<RaftStatus>>) {
@@ -151,13 +156,13 @@ pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sende
         if changed(&mut metrics).await.is_err() {
             break;
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
-    // The core has ended, though its last metrics may call it running.
+    // The core has stopped, though its last metrics may report it as running.
     tx.send_modify(|s| {
         s.state = ServerState::Shutdown;
         if s.running.is_ok() {
-            s.running = Err("raft stopped".into());
+            s.running = Err(StopReason("raft stopped".into()));
         }
     });
 }

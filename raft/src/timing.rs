@@ -1,17 +1,17 @@
-//! Computes how long a node waits for the others, by how far away they are.
+//! Derives a node's timeouts from its round-trip times.
 //!
-//! openraft's own times are fixed when its core starts, and its heartbeat interval is also the deadline of
-//! each heartbeat's answer. So the core gets times that suit the longest distance ([`Timing::core`]). This
-//! crate sends the heartbeats and holds the elections (`election.rs`), by the shorter times below.
+//! openraft's own timeouts are fixed when its core starts, and its heartbeat interval is also the timeout of each
+//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core`]). This crate sends
+//! the heartbeats and runs the elections (`election.rs`), using the shorter values below.
 //!
 //! | time | value |
 //! |---|---|
-//! | heartbeat | as configured; over a long distance the next one follows the answer to the last |
+//! | heartbeat | as configured; over a long distance the next one follows the response to the previous one |
 //! | election timeout | as configured, or three round trips if that is longer |
-//! | patience | twice that: a leader, or a member, that was silent for so long counts as gone |
+//! | liveness timeout | twice that: a leader or member that is silent for this long is considered down |
 //!
-//! The round trip is the longest one to a voter, as QUIC measures it (`net/distance.rs`). Where the election timeout
-//! was given by hand ([`RaftConfig::adapts`]) it stays as it is.
+//! The round trip is the longest one to a voter, as QUIC measures it (`net/distance.rs`). An explicitly configured
+//! election timeout is not adjusted ([`RaftConfig::adapts`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,13 +20,13 @@ use std::time::Duration;
 use crate::{NodeId, RaftConfig};
 
 /// The shortest election timeout, in round trips. A lost packet delays a heartbeat by about two and a half.
-const ROUND_TRIPS: u32 = 3;
-/// The longest round trip that a heartbeat's answer may take, if the heartbeat interval isn't longer.
-const FARTHEST: Duration = Duration::from_millis(500);
-/// A round trip between near nodes takes less.
-pub(crate) const NEAR: Duration = Duration::from_millis(5);
+const ELECTION_ROUND_TRIPS: u32 = 3;
+/// The longest supported round trip, unless the heartbeat interval is longer.
+const DEFAULT_MAX_RTT: Duration = Duration::from_millis(500);
+/// Nodes with a shorter round trip count as near.
+pub(crate) const NEAR_RTT: Duration = Duration::from_millis(5);
 
-/// openraft's own times.
+/// The timeouts that openraft's core is configured with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CoreTimes {
     pub(crate) heartbeat: Duration,
@@ -34,12 +34,12 @@ pub(crate) struct CoreTimes {
     pub(crate) election_max: Duration,
 }
 
-/// The times of one node.
+/// The timeouts of one node.
 #[derive(Debug)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
     election: Duration,
-    patience: Duration,
+    liveness_timeout: Duration,
     adapts: bool,
     measured: Mutex<Measured>,
 }
@@ -55,7 +55,7 @@ impl Timing {
         Timing {
             heartbeat: config.heartbeat,
             election: config.election_min,
-            patience: config.election_max,
+            liveness_timeout: config.election_max,
             adapts: config.adapts,
             measured: Mutex::default(),
         }
@@ -65,7 +65,7 @@ impl Timing {
         self.measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the round trips to the connected voters; for the others, the last known ones stay.
+    /// Records the round trips to the connected voters. Disconnected voters keep their last value.
     pub(crate) fn measure(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
         let mut measured = self.measured();
         let before = std::mem::take(&mut measured.round_trips);
@@ -79,56 +79,56 @@ impl Timing {
         self.measured().round_trips.clone()
     }
 
-    /// Whether a round trip to one of these voters takes [`NEAR`] or longer.
-    pub(crate) fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        self.measured().round_trips.iter().any(|(id, round_trip)| is_meant(*id) && *round_trip >= NEAR)
+    /// Whether a round trip to one of these voters takes [`NEAR_RTT`] or longer.
+    pub(crate) fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
+        self.measured().round_trips.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
     }
 
-    /// The longest of them.
+    /// The longest round trip to a voter.
     pub(crate) fn round_trip(&self) -> Duration {
         self.measured().longest
     }
 
     /// The shortest election timeout.
     pub(crate) fn election(&self) -> Duration {
-        if self.adapts { self.election.max(self.farthest_served() * ROUND_TRIPS) } else { self.election }
+        if self.adapts { self.election.max(self.capped_rtt() * ELECTION_ROUND_TRIPS) } else { self.election }
     }
 
-    /// A leader or member that has been silent this long counts as gone.
-    pub(crate) fn patience(&self) -> Duration {
-        if self.adapts { self.patience.max(2 * self.election()) } else { self.patience }
+    /// How long a leader or member may be silent before it is considered down.
+    pub(crate) fn liveness_timeout(&self) -> Duration {
+        if self.adapts { self.liveness_timeout.max(2 * self.election()) } else { self.liveness_timeout }
     }
 
-    fn farthest_served(&self) -> Duration {
-        self.round_trip().min(self.reach())
+    fn capped_rtt(&self) -> Duration {
+        self.round_trip().min(self.max_rtt())
     }
 
-    /// The longest round trip with which this node's Raft works.
-    fn reach(&self) -> Duration {
-        FARTHEST.max(self.heartbeat)
+    /// The longest round trip that this node's settings support.
+    fn max_rtt(&self) -> Duration {
+        DEFAULT_MAX_RTT.max(self.heartbeat)
     }
 
-    /// The times of openraft's core: those of the longest distance.
+    /// The timeouts for openraft's core, sized for the longest supported round trip.
     pub(crate) fn core(&self) -> CoreTimes {
-        let heartbeat = 2 * self.reach();
-        let election_min = self.election.max(self.reach() * ROUND_TRIPS);
-        CoreTimes { heartbeat, election_min, election_max: self.patience.max(2 * election_min) }
+        let heartbeat = 2 * self.max_rtt();
+        let election_min = self.election.max(self.max_rtt() * ELECTION_ROUND_TRIPS);
+        CoreTimes { heartbeat, election_min, election_max: self.liveness_timeout.max(2 * election_min) }
     }
 
-    /// Which voter is too far away for this node's times, and what to do about it.
+    /// Which voter is too far away for this node's timeouts, and what to do about it.
     pub(crate) fn too_far(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;
-        let (ms, wanted) = (longest.as_millis(), (*longest * ROUND_TRIPS).as_millis());
-        if *longest > self.reach() {
-            let reach = self.reach().as_millis();
+        let (ms, wanted) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
+        if *longest > self.max_rtt() {
+            let max_rtt = self.max_rtt().as_millis();
             return Some(format!(
-                "a round trip to node {id} takes {ms} ms, and at most {reach} ms are served: start all nodes with \
+                "a round trip to node {id} takes {ms} ms, and at most {max_rtt} ms are supported: start all nodes with \
                  --heartbeat-ms {ms} --election-timeout-ms {}, or more",
                 wanted.max(3 * ms)
             ));
         }
-        (!self.adapts && *longest * ROUND_TRIPS > self.election).then(|| {
+        (!self.adapts && *longest * ELECTION_ROUND_TRIPS > self.election).then(|| {
             format!(
                 "a round trip to node {id} takes {ms} ms, too long for --election-timeout-ms {}: leave that flag out, \
                  or give it at least {wanted}",
@@ -159,15 +159,15 @@ mod tests {
     }
 
     #[test]
-    fn near_nodes_keep_the_configured_times_and_far_ones_get_longer_ones() {
+    fn timeouts_grow_with_the_round_trip() {
         let timing = timing(|_| {});
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
             timing.measure([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
-            assert_eq!((timing.election(), timing.patience()), (ms(election), ms(2 * election)));
+            assert_eq!((timing.election(), timing.liveness_timeout()), (ms(election), ms(2 * election)));
             assert_eq!(timing.too_far(), None, "{round_trip} ms");
             let core = timing.core();
             assert!(core.heartbeat * 3 / 4 > ms(round_trip), "an answer comes in time");
-            assert!(core.election_min >= timing.election() && core.election_max >= timing.patience());
+            assert!(core.election_min >= timing.election() && core.election_max >= timing.liveness_timeout());
         }
         timing.measure([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
         let why = timing.too_far().unwrap();
@@ -175,11 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn times_given_by_hand_stay() {
-        let by_hand = timing(|config| config.adapts = false);
-        by_hand.measure([(2, Some(ms(300)))].into_iter());
-        assert_eq!((by_hand.election(), by_hand.patience()), (ms(500), ms(1000)));
-        assert!(by_hand.too_far().unwrap().contains("at least 900"));
+    fn explicit_timeouts_do_not_adapt() {
+        let explicit = timing(|config| config.adapts = false);
+        explicit.measure([(2, Some(ms(300)))].into_iter());
+        assert_eq!((explicit.election(), explicit.liveness_timeout()), (ms(500), ms(1000)));
+        assert!(explicit.too_far().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));
             (config.election_min, config.election_max) = (ms(5000), ms(10_000));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_stays_as_far_as_it_was_and_who_left_is_forgotten() {
+    fn disconnected_voters_keep_their_rtt_and_removed_ones_are_forgotten() {
         let timing = timing(|_| {});
         timing.measure([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter());
         timing.measure([(2, Some(ms(6))), (3, None)].into_iter());

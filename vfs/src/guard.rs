@@ -1,12 +1,12 @@
 //! Protects processes that map a wal-index whose file is truncated.
 //!
-//! If a program empties `NAME.db-shm`, other processes lose pages that they have mapped, and their next
-//! access raises SIGBUS, which ends them. With this handler, the access finds zeros instead, and the mapping
-//! counts as *lost*: no transaction begins on it any more, and reads in a running one return an error.
+//! If a program truncates `NAME.db-shm`, other processes lose pages that they have mapped, and their next access raises
+//! SIGBUS, which kills them. With this handler, the access finds zeros instead, and the mapping counts as *lost*: no
+//! transaction begins on it any more, and reads in a running one return an error.
 //!
-//! The handler is installed with the first mapping. It knows the regions of open wal-indexes from a table and ignores
-//! all other addresses: for those it calls the handler that was there before with the same arguments, as the runtimes
-//! of Go and Java require, or takes the default action. It runs on the alternative stack if the thread has one.
+//! The handler is installed with the first mapping. It looks the address up in a table of mapped wal-index regions. For
+//! any other address it chains to the previous handler, as the Go and Java runtimes require, or takes the default
+//! action. It runs on the alternate signal stack if the thread has one.
 //!
 //! The handler uses nothing but atomics and system calls. Blocks of the table are never freed, as it may be reading
 //! them.
@@ -20,13 +20,13 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Regions in one block of the table.
-const IN_BLOCK: usize = 64;
+const SLOTS_PER_BLOCK: usize = 64;
 
 /// A region that is mapped. Connections of one process share their mappings.
 struct Slot {
-    /// 0: free.
+    /// 0 if the slot is free.
     address: AtomicUsize,
-    /// Changed under [`CHANGES`].
+    /// Changed under [`TABLE_LOCK`].
     users: AtomicUsize,
     is_lost: AtomicBool,
 }
@@ -36,7 +36,7 @@ impl Slot {
         Slot { address: AtomicUsize::new(0), users: AtomicUsize::new(0), is_lost: AtomicBool::new(false) }
     }
 
-    /// How far its region begins after an address, or the other way round; `None` if it is free.
+    /// The signed offset of the region's start from `from`; `None` if the slot is free.
     fn distance(&self, from: usize) -> Option<isize> {
         let start = self.address.load(Ordering::Acquire);
         (start != 0).then(|| start.wrapping_sub(from).cast_signed())
@@ -44,27 +44,27 @@ impl Slot {
 }
 
 struct Block {
-    slots: [Slot; IN_BLOCK],
+    slots: [Slot; SLOTS_PER_BLOCK],
     next: AtomicPtr<Block>,
 }
 
 impl Block {
     const fn new() -> Block {
-        Block { slots: [const { Slot::free() }; IN_BLOCK], next: AtomicPtr::new(null_mut()) }
+        Block { slots: [const { Slot::free() }; SLOTS_PER_BLOCK], next: AtomicPtr::new(null_mut()) }
     }
 }
 
-static FIRST: Block = Block::new();
-static CHANGES: Mutex<()> = Mutex::new(());
-/// Some region was lost at some time.
+static FIRST_BLOCK: Block = Block::new();
+static TABLE_LOCK: Mutex<()> = Mutex::new(());
+/// Set once any region has been lost.
 static ANY_LOST: AtomicBool = AtomicBool::new(false);
 /// The previous action for SIGBUS.
-static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 /// Size of the system's pages, in bytes.
-static PAGE: AtomicUsize = AtomicUsize::new(4096);
+static PAGE_SIZE: AtomicUsize = AtomicUsize::new(4096);
 
 fn slots() -> impl Iterator<Item = &'static Slot> {
-    let mut block = Some(&FIRST);
+    let mut block = Some(&FIRST_BLOCK);
     std::iter::from_fn(move || {
         let this = block?;
         // SAFETY: blocks are leaked boxes, published when they were complete.
@@ -74,8 +74,8 @@ fn slots() -> impl Iterator<Item = &'static Slot> {
     .flatten()
 }
 
-fn changes() -> MutexGuard<'static, ()> {
-    CHANGES.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_table() -> MutexGuard<'static, ()> {
+    TABLE_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A region that is guarded until this is dropped, which must be before it is unmapped.
@@ -89,10 +89,10 @@ impl std::fmt::Debug for Slot {
 }
 
 impl Guarded {
-    /// Guards a region of a wal-index, which is mapped now.
+    /// Guards a mapped region of a wal-index.
     pub fn new(region: NonNull<Region>) -> Guarded {
         install();
-        let _turn = changes();
+        let _lock = lock_table();
         let address = region.as_ptr() as usize;
         if let Some(slot) = slots().find(|slot| slot.address.load(Ordering::Relaxed) == address) {
             slot.users.fetch_add(1, Ordering::Relaxed);
@@ -106,7 +106,7 @@ impl Guarded {
         Guarded(slot)
     }
 
-    /// Whether the file was cut short under it.
+    /// Whether the mapped file was truncated.
     pub fn is_lost(&self) -> bool {
         self.0.is_lost.load(Ordering::Acquire)
     }
@@ -114,22 +114,22 @@ impl Guarded {
 
 impl Drop for Guarded {
     fn drop(&mut self) {
-        let _turn = changes();
+        let _lock = lock_table();
         if self.0.users.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.0.address.store(0, Ordering::Release);
         }
     }
 }
 
-/// Whether any region was ever lost in this process: cheap to ask before each read.
+/// Whether any region was ever lost in this process. Cheap enough to check before each read.
 pub fn any_lost() -> bool {
     ANY_LOST.load(Ordering::Acquire)
 }
 
-/// A free slot in a new block at the end of the table. The caller has the turn.
+/// Appends a block to the table, and returns its first slot. The caller holds the table lock.
 fn add_block() -> &'static Slot {
     let new: &'static Block = Box::leak(Box::new(Block::new()));
-    let mut last = &FIRST;
+    let mut last = &FIRST_BLOCK;
     // SAFETY: as in `slots`.
     while let Some(next) = unsafe { last.next.load(Ordering::Acquire).as_ref() } {
         last = next;
@@ -138,57 +138,58 @@ fn add_block() -> &'static Slot {
     &new.slots[0]
 }
 
-/// Puts the handler in front of the one that is there.
+/// Installs the handler, and saves the previous one for chaining.
 fn install() {
-    if BEFORE.get().is_some() {
+    if PREVIOUS_ACTION.get().is_some() {
         return;
     }
-    let _turn = changes();
-    if BEFORE.get().is_some() {
+    let _lock = lock_table();
+    if PREVIOUS_ACTION.get().is_some() {
         return;
     }
-    // SAFETY: asks for a number.
+    // SAFETY: `sysconf` has no preconditions.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    PAGE.store(usize::try_from(page).unwrap_or(4096), Ordering::Relaxed);
-    let mut before = MaybeUninit::<libc::sigaction>::uninit();
-    // SAFETY: there is room for what it writes, which it has done if it succeeds.
-    let before = unsafe {
-        if libc::sigaction(libc::SIGBUS, std::ptr::null(), before.as_mut_ptr()) != 0 {
+    PAGE_SIZE.store(usize::try_from(page).unwrap_or(4096), Ordering::Relaxed);
+    let mut previous = MaybeUninit::<libc::sigaction>::uninit();
+    // SAFETY: the buffer is large enough for the result, and is initialized if the call succeeds.
+    let previous = unsafe {
+        if libc::sigaction(libc::SIGBUS, std::ptr::null(), previous.as_mut_ptr()) != 0 {
             return;
         }
-        before.assume_init()
+        previous.assume_init()
     };
     let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) = on_bus_error;
-    // Keeps the flags and the mask that the other handler relies on.
-    let kept = before.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
+    // Keep the flags and the signal mask that the previous handler relies on.
+    let kept = previous.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
     let ours = libc::sigaction {
         sa_sigaction: handler as libc::sighandler_t,
         sa_flags: libc::SA_SIGINFO | libc::SA_ONSTACK | kept,
-        ..before
+        ..previous
     };
     // Stored before the handler can run.
-    let _ = BEFORE.set(before);
+    let _ = PREVIOUS_ACTION.set(previous);
     // SAFETY: the handler stays loaded: the extension is never unloaded (`shim::extension`).
     unsafe { libc::sigaction(libc::SIGBUS, &ours, null_mut()) };
 }
 
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
-    // SAFETY: the kernel passes valid information; `errno` belongs to this thread, which must not notice anything.
+    // SAFETY: the kernel passes a valid `siginfo_t`. `errno` is thread-local, and is restored for the interrupted code.
     unsafe {
         let errno = *libc::__errno_location();
-        // Beyond the end of a file; a signal that was sent has no address.
-        let is_cut = (*info).si_code == libc::BUS_ADRERR;
-        if !is_cut || !put_zeros((*info).si_addr() as usize) {
-            pass_on(signal, info, context);
+        // An access beyond the end of a file. A signal sent by `kill` has no address.
+        let is_truncated = (*info).si_code == libc::BUS_ADRERR;
+        if !is_truncated || !map_zero_page((*info).si_addr() as usize) {
+            chain_handler(signal, info, context);
         }
         *libc::__errno_location() = errno;
     }
 }
 
-/// Puts zeros under an address of ours, and marks its region as lost. False: it isn't ours.
-fn put_zeros(address: usize) -> bool {
+/// Maps a zero page at a guarded address, and marks its region as lost. Returns false if the address isn't guarded or
+/// the mapping fails.
+fn map_zero_page(address: usize) -> bool {
     const REGION: isize = REGION_SIZE.cast_signed();
-    let page = PAGE.load(Ordering::Relaxed);
+    let page = PAGE_SIZE.load(Ordering::Relaxed);
     let start = address & !(page - 1);
     if !slots().any(|slot| slot.distance(address).is_some_and(|at| at <= 0 && at > -REGION)) {
         return false;
@@ -201,36 +202,36 @@ fn put_zeros(address: usize) -> bool {
         }
     }
     ANY_LOST.store(true, Ordering::Release);
-    let (rights, flags) =
+    let (protection, flags) =
         (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
-    // SAFETY: the page lies in a region that is mapped and in use, and nothing but zeros can be had of it any more; who
-    // unmaps the region unmaps this, too.
-    let mapped = unsafe { libc::mmap(start as *mut c_void, page, rights, flags, -1, 0) };
+    // SAFETY: the page lies in a live mapping whose file no longer backs it. Unmapping the region also unmaps this
+    // page.
+    let mapped = unsafe { libc::mmap(start as *mut c_void, page, protection, flags, -1, 0) };
     mapped != libc::MAP_FAILED
 }
 
-/// Does what would have happened without this handler.
+/// Runs the previous handler, or the default action.
 ///
 /// # Safety
 /// The arguments must be those of the signal that is being handled.
-unsafe fn pass_on(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
-    let Some(before) = BEFORE.get() else { return };
-    // SAFETY: `before` is what `sigaction` returned, so a handler in it has the form that its flags say; the arguments are
-    // the kernel's.
+unsafe fn chain_handler(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    let Some(previous) = PREVIOUS_ACTION.get() else { return };
+    // SAFETY: `previous` is what `sigaction` returned, so its handler has the signature that its flags indicate; the
+    // arguments are the kernel's.
     unsafe {
         let was_sent = (*info).si_code <= 0;
-        match before.sa_sigaction {
+        match previous.sa_sigaction {
             libc::SIG_IGN if was_sent => {}
             libc::SIG_DFL | libc::SIG_IGN => {
-                // The access that failed is made again, and ends the process; a signal that was sent is sent again.
-                let mut default = *before;
+                // A faulting access is re-executed and kills the process; a signal sent by `kill` is raised again.
+                let mut default = *previous;
                 default.sa_sigaction = libc::SIG_DFL;
                 libc::sigaction(signal, &default, null_mut());
                 if was_sent {
                     libc::raise(signal);
                 }
             }
-            handler if before.sa_flags & libc::SA_SIGINFO != 0 => {
+            handler if previous.sa_flags & libc::SA_SIGINFO != 0 => {
                 let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) =
                     std::mem::transmute(handler);
                 handler(signal, info, context);
@@ -252,13 +253,13 @@ mod tests {
     use std::fs::File;
     use std::os::fd::AsRawFd;
 
-    /// Maps a new file of one region, and cuts it short.
-    fn cut() -> NonNull<Region> {
+    /// Maps a new file of one region, and truncates it.
+    fn truncated_region() -> NonNull<Region> {
         let file: File = tempfile::tempfile().unwrap();
         file.set_len(REGION_SIZE as u64).unwrap();
-        let (rights, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
+        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
         // SAFETY: a new mapping, which stays.
-        let mapped = unsafe { libc::mmap(null_mut(), REGION_SIZE, rights, flags, file.as_raw_fd(), 0) };
+        let mapped = unsafe { libc::mmap(null_mut(), REGION_SIZE, protection, flags, file.as_raw_fd(), 0) };
         assert_ne!(mapped, libc::MAP_FAILED);
         let region = NonNull::new(mapped.cast::<Region>()).unwrap();
         // SAFETY: as above.
@@ -268,8 +269,8 @@ mod tests {
         region
     }
 
-    /// How a child ends that reads from the region.
-    fn reads(region: NonNull<Region>) -> WaitStatus {
+    /// Reads from the region in a child, and returns the child's exit status.
+    fn read_in_child(region: NonNull<Region>) -> WaitStatus {
         // SAFETY: the child does nothing but read memory, and ends.
         match unsafe { fork() }.unwrap() {
             ForkResult::Child => unsafe {
@@ -282,24 +283,27 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_cut_short_is_lost_and_nothing_else_is_touched() {
-        let (ours, other) = (cut(), cut());
+    fn only_guarded_regions_survive_truncation() {
+        let (ours, other) = (truncated_region(), truncated_region());
         let guarded = Guarded::new(ours);
         let again = Guarded::new(ours);
         assert!(!guarded.is_lost());
-        assert!(matches!(reads(ours), WaitStatus::Exited(_, 0)));
-        assert!(matches!(reads(other), WaitStatus::Signaled(_, Signal::SIGBUS, _)), "the default action");
+        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
+        assert!(
+            matches!(read_in_child(other), WaitStatus::Signaled(_, Signal::SIGBUS, _)),
+            "the default action"
+        );
         // SAFETY: mapped above.
         assert_eq!(unsafe { ours.as_ref() }[9].load(Ordering::Relaxed), 0);
         assert!(guarded.is_lost() && again.is_lost() && any_lost());
         // Another user of the mapping still exists.
         drop(guarded);
-        assert!(matches!(reads(ours), WaitStatus::Exited(_, 0)));
+        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
     }
 
     #[test]
-    fn the_table_grows_and_its_places_are_used_again() {
-        let regions: Vec<_> = (0..3 * IN_BLOCK).map(|_| cut()).collect();
+    fn the_table_grows_and_reuses_slots() {
+        let regions: Vec<_> = (0..3 * SLOTS_PER_BLOCK).map(|_| truncated_region()).collect();
         for _ in 0..3 {
             let guarded: Vec<_> = regions.iter().map(|region| Guarded::new(*region)).collect();
             for region in &regions {
@@ -308,6 +312,6 @@ mod tests {
             }
             drop(guarded);
         }
-        assert!(slots().count() <= 5 * IN_BLOCK);
+        assert!(slots().count() <= 5 * SLOTS_PER_BLOCK);
     }
 }

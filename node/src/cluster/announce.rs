@@ -98,7 +98,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         {
             heard = heard.max(at);
         }
-        let misses = |id: &NodeId| *id != status.node_id && !node.raft().answers(*id);
+        let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
         if misses_somebody && looked.is_none_or(|at| at.elapsed() >= PAUSE_MAX) {
             // If both have moved, a member can't announce itself here. It may be where this node was told to join.
@@ -107,7 +107,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
             join_all(told.map(|address| meet(&node, address))).await;
             looked = Some(Instant::now());
         }
-        let silent = heard.elapsed() >= status.patience * SILENCE;
+        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE;
         if !silent && node.leadership().removed().is_some() {
             info!("a leader sends to this node again: it is a member after all");
             node.leadership().set_removed(None);

@@ -193,7 +193,7 @@ pub(crate) async fn run(
             session.node.apps.remove(id);
             return result;
         }
-        Ok(Request::Past { wait_ms, name, at }) => {
+        Ok(Request::Historical { wait_ms, name, at }) => {
             return session.past(&pasts, &name, &at, Duration::from_millis(wait_ms.into())).await;
         }
         Ok(_) => return Err(SessionError::Order("the first message was not Hello")),
@@ -273,11 +273,11 @@ impl Session {
                 Request::Hello(_)
                 | Request::Claim { .. }
                 | Request::Report(_)
-                | Request::Past { .. }
+                | Request::Historical { .. }
                 | Request::Page { .. } => {
                     return Err(SessionError::Order("what only a new connection may ask for"));
                 }
-                Request::Under { claim } => {
+                Request::UseClaim { claim } => {
                     self.node.claims.bind(self.id, claim);
                     continue;
                 }
@@ -402,7 +402,7 @@ impl Session {
         if let Some(large) = self.unfinished
             && proto::commit_transaction(&message)?.id() == large.id
         {
-            transaction::left_out_before(&mut message[COMMIT_PREFIX..], large.left_out);
+            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
         }
         let begun = {
             let txn = proto::commit_transaction(&message)?;

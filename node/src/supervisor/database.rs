@@ -4,22 +4,22 @@
 //! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a
 //! time. So one connection of the shim is enough for all of them.
 //!
-//! | SQLite's lock of `-shm` | answer |
+//! | SQLite's lock of `-shm` | handling |
 //! |---|---|
 //! | a reader's slot, shared | the kernel takes it, and keeps it if this process ends |
-//! | the same exclusively, to give the slot another mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
+//! | the same exclusively, to give the slot another read mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
 //! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
 //! | CKPT, RECOVER | refused: the node has them |
-//! | the one that says who maps the file | shared, by the kernel. Exclusively it would have the program make a new index |
+//! | DMS, held by every process that maps the index | shared: the kernel takes it. Exclusive: refused, as the program would rebuild the index |
 //!
-//! **Each call is idempotent.** A signal can make the kernel discard an answer that it has accepted, and restart
-//! the call. The second time, it gets the same answer and has no further effect.
+//! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
+//! call. The second time, it gets the same reply and has no further effect.
 
 use super::kernel::SyscallReply;
-use super::locks::{ReadMarks, ReaderSlots, each};
+use super::locks::{ReadMarks, ReaderSlots, iter_slots};
+use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
-use super::question::Question;
 use crate::core::files::beside;
 use crate::core::lock::{lock, try_lock};
 use memmap2::{MmapOptions, MmapRaw};
@@ -34,7 +34,7 @@ use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
 use quire_vfs::shim::reads::{ReadLevel, Reads};
 use quire_vfs::shim::report;
-use quire_vfs::shim::vfs::{OpenRequest, open_gate};
+use quire_vfs::shim::vfs::{OpenError, OpenRequest, open_gate};
 use std::ffi::c_int;
 use std::fs::File;
 use std::io;
@@ -47,26 +47,37 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
-const FIRST_LOCK: i64 = 120;
-/// After the eight locks comes the one of every process that maps the index (`UNIX_SHM_DMS`).
-const MAPPED: i64 = 8;
+const SHM_LOCK_BASE: i64 = 120;
+/// The lock that follows the eight others, held by every process that maps the index (`UNIX_SHM_DMS`).
+const DMS_LOCK: i64 = 8;
 /// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
-const TURN_TIMEOUT: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
 /// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
-/// How long a transaction waits for the WAL to become shorter. SQLite gives up looking for a place to begin after 9 s.
-const ROOM: Duration = Duration::from_secs(5);
-/// The reader lock that the shim sees, whichever one the program has.
+/// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reader slot that is reported to the shim, whichever one the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
+
+/// Why a process can't be connected to a database.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttachError {
+    #[error(transparent)]
+    Gate(#[from] OpenError),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("the wal-index: {0}")]
+    MapIndex(io::Error),
+}
 
 pub(super) struct SupervisedDb {
     state: Mutex<State>,
     target: DbFile,
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
     has_extension: AtomicBool,
-    /// Whether the process may have a descriptor of the WAL whose writes don't come here.
+    /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
     is_unguarded: AtomicBool,
 }
 
@@ -77,23 +88,23 @@ struct State {
     last_write: Option<WalWrite>,
     /// The wal-index header before the transaction's commit is published, once that is decided.
     unpublished: Option<[u32; 12]>,
-    /// The newest process of the machine when the program got its copy of the gate lock.
-    gate_given: Option<u32>,
+    /// The system's newest pid when the program got its copy of the gate lock. A change means that it may have forked.
+    gate_lock_installed_at: Option<u32>,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
-    /// Whether the last grant was taken back on the evidence of `locks`. No write passes until the next one.
+    /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
     is_revoked: bool,
     index: &'static Region,
     /// Dropped after the connection and `index`, which use it.
     _region: MmapRaw,
 }
 
-/// A write to the WAL, which may be restarted.
+/// A write to the WAL. It is remembered because the call may be restarted.
 struct WalWrite {
     range: Range<u64>,
     /// Its content, if it is a header.
     head: [u8; HEADER_SIZE],
-    /// What is yet to be done; then the answer.
+    /// The reply once the write is done; until then, the pending action.
     progress: Result<SyscallReply, Action>,
 }
 
@@ -101,7 +112,7 @@ struct WalWrite {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriteOffset {
     Given(u64),
-    /// The file's position, which the caller moves if the write is answered here.
+    /// The file's position, which the caller advances if the supervisor performs the write.
     Position(u64),
 }
 
@@ -112,31 +123,31 @@ impl SupervisedDb {
         target: DbFile,
         create: bool,
         (pid, claim): (u32, Option<u64>),
-    ) -> Result<SupervisedDb, String> {
+    ) -> Result<SupervisedDb, AttachError> {
         let path = target.path();
         let reads = ReadLevel::Local;
         let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
         let gate = open_gate(&request, pid, claim)?;
         let open = |kind: FileKind| {
-            let path = beside(&path, kind.ending());
+            let path = beside(&path, kind.suffix());
             let opened = File::options().read(true).write(true).open(&path);
-            opened.map_err(|error| format!("{}: {error}", path.display()))
+            opened.map_err(|error| AttachError::File { path, error })
         };
         let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
-        let region = region.map_err(|error| format!("the wal-index: {error}"))?;
+        let region = region.map_err(AttachError::MapIndex)?;
         // SAFETY: it is mapped with the size of a region, which is made of atomics, and only the state uses the
         // reference, which drops the mapping last.
         let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
         let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
-        connection.mapped(index, false);
+        connection.attach_index(index, false);
         connection.guard(index.into());
         let state = Mutex::new(State {
             connection,
             wal: PlainFile::new(wal),
             last_write: None,
             unpublished: None,
-            gate_given: None,
+            gate_lock_installed_at: None,
             refused: None,
             is_revoked: false,
             index,
@@ -159,24 +170,25 @@ impl SupervisedDb {
         self.is_unguarded.store(true, Relaxed);
     }
 
-    /// The state for a call. Another thread may use it until a quorum has answered.
-    fn state_for(&self, question: &Question<'_>) -> MutexGuard<'_, State> {
+    /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
+    /// it blocks.
+    fn state_for(&self, notification: &Notification<'_>) -> MutexGuard<'_, State> {
         try_lock(&self.state).unwrap_or_else(|| {
-            question.pass_on();
+            notification.yield_listener();
             lock(&self.state)
         })
     }
 
-    /// The state, once no other connection of the process writes, if that happens in time.
-    fn turn(&self) -> Option<MutexGuard<'_, State>> {
+    /// Locks the state once no other connection of the process is writing. Returns `None` on timeout.
+    fn wait_for_writer(&self) -> Option<MutexGuard<'_, State>> {
         let began = Instant::now();
         loop {
             match try_lock(&self.state) {
                 Some(state) if !state.connection.is_writing() => return Some(state),
-                _ if began.elapsed() >= TURN_TIMEOUT => return None,
+                _ if began.elapsed() >= WRITER_WAIT_TIMEOUT => return None,
                 other => drop(other),
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(WRITER_POLL_INTERVAL);
         }
     }
 
@@ -186,18 +198,18 @@ impl SupervisedDb {
         try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
     }
 
-    /// A lock call on `-shm`, by way of `open`.
+    /// Handles a lock call on the `-shm` file `open`.
     pub(super) fn lock_index(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         process: &Process,
         open: &OpenFile,
         request: &libc::flock,
     ) -> SyscallReply {
-        let first = request.l_start.saturating_sub(FIRST_LOCK);
+        let first = request.l_start.saturating_sub(SHM_LOCK_BASE);
         let end = if request.l_len == 0 { i64::MAX } else { first.saturating_add(request.l_len) };
         let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
-        let slots = each(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
+        let slots = iter_slots(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
         let slots = slots.fold(0, |all: ReaderSlots, slot| all | 1 << slot);
         let is_write_lock = first == i64::from(WAL_WRITE_LOCK) && request.l_len == 1;
         match c_int::from(request.l_type) {
@@ -205,13 +217,13 @@ impl SupervisedDb {
                 unlock_exclusive(open, slots);
                 lock(&open.locks).unlock_shared(slots);
                 if covers(WAL_WRITE_LOCK) {
-                    self.unlock_write(question, open);
+                    self.unlock_write(notification, open);
                 }
-                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::GoOn }
+                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::Continue }
             }
-            libc::F_RDLCK if slots != 0 => self.lock_shared(question, open, first as c_int, slots),
-            libc::F_WRLCK if is_write_lock => self.lock_write(question, process, open),
-            libc::F_WRLCK if first < READER.into() && end > 0 || first <= MAPPED && MAPPED < end => {
+            libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
+            libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
+            libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_WRLCK if slots != 0 => {
@@ -223,50 +235,56 @@ impl SupervisedDb {
                 if locked != Some(Ok(())) {
                     return SyscallReply::Fail(EAGAIN);
                 }
-                locks.lock_exclusive(slots, question.interrupted());
+                locks.lock_exclusive(slots, notification.interrupted());
                 SyscallReply::Done(0)
             }
-            _ => SyscallReply::GoOn,
+            _ => SyscallReply::Continue,
         }
     }
 
     fn lock_shared(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         open: &OpenFile,
         first: c_int,
         slots: ReaderSlots,
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
-        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.lets_read()) {
-            // SQLite has a mutex during the call, and none while it waits to retry. Where another connection of the
-            // process reads, the WAL couldn't restart.
+        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.allows_direct_read())
+        {
+            // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
+            // useless if another connection of the process is reading: the WAL couldn't restart.
             let is_alone = !lock(&open.locks).is_reading();
-            if first > READER && is_alone && state.connection.lacks_room(ROOM) {
+            if first > READER && is_alone && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
                 return SyscallReply::Fail(EAGAIN);
             }
-            // A writer without pauses sometimes waits here for a checkpoint, so that the WAL can restart.
-            question.pass_on();
+            // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
+            notification.yield_listener();
             if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
             {
                 return SyscallReply::Fail(EAGAIN);
             }
         }
         lock(&open.locks).lock_shared(slots);
-        SyscallReply::GoOn
+        SyscallReply::Continue
     }
 
-    fn lock_write(&self, question: &Question<'_>, process: &Process, open: &OpenFile) -> SyscallReply {
-        question.pass_on();
-        // A reader that found a torn header tries again. A writer without a guarded WAL must not go on, as its
-        // commit would bypass the node.
+    fn lock_write(
+        &self,
+        notification: &Notification<'_>,
+        process: &Process,
+        open: &OpenFile,
+    ) -> SyscallReply {
+        notification.yield_listener();
+        // A reader that found a torn header must retry. A writer whose WAL writes aren't intercepted must not proceed,
+        // as its commit would bypass the node.
         let is_reading = lock(&open.locks).is_reading();
         if !is_reading || !process.has_wal(&open.database) || self.is_unguarded.load(Relaxed) {
             return SyscallReply::Fail(EAGAIN);
         }
         // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
         let is_held = lock(&open.locks).is_writing();
-        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.turn() }) else {
+        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.wait_for_writer() }) else {
             return SyscallReply::Fail(EAGAIN);
         };
         if !lock(&open.locks).unlock_write() && state.connection.is_writing() {
@@ -282,36 +300,38 @@ impl SupervisedDb {
         }
         // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
         // or is gone, even if this process dies.
-        if state.gate_given.is_none() || !process.has_gate(&open.database) {
+        if state.gate_lock_installed_at.is_none() || !process.has_gate(&open.database) {
             let newest = last_pid();
-            let given =
-                state.connection.gate_lock().map(|gate| process.give_gate(question, &open.database, gate));
-            if let Some(Err(error)) = &given
+            let installed = state
+                .connection
+                .gate_lock()
+                .map(|gate| process.install_gate_lock(notification, &open.database, gate));
+            if let Some(Err(error)) = &installed
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
-                report::tell(&format!(
+                report::log(&format!(
                     "no write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
                     self.path().display()
                 ));
             }
-            state.gate_given = matches!(given, Some(Ok(()))).then_some(newest);
+            state.gate_lock_installed_at = matches!(installed, Some(Ok(()))).then_some(newest);
         }
-        // An interrupted call keeps the grant for its restart, which could be interrupted as well while it waits
-        // for another one.
-        if state.gate_given.is_none() && question.is_pending() {
+        // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
+        // could be interrupted again.
+        if state.gate_lock_installed_at.is_none() && notification.is_pending() {
             state.release();
             return SyscallReply::Fail(EAGAIN);
         }
         let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
         let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
-        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, question.interrupted());
+        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, notification.interrupted());
         SyscallReply::Done(0)
     }
 
-    /// Ends the transaction that has WRITE through a descriptor of the index, if there is one.
-    pub(super) fn unlock_write(&self, question: &Question<'_>, open: &OpenFile) {
+    /// Ends the transaction that holds WRITE through this index descriptor, if any.
+    pub(super) fn unlock_write(&self, notification: &Notification<'_>, open: &OpenFile) {
         if lock(&open.locks).is_writing() {
-            let mut state = self.state_for(question);
+            let mut state = self.state_for(notification);
             if lock(&open.locks).unlock_write() {
                 state.release();
             }
@@ -334,26 +354,27 @@ impl SupervisedDb {
         true
     }
 
-    /// Handles a write to the WAL from this address in the program's memory. The program makes the write
-    /// itself, except for a commit frame: the call with its second half is answered when the outcome is
-    /// known. Also returns the file's new position, if the caller has to set it.
+    /// Handles a write to the WAL from this address in the program's memory. The program performs the write itself,
+    /// except for a commit frame: the call with its second half returns when the outcome is known. Also returns the
+    /// file's new position, if the caller has to set it.
     pub(super) fn write_wal(
         &self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         from: u64,
         len: usize,
         offset: WriteOffset,
     ) -> io::Result<(SyscallReply, Option<u64>)> {
-        let state = &mut *self.state_for(question);
+        let state = &mut *self.state_for(notification);
         if self.is_extension_writing(state) {
-            return Ok((SyscallReply::GoOn, None));
+            return Ok((SyscallReply::Continue, None));
         }
         let (WriteOffset::Given(at) | WriteOffset::Position(at)) = offset;
         let range = at..at.saturating_add(len as u64);
         if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
-            // The disk was full within the last write, so the program gets that error for the rest.
-            let is_rest = *reply == SyscallReply::GoOn && last.start < at && range.end == last.end;
-            // Headers and pages alternate, so the same length again is a restart, after the position has moved.
+            // The disk filled up during the last write. Let the kernel report that error for the remainder.
+            let is_rest = *reply == SyscallReply::Continue && last.start < at && range.end == last.end;
+            // Headers and pages alternate, so a second write of the same length is a restarted call whose position has
+            // already advanced.
             let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
             if is_rest || has_moved && *reply == SyscallReply::Done(len as i64) {
                 return Ok((*reply, None));
@@ -361,11 +382,11 @@ impl SupervisedDb {
         }
         let mut head = [0; HEADER_SIZE];
         let head_len = if len <= HEADER_SIZE { len } else { 0 };
-        question.read(from, &mut head[..head_len])?;
+        notification.read(from, &mut head[..head_len])?;
         let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
             Some(restarted) => restarted.progress,
-            None => match state.connection.wal_passes(at, len, &head[..head_len]) {
-                Ok(None) => Ok(SyscallReply::GoOn),
+            None => match state.connection.classify_wal_write(at, len, &head[..head_len]) {
+                Ok(None) => Ok(SyscallReply::Continue),
                 Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
                 Ok(Some(action)) => Err(action),
                 Err(_) => return Ok((SyscallReply::Fail(EIO), None)),
@@ -378,38 +399,38 @@ impl SupervisedDb {
                 state.last_write = Some(write);
                 reply
             }
-            Err(_) => state.carry_out(question, from, write)?,
+            Err(_) => state.perform_write(notification, from, write)?,
         };
         let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
         Ok((reply, moves.then_some(end)))
     }
 
-    /// Whether a write to the WAL is one of the extension. Any other SQLite needs WRITE for it, and has to ask here.
+    /// Whether a WAL write comes from the extension. Any other SQLite must first get WRITE from the supervisor.
     fn is_extension_writing(&self, state: &State) -> bool {
         self.has_extension.load(Relaxed) && !state.connection.is_writing() && !state.is_revoked
     }
 
-    pub(super) fn truncate_wal(&self, question: &Question<'_>) -> SyscallReply {
-        let state = self.state_for(question);
+    pub(super) fn truncate_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        let state = self.state_for(notification);
         let is_allowed =
             self.is_extension_writing(&state) || state.connection.wal_truncate() == Verdict::Forward;
-        if is_allowed { SyscallReply::GoOn } else { SyscallReply::Fail(EIO) }
+        if is_allowed { SyscallReply::Continue } else { SyscallReply::Fail(EIO) }
     }
 
     /// A writer's sync succeeds without being run, as the Raft log makes commits durable.
-    pub(super) fn sync_wal(&self, question: &Question<'_>) -> SyscallReply {
-        if self.state_for(question).connection.is_writing() {
+    pub(super) fn sync_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        if self.state_for(notification).connection.is_writing() {
             SyscallReply::Done(0)
         } else {
-            SyscallReply::GoOn
+            SyscallReply::Continue
         }
     }
 
-    /// The process is gone. The node must see a broken connection, so nothing is sent. But the gate lock is
-    /// released, as a forked child may have a copy.
+    /// Called when the process has exited. The node must see a broken connection, so nothing is sent. But the gate lock
+    /// is released, as a forked child may have a copy.
     pub(super) fn end(&self) {
         if let Some(gate) = lock(&self.state).connection.gate_lock() {
-            // It fails for no lock that is there.
+            // Unlocking can't fail.
             let _ = set_lock(gate, libc::F_UNLCK, 0, 0);
         }
     }
@@ -426,51 +447,51 @@ impl State {
             && wal_index::read_header(self.index).is_some()
     }
 
-    /// Gets the node's grant and the gate lock. The error is that of the program's call.
+    /// Gets the node's grant and the gate lock. The error is the errno for the program's call.
     fn acquire(&mut self) -> Result<(), i32> {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
         }
         // A child that was forked since has a copy of the gate file, and would keep its lock if the program and
         // this process were killed.
-        if self.gate_given.take_if(|newest| *newest != last_pid()).is_some() {
+        if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }
-        // The present header is that of the program's snapshot or a newer one; SQLite compares them itself.
-        self.connection.shm_locked(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
+        self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
         let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
-        if verdict == Verdict::Answer(SQLITE_OK) {
+        if verdict == Verdict::Return(SQLITE_OK) {
             (self.refused, self.is_revoked) = (None, false);
             return Ok(());
         }
         self.release();
-        if verdict == Verdict::Answer(SQLITE_FULL) {
+        if verdict == Verdict::Return(SQLITE_FULL) {
             return Err(ENOSPC);
         }
         self.refused = Some((Instant::now(), self.header()));
         Err(EAGAIN)
     }
 
-    /// Ends the transaction that the shim was told of.
+    /// Ends the shim's current transaction.
     fn release(&mut self) {
         (self.last_write, self.unpublished) = (None, None);
         if self.connection.is_writing() {
             self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
         }
-        self.connection.leave_room_to_next();
-        self.connection.shm_locked(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        self.connection.defer_backpressure();
+        self.connection.record_shm_lock(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
     }
 
-    /// Makes a write in the program's place, and commits if it completes the transaction.
-    fn carry_out(
+    /// Performs a write on the program's behalf, and commits if it completes the transaction.
+    fn perform_write(
         &mut self,
-        question: &Question<'_>,
+        notification: &Notification<'_>,
         from: u64,
         mut write: WalWrite,
     ) -> io::Result<SyscallReply> {
-        question.pass_on();
+        notification.yield_listener();
         let mut data = vec![0; (write.range.end - write.range.start) as usize];
-        if let Err(error) = question.read(from, &mut data) {
+        if let Err(error) = notification.read(from, &mut data) {
             self.last_write = Some(write);
             return Err(error);
         }
@@ -501,15 +522,15 @@ fn set_lock(file: impl AsFd, kind: c_int, start: i64, len: i64) -> Result<(), Er
     fcntl(file, FcntlArg::F_OFD_SETLK(&request)).map(drop)
 }
 
-/// Releases those of these slots that this process holds for the program.
+/// Releases whichever of these slots the supervisor holds for the program.
 fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
     let mut locks = lock(&open.locks);
     unlock_slots(open, locks.unlock_exclusive(slots));
 }
 
 fn unlock_slots(open: &OpenFile, slots: ReaderSlots) {
-    for (file, slot) in each(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
-        // Releasing a lock doesn't fail.
-        let _ = set_lock(file, libc::F_UNLCK, FIRST_LOCK + i64::from(READER) + slot as i64, 1);
+    for (file, slot) in iter_slots(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
+        // Unlocking can't fail.
+        let _ = set_lock(file, libc::F_UNLCK, SHM_LOCK_BASE + i64::from(READER) + slot as i64, 1);
     }
 }

@@ -1,5 +1,5 @@
-//! Launches a program with its supervisor: installs the filter in a new process before that becomes the program, and
-//! sends the listener to `quire run` over a socket.
+//! Launches a program with its supervisor: installs the filter in a new process before it execs the program, and sends
+//! the listener to `quire run` over a socket.
 
 use super::SupervisorSettings;
 use super::filter::{Extras, ReservedFds, filter};
@@ -17,71 +17,84 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Environment variable with the number of the socket, followed by the [`Extras`] that settings ask for.
+/// Environment variable with the socket's descriptor number, followed by the [`Extras`] to enable.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
 pub const SUPERVISED: &str = "QUIRE_SUPERVISED";
 const RENAMES: &str = "+renames";
 const HANDLERS: &str = "+handlers";
 
-/// Why programs can't have a supervisor on this machine, if so.
-pub fn check() -> Result<(), String> {
-    // A filter stays with its thread for good.
+/// Checks that programs can be supervised on this machine.
+pub fn check() -> Result<(), Unsupported> {
+    // A filter can't be removed, so probe on a temporary thread.
     let tried = std::thread::spawn(|| {
         let all = [sock_filter { code: 0x06, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW }];
         let installed = install(&all)?;
-        match Listener::new(installed.listener).can_put() {
+        match Listener::new(installed.listener).can_add_fd() {
             true => Ok(()),
             false => Err(io::Error::from(Errno::EINVAL)),
         }
     });
-    let tried = tried.join().unwrap_or_else(|_| Err(io::Error::other("the attempt has failed")));
-    tried.map_err(|error| explain(&error))?;
+    tried.join().unwrap_or_else(|_| Err(io::Error::other("the probe thread panicked")))?;
     let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
     match scope.trim() {
-        "3" => Err(unreadable("3")),
-        "2" if !nix::unistd::geteuid().is_root() => Err(unreadable("2")),
+        "3" => Err(Unsupported::PtraceScope(3)),
+        "2" if !nix::unistd::geteuid().is_root() => Err(Unsupported::PtraceScope(2)),
         _ => Ok(()),
     }
 }
 
-fn unreadable(scope: &str) -> String {
-    format!(
-        "the setting kernel.yama.ptrace_scope={scope} keeps quire run from reading what the program writes; set it to 1"
-    )
+/// Why programs can't be supervised on this machine.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    /// Yama forbids reading the program's memory.
+    #[error(
+        "the setting kernel.yama.ptrace_scope={0} keeps quire run from reading what the program writes; set it to 1"
+    )]
+    PtraceScope(u8),
+    /// A process can have only one seccomp listener.
+    #[error("another program already intercepts system calls here, as WSL and other supervisors do")]
+    ListenerInUse,
+    /// This kernel release lacks a seccomp feature.
+    #[error(
+        "this kernel ({0}) can't pass a program's writes to the node; that requires Linux 5.9 or later, without gVisor"
+    )]
+    OldKernel(String),
+    /// The filter can't be installed for another reason.
+    #[error("the kernel doesn't let quire run watch a program's system calls: {0}")]
+    Other(io::Error),
 }
 
-/// Why a filter can't be installed.
-pub(super) fn explain(error: &io::Error) -> String {
-    match error.raw_os_error() {
-        Some(libc::EBUSY) => {
-            "another program watches the system calls here already, as WSL and other supervisors do"
-                .to_owned()
+impl From<io::Error> for Unsupported {
+    /// Classifies a failure to install the filter.
+    fn from(error: io::Error) -> Self {
+        match error.raw_os_error() {
+            Some(libc::EBUSY) => Unsupported::ListenerInUse,
+            Some(libc::EINVAL | libc::ENOSYS) => {
+                let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+                Unsupported::OldKernel(release.trim().to_owned())
+            }
+            _ => Unsupported::Other(error),
         }
-        Some(libc::EINVAL | libc::ENOSYS) => {
-            let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            format!(
-                "this kernel ({}) can't pass a program's writes to the node; that takes Linux 5.9, outside gVisor",
-                release.trim()
-            )
-        }
-        _ => format!("the kernel doesn't let quire run watch a program's system calls: {error}"),
     }
 }
 
-/// The limits on open files that programs get. This process raises its own limit to the maximum, as it opens
-/// one file for each of their connections.
+/// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
+/// file for each of their connections.
 fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
-    static GIVEN: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
-    *GIVEN.get_or_init(|| {
-        let given = getrlimit(Resource::RLIMIT_NOFILE);
+    static ORIGINAL: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
+    *ORIGINAL.get_or_init(|| {
+        let original = getrlimit(Resource::RLIMIT_NOFILE);
         limits::open_files();
-        given
+        original
     })
 }
 
-/// Gives a command, which will call [`submit`], one end of a socket. Returns the other end.
-pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io::Result<UnixStream> {
+/// Passes one end of a socket pair to a command that will call [`attach`]. Returns the other end.
+pub(super) fn prepare_command(
+    command: &mut Command,
+    settings: &SupervisorSettings,
+) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
     let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
@@ -97,13 +110,14 @@ pub(super) fn offer(command: &mut Command, settings: &SupervisorSettings) -> io:
     Ok(ours)
 }
 
-/// Gives this process a supervisor, if one is offered, and all programs that it becomes or starts.
-pub fn submit() -> io::Result<bool> {
+/// Puts this process, and every program that it execs or starts, under the supervisor named in the environment. Returns
+/// whether a filter was installed.
+pub fn attach() -> io::Result<bool> {
     let offered = std::env::var(VARIABLE).unwrap_or_default();
     let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
     let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
     let extras = Extras { renames, handlers, users: nix::unistd::geteuid().is_root() };
-    // SAFETY: the number of a socket that was left open for this process by `offer`, and is used here alone.
+    // SAFETY: `prepare_command` left this socket open for this process, and nothing else uses it.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
     let submitted = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
@@ -125,15 +139,15 @@ fn numbers(limit: u32) -> io::Result<ReservedFds> {
     ReservedFds::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
-/// Waits for the listener from [`submit`], and the descriptor numbers of the program's databases; `None` if the process has
-/// ended before.
+/// Waits for the listener from [`attach`], and the descriptor numbers of the program's databases; `None` if the process
+/// exited first.
 pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, ReservedFds)>> {
     let mut bytes = [0; 12];
-    let mut room = cmsg_space!(RawFd);
+    let mut control = cmsg_space!(RawFd);
     let (len, listener) = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
         let message =
-            recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut room), MsgFlags::MSG_CMSG_CLOEXEC)?;
+            recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
         let mut rights = message.cmsgs()?.filter_map(|part| match part {
             ControlMessageOwned::ScmRights(descriptors) => descriptors.first().copied(),
             _ => None,
@@ -145,7 +159,7 @@ pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Rese
     }
     let word = |n: usize| bytes[4 * n..].first_chunk().map_or(0, |word| u32::from_ne_bytes(*word));
     let Some(listener) = listener else { return Err(io::Error::from_raw_os_error(word(0) as i32)) };
-    // SAFETY: a new descriptor, which nobody else has.
+    // SAFETY: a new descriptor that nothing else owns.
     let listener = unsafe { OwnedFd::from_raw_fd(listener) };
     let installed = Installed { listener, is_interruptible: word(2) != 0 };
     Ok(Some((installed, numbers(word(1))?)))

@@ -1,18 +1,17 @@
-//! Supports programs that can't load the extension: static ones, and those whose SQLite is linked into them
-//! or written in Go. `quire run` is their *supervisor*: the kernel asks it about a few system calls
-//! (`seccomp_unotify(2)`).
+//! Supports programs that can't load the extension: static ones, and those whose SQLite is linked into them or written
+//! in Go. `quire run` is their *supervisor*: the kernel notifies it of a few system calls (`seccomp_unotify(2)`).
 //!
-//! The program opens the real files of a database, and maps and reads them itself. Three kinds of calls come
-//! here: opening a file to write, locks, and writes; the filter knows the last two by the files' descriptor
-//! numbers. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the answers.
+//! The program opens the real files of a database, and maps and reads them itself. Three kinds of calls are
+//! intercepted: opening a file to write, locks, and writes; the filter knows the last two by the files' descriptor
+//! numbers. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the replies.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `filter` | says which calls the kernel asks about |
-//! | `kernel` | has the questions, and answers them |
-//! | `question` | has threads answer them |
-//! | `launch` | has a program get the filter before it runs |
-//! | `paths` | finds the database that a path of the program leads to |
+//! | `filter` | selects the calls to intercept |
+//! | `kernel` | receives notifications, and sends replies |
+//! | `notification` | dispatches notifications to threads |
+//! | `launch` | installs the filter before a program runs |
+//! | `paths` | resolves the program's paths to databases |
 //! | `process` | a process of the program: its memory, and what it has open |
 //! | `credentials` | a process's user and its limit on open files |
 //! | `open` | opens a database's files for a process |
@@ -20,21 +19,21 @@
 //! | `descriptor` | calls on those files |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //!
-//! | a call on | answer |
+//! | a call on | handling |
 //! |---|---|
 //! | a database, opened to write, also by a link | the node opens or creates it; the program gets the real file |
 //! | `-shm`, a lock | see `database` |
-//! | `-wal`, a write | the shim takes note of it; the one that completes a commit waits for the quorum |
+//! | `-wal`, a write | the shim captures it; the one that completes a commit waits for the quorum |
 //! | the database file, a write or an exclusive lock | refused: only the node writes there |
 //! | any other file | the kernel runs it |
 //!
-//! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
-//! without a filter, such as one of 32 bits, gets "database is locked".
+//! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program without a
+//! filter, such as a 32-bit one, gets "database is locked".
 //!
-//! | what ends | what follows |
+//! | what exits | effect |
 //! |---|---|
-//! | the program, also in a COMMIT | its locks go, and the connection to the node is closed, as for an app with the extension |
-//! | this process | the kernel kills each process that has a database open (`process::tether`): it could go on with nothing, and would keep the gate lock |
+//! | the program, even during a COMMIT | its locks are released and its connection to the node is closed, as for an app with the extension |
+//! | this process | the kernel kills each process that has a database open (`process::tether`): it could make no progress, and would hold the gate lock |
 //! | the node | the program stays attached by its own lock, so that the restarted node keeps the WAL |
 
 mod credentials;
@@ -45,14 +44,14 @@ mod filter;
 mod kernel;
 mod launch;
 mod locks;
+mod notification;
 mod open;
 mod paths;
 mod process;
-mod question;
 
 pub use credentials::loses_privileges;
-pub use directory::ManagedDirectory;
-pub use launch::{SUPERVISED, VARIABLE, check, submit};
+pub use directory::{DirectoryError, ManagedDirectory};
+pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
 
 use crate::core::lock::lock;
 use crate::db::alive;
@@ -60,9 +59,9 @@ use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
 use nix::libc;
+use notification::{Dispatcher, Notification};
 use paths::Links;
 use process::Process;
-use question::{Question, Questions};
 use quire_vfs::shim::ffi::Api;
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -72,11 +71,12 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How many threads of the program are remembered before ended ones are forgotten.
-const MOST_THREADS: usize = 4096;
-/// How long a thread's process is remembered. The kernel reuses thread numbers later than that.
-const RECENT: Duration = Duration::from_millis(1);
-/// Most different warnings that are printed.
+/// The size of the thread cache at which exited threads are evicted.
+const MAX_CACHED_THREADS: usize = 4096;
+/// How long a cached thread-to-process mapping is trusted without a check. The kernel doesn't reuse thread ids that
+/// quickly.
+const THREAD_CACHE_TTL: Duration = Duration::from_millis(1);
+/// The maximum number of distinct warnings to print.
 const MAX_WARNINGS: usize = 64;
 /// The error for a database that can't be opened. After any other one, SQLite opens the file read-only instead,
 /// and the connection can never write.
@@ -89,7 +89,7 @@ pub struct SupervisorSettings {
     pub api: Api,
     /// The claim under which the program runs, if it runs on one node of the cluster at a time.
     pub claim: Option<u64>,
-    /// The links from its databases' own paths.
+    /// The paths at which the app has links to its databases.
     pub links: Vec<PathBuf>,
     /// The directory of the node's databases.
     pub databases: PathBuf,
@@ -97,8 +97,8 @@ pub struct SupervisorSettings {
     pub directory: Option<Arc<dyn ManagedDirectory>>,
     /// Whether all of the program's signal handlers get `SA_RESTART`.
     pub restarts_syscalls: bool,
-    /// Tells the user something.
-    pub tell: fn(&str),
+    /// Prints a warning for the user.
+    pub warn: fn(&str),
 }
 
 struct Supervisor {
@@ -115,23 +115,23 @@ struct Supervisor {
 pub struct Launch(UnixStream, SupervisorSettings);
 
 impl Launch {
-    /// Prepares the command, which calls [`submit`] before it becomes the program.
+    /// Prepares the command, which calls [`attach`] before it execs the program.
     pub fn new(command: &mut Command, settings: SupervisorSettings) -> io::Result<Launch> {
-        Ok(Launch(launch::offer(command, &settings)?, settings))
+        Ok(Launch(launch::prepare_command(command, &settings)?, settings))
     }
 
-    /// Waits for the program in the background, and then answers its calls until its last process has ended.
-    /// If that is impossible, `failed` gets the reason.
-    pub fn supervise(self, failed: impl FnOnce(String) + Send + 'static) {
+    /// Waits for the program in the background, and then handles its calls until its last process has exited. If that
+    /// is impossible, `failed` gets the reason.
+    pub fn supervise(self, failed: impl FnOnce(Unsupported) + Send + 'static) {
         let Launch(socket, settings) = self;
         std::thread::spawn(move || match launch::receive(&socket) {
             Ok(Some((installed, numbers))) => {
                 drop(socket);
                 let supervisor = Supervisor::new(numbers, settings);
-                Questions::new(installed, move |question| supervisor.answer(question)).serve();
+                Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
             }
             Ok(None) => {}
-            Err(error) => failed(launch::explain(&error)),
+            Err(error) => failed(error.into()),
         });
     }
 }
@@ -143,9 +143,9 @@ impl Supervisor {
         Arc::new(Supervisor { numbers, settings, links, processes, threads, warnings })
     }
 
-    /// The reply to a call; `None` if it was answered already.
-    fn answer(self: &Arc<Self>, question: &Question<'_>) -> Option<SyscallReply> {
-        let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(question)));
+    /// Handles a call. Returns `None` if the reply was already sent.
+    fn reply_to(self: &Arc<Self>, notification: &Notification<'_>) -> Option<SyscallReply> {
+        let handled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.handle(notification)));
         match handled.unwrap_or_else(|_| Err(Errno::EIO.into())) {
             Ok(reply) => reply,
             Err(error) => Some(SyscallReply::Fail(match error.raw_os_error() {
@@ -172,20 +172,20 @@ impl Supervisor {
         let mut warnings = lock(&self.warnings);
         if warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned()) {
             drop(warnings);
-            (self.settings.tell)(text);
+            (self.settings.warn)(text);
         }
     }
 
     /// The process of a thread, if it has a database open.
-    fn known(&self, thread: u32) -> Option<Arc<Process>> {
+    fn find_process(&self, thread: u32) -> Option<Arc<Process>> {
         let known = lock(&self.threads).get(&thread).copied();
-        if let Some((pid, looked)) = known
+        if let Some((pid, cached_at)) = known
             && let Some(process) = lock(&self.processes).get(&pid).cloned()
         {
-            if looked.elapsed() < RECENT {
+            if cached_at.elapsed() < THREAD_CACHE_TTL {
                 return Some(process);
             }
-            if process.has(thread) {
+            if process.has_thread(thread) {
                 lock(&self.threads).insert(thread, (pid, Instant::now()));
                 return Some(process);
             }
@@ -193,34 +193,35 @@ impl Supervisor {
         let pid = process::process_of(thread).ok()?;
         let process = lock(&self.processes).get(&pid).cloned()?;
         let mut threads = lock(&self.threads);
-        if threads.len() >= MOST_THREADS {
+        if threads.len() >= MAX_CACHED_THREADS {
             threads.retain(|thread, _| Path::new(&format!("/proc/{thread}")).exists());
         }
         threads.insert(thread, (pid, Instant::now()));
         Some(process)
     }
 
-    /// The asking process, which is about to use a database. It is tied to this one, and watched until it
-    /// ends.
-    fn meet(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Arc<Process>> {
-        question.pass_on();
-        if let Some(known) = self.known(question.thread()) {
-            if known.is_same(question.place()) {
+    /// Returns the calling process, which is about to use a database. On first use, tethers it to this process and
+    /// watches it until it exits.
+    fn register_process(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Arc<Process>> {
+        notification.yield_listener();
+        if let Some(known) = self.find_process(notification.thread()) {
+            if known.runs_same_program(notification.instruction_pointer()) {
                 return Ok(known);
             }
             self.forget(&known);
         }
-        let pid = process::process_of(question.thread())?;
+        let pid = process::process_of(notification.thread())?;
         let mut processes = lock(&self.processes);
         if let Some(known) = processes.get(&pid) {
             return Ok(known.clone()); // Another thread of it was faster.
         }
-        let process = Arc::new(Process::new(question, pid, self.numbers.clone())?);
+        let process = Arc::new(Process::new(notification, pid, self.numbers.clone())?);
         processes.insert(pid, process.clone());
-        let (supervisor, followed, questions) = (self.clone(), process.clone(), question.source().clone());
+        let (supervisor, watched, dispatcher) =
+            (self.clone(), process.clone(), notification.dispatcher().clone());
         std::thread::spawn(move || {
-            followed.wait(|| supervisor.release_lost_locks(&followed, questions.interrupted()));
-            supervisor.forget(&followed);
+            watched.wait(|| supervisor.release_lost_locks(&watched, dispatcher.interrupted()));
+            supervisor.forget(&watched);
         });
         Ok(process)
     }
@@ -241,7 +242,7 @@ impl Supervisor {
         }
     }
 
-    /// Called when a process has ended, or runs another program.
+    /// Called when a process has exited, or has exec'd another program.
     fn forget(&self, gone: &Arc<Process>) {
         let mut processes = lock(&self.processes);
         if processes.get(&gone.pid).is_some_and(|process| Arc::ptr_eq(process, gone)) {
@@ -252,60 +253,60 @@ impl Supervisor {
         gone.end();
     }
 
-    fn handle(self: &Arc<Self>, question: &Question<'_>) -> io::Result<Option<SyscallReply>> {
-        const HERE: u64 = libc::AT_FDCWD as u64;
-        let (number, [a, b, c, d, e, _]) = question.call();
+    fn handle(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Option<SyscallReply>> {
+        const CWD: u64 = libc::AT_FDCWD as u64;
+        let (number, [a, b, c, d, e, _]) = notification.call();
         let open =
-            |directory: u64, path, flags: u64| self.open(question, directory as i32, path, flags as i32);
+            |directory: u64, path, flags: u64| self.open(notification, directory as i32, path, flags as i32);
         Ok(Some(match number.into() {
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_open => return open(HERE, a, b),
+            libc::SYS_open => return open(CWD, a, b),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_creat => return open(HERE, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
+            libc::SYS_creat => return open(CWD, a, (libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC) as u64),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_unlink => self.unlink(question, (HERE, a))?,
+            libc::SYS_unlink => self.unlink(notification, (CWD, a))?,
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_rename => self.rename(question, (HERE, a), (HERE, b), 0)?,
+            libc::SYS_rename => self.rename(notification, (CWD, a), (CWD, b), 0)?,
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_setrlimit => self.set_limit(question, b, 0),
+            libc::SYS_setrlimit => self.set_limit(notification, b, 0),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_link | libc::SYS_symlink => self.link(question, (HERE, a), (HERE, b)),
-            libc::SYS_linkat => self.link(question, (a, b), (c, d)),
-            libc::SYS_symlinkat => self.link(question, (HERE, a), (b, c)),
+            libc::SYS_link | libc::SYS_symlink => self.link(notification, (CWD, a), (CWD, b)),
+            libc::SYS_linkat => self.link(notification, (a, b), (c, d)),
+            libc::SYS_symlinkat => self.link(notification, (CWD, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
-                // The first field of `struct open_how`. If it can't be read, the kernel says why.
+                // The first field of `struct open_how`. If it can't be read, the kernel reports the error.
                 let mut flags = [0; 8];
-                match question.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
+                match notification.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
                     Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {
                         return open(a, b, flags);
                     }
-                    _ => SyscallReply::GoOn,
+                    _ => SyscallReply::Continue,
                 }
             }
-            libc::SYS_unlinkat => self.unlink(question, (a, b))?,
-            filter::RENAMEAT => self.rename(question, (a, b), (c, d), 0)?,
-            libc::SYS_renameat2 => self.rename(question, (a, b), (c, d), e as u32)?,
-            libc::SYS_prlimit64 if a == 0 => self.set_limit(question, c, d),
-            libc::SYS_prlimit64 => SyscallReply::GoOn,
-            libc::SYS_setuid => self.check_user(question, a as u32),
-            libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(question, b as u32),
-            libc::SYS_rt_sigaction => add_restart_flag(question, b),
-            libc::SYS_close_range => self.close_range(question),
-            call => self.on_descriptor(question, call)?,
+            libc::SYS_unlinkat => self.unlink(notification, (a, b))?,
+            filter::RENAMEAT => self.rename(notification, (a, b), (c, d), 0)?,
+            libc::SYS_renameat2 => self.rename(notification, (a, b), (c, d), e as u32)?,
+            libc::SYS_prlimit64 if a == 0 => self.set_limit(notification, c, d),
+            libc::SYS_prlimit64 => SyscallReply::Continue,
+            libc::SYS_setuid => self.check_user(notification, a as u32),
+            libc::SYS_setreuid | libc::SYS_setresuid => self.check_user(notification, b as u32),
+            libc::SYS_rt_sigaction => add_restart_flag(notification, b),
+            libc::SYS_close_range => self.close_range(notification),
+            call => self.on_descriptor(notification, call)?,
         }))
     }
 }
 
 /// Adds `SA_RESTART` to the `struct sigaction` at an address, which the C library has built for this call. If that
 /// fails, the handler is installed as it is.
-fn add_restart_flag(question: &Question<'_>, action: u64) -> SyscallReply {
+fn add_restart_flag(notification: &Notification<'_>, action: u64) -> SyscallReply {
     let mut fields = [[0; 8]; 2];
-    if question.read(action, fields.as_flattened_mut()).is_ok() {
+    if notification.read(action, fields.as_flattened_mut()).is_ok() {
         let [handler, flags] = fields.map(u64::from_ne_bytes);
         if handler > libc::SIG_IGN as u64 {
-            let _ = question.write(action + 8, &(flags | libc::SA_RESTART as u64).to_ne_bytes());
+            let _ = notification.write(action + 8, &(flags | libc::SA_RESTART as u64).to_ne_bytes());
         }
     }
-    SyscallReply::GoOn
+    SyscallReply::Continue
 }

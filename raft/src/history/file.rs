@@ -8,7 +8,7 @@
 //! crc32 XXXXXXXX                     of everything before this line, hexadecimal
 //! ```
 //!
-//! `DIR/diverged`: its existence counts. Its text is for the operator.
+//! `DIR/diverged`: only its existence matters. Its text is for the operator.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -21,7 +21,7 @@ const HISTORY: &str = "history";
 const DIVERGED: &str = "diverged";
 const HEAD: &str = "quire history, version ";
 const VERSION: u32 = 1;
-/// More than the longest history takes.
+/// An upper bound on the file's size.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// The content of `DIR/history`.
@@ -48,7 +48,7 @@ impl Record {
         match lines.next().and_then(|first| first.strip_prefix(HEAD)?.parse().ok()) {
             Some(VERSION) => {}
             Some(other) => return Err(Fault { offset: 0, ..Fault::version("history file", other, VERSION) }),
-            None => return Err(Fault::damaged(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
+            None => return Err(Fault::corrupt(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
         }
         let mut record = Record::default();
         for (kind, at) in lines.filter_map(parse_line) {
@@ -58,7 +58,7 @@ impl Record {
             }
         }
         // Accepts only the exact text that a node writes, checksum included.
-        if record.encode() == text { Ok(record) } else { Err(Fault::damaged(0, "crc32 does not match")) }
+        if record.encode() == text { Ok(record) } else { Err(Fault::corrupt(0, "crc32 does not match")) }
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_history_reads_back_and_every_changed_byte_shows() {
+    fn the_history_round_trips_and_detects_corruption() {
         let at = |term, index| LogPosition { term, leader: 1, index };
         let record =
             Record { boundaries: vec![at(1, 1), at(1, 40), at(2, 41)], acknowledged: Some(at(2, 97)) };

@@ -2,23 +2,23 @@
 //!
 //! ```text
 //! DIR/raft/lock                          held exclusively by the process that has the log open
-//! DIR/raft/recovered                     members given up by a recovery          (../recovered.rs)
+//! DIR/raft/recovered                     members abandoned by a recovery         (../recovered.rs)
 //! DIR/raft/history, diverged             what outlives a purge or a rollback     (../history/file.rs)
 //! DIR/raft/log/vote                      two vote slots                          (vote.rs)
 //! DIR/raft/log/admitted                  marker: the node takes part although its log is empty (../admission.rs)
 //! DIR/raft/log/0000000000000007.seg      segments: contiguous sequences          (segment.rs, record.rs)
 //! DIR/raft/log/0000000000000002.free     preallocated spares, content irrelevant (pool.rs)
-//! DIR/raft/log/*.tmp                     spares in the making, removed at start
+//! DIR/raft/log/*.tmp                     spares being prepared, removed at start
 //! ```
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `store.rs` | gives openraft its view of the log |
+//! | `store.rs` | implements openraft's log storage |
 //! | `state.rs` | holds the log's state in memory |
 //! | `retention.rs` | computes how much log there is, and what a purge would free |
 //! | `writer.rs` | the thread that writes |
 //! | `open.rs` | opens a log from the disk |
-//! | `disk.rs` | the only way to the disk |
+//! | `disk.rs` | the interface to the disk |
 
 pub(crate) mod disk;
 pub(crate) mod open;
@@ -51,9 +51,14 @@ use disk::Disk;
 use pool::Pool;
 use state::State;
 
-/// Bytes that proposals leave free in the last segment of a full disk, for other records: blanks,
-/// memberships, purge marks.
+/// On a full disk, proposals leave this fraction of the last segment free for other records: blanks, memberships, purge
+/// marks.
 const RESERVE_DIVISOR: u64 = 8;
+
+/// The log can't grow. Carries the text of the I/O error that kept it from preparing a segment.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NoSpace(String);
 
 /// State that the store's handles and its threads share.
 pub(crate) struct Shared {
@@ -66,9 +71,9 @@ pub(crate) struct Shared {
     segment_bytes: u64,
     /// Bytes free in the active segment, as of the last batch.
     tail: AtomicU64,
-    /// Writes to the active segment, with their syncs.
+    /// The latency of each write to the active segment, including its sync.
     syncs: Latencies,
-    /// Rises when the writer begins a batch and when it ends it, so it is odd in between.
+    /// Incremented at the start and the end of each batch, so it is odd while one is being written.
     batches: AtomicU64,
     /// True once the writer thread has ended and released its files.
     closed: watch::Sender<bool>,
@@ -76,7 +81,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        // After a panic under this lock, readers can go on.
+        // Ignore poisoning, so that readers keep working after a panic.
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
@@ -97,13 +102,14 @@ impl Shared {
         failed.or_else(|| self.pool.failed())
     }
 
-    /// Whether `bytes` of proposals (those in flight included) fit a log that may be unable to grow.
-    pub(crate) fn room_for(&self, bytes: u64) -> Result<(), String> {
+    /// Checks that `bytes` of proposals, including those in flight, fit even if the log can't grow.
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
         let Some(why) = self.pool.full() else { return Ok(()) };
         if self.pool.is_waiting() {
-            return Err(why);
+            return Err(NoSpace(why));
         }
-        let room = self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
-        if bytes <= room { Ok(()) } else { Err(why) }
+        let available =
+            self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
+        if bytes <= available { Ok(()) } else { Err(NoSpace(why)) }
     }
 }

@@ -1,13 +1,14 @@
-//! Opens a log: reads everything, checks everything, cuts a torn tail, starts the threads.
+//! Opens a log: verifies all records, truncates a torn tail, and starts the threads.
 //!
-//! It reads every record of every segment and verifies the checksums: a log is opened rarely, and damage that is found
-//! late has spread. `segment.rs` decides what is refused and what is cut; [`Replay`] adds the records up.
+//! It reads every record of every segment and verifies the checksums: a log is opened rarely, and corruption that is
+//! found late has already spread. `segment.rs` tells corruption from a torn tail; [`Replay`] rebuilds the state from
+//! the records.
 //!
 //! # Invariant
-//! What an open log shows is durable, however the last process ended. It may have been killed between a write
-//! and its sync, or have been told that a sync failed. Then the bytes that are read now may only be in the
-//! page cache, and the kernel may never write them, as it considers them clean. So this module syncs names
-//! before it reads them, and repeats and syncs the last write to the log and to the vote file.
+//! Everything in an open log is durable, however the last process ended. It may have been killed between a write and
+//! its sync, or a sync may have failed. Then the bytes that are read now may only be in the page cache, and the kernel
+//! may never write them, as it considers them clean. So this module syncs names before it reads them, and repeats and
+//! syncs the last write to the log and to the vote file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,7 +23,7 @@ use super::disk::{Disk, DiskFile, RealDisk};
 use super::pool::Pool;
 use super::record::{ALIGN, Header, Kind};
 use super::segment::{self, DATA_START, Fault, Owner, SegmentHeader};
-use super::state::{Place, Places, Segment, State, Terms};
+use super::state::{Location, Locations, Segment, State, Terms};
 use super::store::LogStore;
 use super::vote::{self, VoteError, VoteFile};
 use super::writer::{Tail, Writer, new_seed};
@@ -35,8 +36,8 @@ pub(crate) struct LogOptions {
     pub(crate) segment_bytes: u64,
     pub(crate) cache_bytes: usize,
     pub(crate) read_bytes: usize,
-    /// Whether appends wait for room on a full disk, until the log is closed. Otherwise they fail.
-    pub(crate) wait_for_room: bool,
+    /// Whether appends on a full disk wait for space (until the log is closed) instead of failing.
+    pub(crate) wait_for_space: bool,
 }
 
 /// Opens the log in `dir`, creating it if absent. Blocks on the disk.
@@ -96,7 +97,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
     let segments: Vec<u64> = names.iter().filter_map(|n| segment::parse_file_name(n)).collect();
     let votes = open_votes(&disk, &names, &segments, options.owner)?;
     let spares = names.into_iter().filter(|n| n.ends_with(".free")).collect();
-    let pool = Pool::new(disk.clone(), options.segment_bytes, spares, options.wait_for_room);
+    let pool = Pool::new(disk.clone(), options.segment_bytes, spares, options.wait_for_space);
     let pool = pool.map_err(io_of(""))?;
 
     let replay = match segments.as_slice() {
@@ -104,9 +105,9 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         sequences => replay(&disk, sequences, options.owner)?,
     };
     let active =
-        replay.segments.back().cloned().ok_or_else(|| fault(&disk, "", Fault::damaged(0, "no segment")))?;
+        replay.segments.back().cloned().ok_or_else(|| fault(&disk, "", Fault::corrupt(0, "no segment")))?;
 
-    let next = replay.places.next();
+    let next = replay.locations.next();
     let committed = replay.committed_position();
     let mut state = State {
         vote: votes.vote(),
@@ -114,11 +115,11 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         last: None,
         purged: None,
         terms: replay.terms,
-        places: replay.places,
+        locations: replay.locations,
         segments: replay.segments,
         ..State::default()
     };
-    state.last = state.places.first().and_then(|_| state.terms.at(next - 1)).or(replay.purged);
+    state.last = state.locations.first().and_then(|_| state.terms.at(next - 1)).or(replay.purged);
     state.purged = replay.purged;
     let shared = Arc::new(Shared {
         disk,
@@ -166,13 +167,13 @@ fn open_votes(
             return Err(fault(
                 disk,
                 "",
-                Fault::damaged(0, "this node has voted, but its log segments are missing"),
+                Fault::corrupt(0, "this node has voted, but its log segments are missing"),
             ));
         }
         return Ok(votes);
     }
     if !segments.is_empty() {
-        let missing = Fault::damaged(0, "the vote file is missing, but there are log segments");
+        let missing = Fault::corrupt(0, "the vote file is missing, but there are log segments");
         return Err(fault(disk, vote::FILE_NAME, missing));
     }
     let file = disk.create("vote.tmp", vote::FILE_BYTES).map_err(io)?;
@@ -207,42 +208,42 @@ fn create_first(disk: &Arc<dyn Disk>, options: &LogOptions) -> Result<Replay, Lo
     Ok(replay)
 }
 
-/// The state that follows from all records of a log.
+/// The state that results from replaying all records.
 #[derive(Default)]
 struct Replay {
     segments: VecDeque<Arc<Segment>>,
-    places: Places,
+    locations: Locations,
     terms: Terms,
     purged: Option<LogPosition>,
     /// Segment of the latest purge record, 0 for none.
     purge_segment: u64,
     /// 1 + the highest committed index seen.
     committed: u64,
-    /// End of the records in the last segment.
+    /// The offset at which the records of the last segment end.
     end: u64,
     /// Where the last write began.
     last_write: u64,
-    /// The last record isn't a mark, and no other one proves that it was durable.
+    /// The last record isn't a mark, so nothing proves that it was durable.
     unmarked: bool,
 }
 
 impl Replay {
-    /// Adds one record; the error says how it contradicts those before.
-    fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), String> {
+    /// Replays one record. Fails if it contradicts the earlier ones.
+    fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), Fault> {
         self.committed = self.committed.max(h.committed);
         (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
         if h.kind != Kind::Mark && h.position.index == u64::MAX {
-            return Err("an index that no entry can have, as none could follow it".into());
+            return Err(Fault::corrupt(offset, "the index is u64::MAX, which no entry can have"));
         }
         match h.kind {
             Kind::Mark => {}
             Kind::Base => {
-                self.places.rebase(h.position.index);
+                self.locations.rebase(h.position.index);
                 self.terms.truncate(h.position.index);
             }
             Kind::Purge => {
-                self.places.purge(h.position.index);
-                if self.places.first().is_none() {
+                self.locations.purge(h.position.index);
+                if self.locations.first().is_none() {
                     self.terms = Terms::default();
                 }
                 self.terms.purge(h.position.index);
@@ -250,12 +251,15 @@ impl Replay {
                 self.purge_segment = segment;
             }
             Kind::Blank | Kind::Command | Kind::Membership => {
-                let offset =
-                    u32::try_from(offset / ALIGN as u64).map_err(|_| "offset too large".to_string())?;
-                let want = self.places.next();
+                let units = u32::try_from(offset / ALIGN as u64)
+                    .map_err(|_| Fault::corrupt(offset, "offset too large"))?;
+                let want = self.locations.next();
                 let index = h.position.index;
-                if !self.places.push(index, Place { segment: segment as u32, offset, len: h.len }) {
-                    return Err(format!("entry {index} where {want} must follow"));
+                if !self
+                    .locations
+                    .push(index, Location { segment: segment as u32, offset: units, len: h.len })
+                {
+                    return Err(Fault::corrupt(offset, format!("entry {index} found, expected {want}")));
                 }
                 self.terms.push(&h.position);
             }
@@ -269,7 +273,7 @@ impl Replay {
             Some(p) if index <= p.index => Some(p),
             // The log has every entry that is known to be committed, unless its tail was lost before this
             // node acknowledged it.
-            _ => self.terms.at(index.min(self.places.next().checked_sub(1)?)),
+            _ => self.terms.at(index.min(self.locations.next().checked_sub(1)?)),
         }
     }
 }
@@ -280,7 +284,7 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
         let name = segment::file_name(sequence);
         if i > 0 && sequence != sequences[i - 1] + 1 {
             let missing = segment::file_name(sequences[i - 1] + 1);
-            return Err(fault(disk, &missing, Fault::damaged(0, format!("segment missing before {name}"))));
+            return Err(fault(disk, &missing, Fault::corrupt(0, format!("segment missing before {name}"))));
         }
         let io = |source| LogError::Io { path: disk.path(&name), source };
         let file = disk.open(&name).map_err(io)?;
@@ -290,11 +294,11 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
         let header = SegmentHeader::decode(&head, Some(&owner)).map_err(|f| fault(disk, &name, f))?;
         if header.sequence != sequence {
             let reason = format!("the file's header says segment {}", header.sequence);
-            return Err(fault(disk, &name, Fault::damaged(40, reason)));
+            return Err(fault(disk, &name, Fault::corrupt(40, reason)));
         }
         if header.file_bytes != len {
             let reason = format!("the file has {len} bytes, its header says {}", header.file_bytes);
-            return Err(fault(disk, &name, Fault::damaged(80, reason)));
+            return Err(fault(disk, &name, Fault::corrupt(80, reason)));
         }
         files.push((name, file, header));
     }
@@ -302,13 +306,14 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
     for i in 0..files.len() {
         replay_segment(disk, &mut replay, &files[i], files.get(i + 1).map(|f| &f.2))?;
     }
-    // Segments leave in order, and only when nothing in them is live: what is left starts where the purge mark ends.
+    // Segments are retired in order, and only when nothing in them is live, so the log must start right after the purge
+    // mark.
     let oldest = files.first().map_or(1, |f| f.2.sequence);
-    let first = replay.places.first().unwrap_or(replay.places.next());
+    let first = replay.locations.first().unwrap_or(replay.locations.next());
     if first > replay.purged.map_or(0, |p| p.index + 1) {
         let name = segment::file_name(oldest.max(2) - 1);
         let reason = format!("entries before {first} are neither in the log nor purged");
-        return Err(fault(disk, &name, Fault::damaged(0, reason)));
+        return Err(fault(disk, &name, Fault::corrupt(0, reason)));
     }
     Ok(replay)
 }
@@ -323,30 +328,31 @@ fn replay_segment(
 ) -> Result<(), LogError> {
     let io = |source| LogError::Io { path: disk.path(name), source };
     if replay.segments.is_empty() {
-        replay.places.rebase(header.next_index);
-    } else if header.next_index != replay.places.next() {
-        let reason = format!("segment starts at index {}, not {}", header.next_index, replay.places.next());
-        return Err(fault(disk, name, Fault::damaged(56, reason)));
+        replay.locations.rebase(header.next_index);
+    } else if header.next_index != replay.locations.next() {
+        let reason =
+            format!("segment starts at index {}, not {}", header.next_index, replay.locations.next());
+        return Err(fault(disk, name, Fault::corrupt(56, reason)));
     }
     if let Some(s) = successor
         && s.prev_seed != header.seed
     {
-        let reason = "the next segment was written after another one";
-        return Err(fault(disk, name, Fault::damaged(48, reason)));
+        let reason = "the next segment names a different predecessor";
+        return Err(fault(disk, name, Fault::corrupt(48, reason)));
     }
     let mut bytes = vec![0; header.file_bytes as usize];
     file.read_at(&mut bytes, 0).map_err(io)?;
-    // Without a record in this segment the one before is sealed, and nothing can be torn.
+    // If this segment has no record, the previous one is sealed and nothing can be torn.
     (replay.last_write, replay.unmarked) = (DATA_START, false);
     let visit = |at: u64, h: &Header, _: &[u8]| replay.record(header.sequence, at, h);
     let end = segment::scan(&bytes, header.seed, successor.map(|s| s.prev_end), visit);
     let end = end.map_err(|f| fault(disk, name, f))?;
     if successor.is_none() {
-        // Everything before the last write was synced by then. The last write is repeated, see above.
+        // Everything before the last write was already synced. Repeat the last write; see the module's invariant.
         let from = replay.last_write.clamp(DATA_START, end.end) as usize;
         let mut to = end.end as usize;
         if end.torn {
-            tracing::warn!(file = %disk.path(name).display(), offset = end.end, "torn log tail cut");
+            tracing::warn!(file = %disk.path(name).display(), offset = end.end, "truncated a torn write at the end of the log");
             bytes[to..].fill(0);
             to = bytes.len();
         }

@@ -1,24 +1,24 @@
 //! Prepares spare segments: the preparer thread zero-fills one ahead of need, and recycles purged ones.
 //!
 //! A spare is a file `NNNNNNNNNNNNNNNN.free` of segment size. Its content doesn't matter: records count only if they
-//! match the life seed in their segment's header, which is drawn anew at each use.
+//! match the seed in their segment's header, which is regenerated at each use.
 //!
 //! # Invariants
 //! - Segments are retired oldest first, one after the other, each name change durable before the next: after a crash
 //!   the remaining sequences are contiguous.
 //! - A file is reused only after its `.free` name is durable, and only if nobody reads it; otherwise it is removed, and
-//!   its readers read on.
+//!   its readers keep their open file.
 //! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
-//!   the log writer waits for a segment until there is room or the log is closed. For any other reason it fails when it
-//!   needs a segment while there is none and no purged one is on its way.
-//! - A purge wakes a waiting writer ([`Pool::nudge`]), as it may make room. If the writer needs a file larger
+//!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
+//!   fails if it needs a segment and none is available or being recycled.
+//! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger
 //!   than a spare, spares are removed, and no new one is made.
 //!
 //! # Failures
-//! A spare that can't be made (its sync included) is thrown away, as nothing depends on it, and another one
-//! is tried after a pause. A segment that can't be renamed or removed stays first in the queue and is tried
-//! again: skipping it would leave a gap in the sequences. A failed sync of names is final, like any failed
-//! sync: it leaves unknown which names are on disk ([`Pool::failed`]).
+//! A spare that can't be made (its sync included) is discarded, as nothing depends on it, and another one is tried
+//! after a delay. A segment that can't be renamed or removed stays first in the queue and is tried again: skipping it
+//! would leave a gap in the sequences. A failed sync of names is fatal, like any failed sync: it leaves unknown which
+//! names are on disk ([`Pool::failed`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,9 +30,9 @@ use super::segment;
 use super::state::Segment;
 
 /// Spares kept at most; further retired segments are removed.
-const KEEP: usize = 4;
-/// Pause between attempts to prepare a spare on a full disk, or to give up a segment.
-const RETRY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
+const MAX_SPARES: usize = 4;
+/// The interval between attempts to prepare a spare on a full disk, or to retire a segment.
+const RETRY_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// How long the writer waits for a spare that is being prepared.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -52,17 +52,17 @@ struct State {
     /// The first retired segment could be neither renamed nor removed.
     stuck: bool,
     full: Option<(io::ErrorKind, String)>,
-    /// Why the writer waits for room, while it does.
+    /// Set while the writer waits for disk space, to the error that caused the wait.
     waiting: Option<String>,
-    /// It waits for a file that is larger than a spare.
+    /// The writer is waiting for a file larger than a spare.
     oversized: bool,
-    /// The writer should look for purges before it waits again.
-    nudged: bool,
-    /// The log is being closed: nobody waits for room any more.
-    impatient: bool,
-    /// Attempts to prepare a spare that failed, ever.
+    /// The writer should check its queue for purges before it waits again.
+    purge_pending: bool,
+    /// A full disk fails the writer instead of blocking it, as when the log is closing.
+    fail_when_full: bool,
+    /// The total number of failed attempts to prepare a spare.
     failures: u64,
-    /// A sync of names failed; final.
+    /// A directory sync failed, which is fatal.
     failed: Option<String>,
     next_name: u64,
     closing: bool,
@@ -71,7 +71,7 @@ struct State {
     ended: bool,
     /// There is no preparer thread.
     #[cfg(feature = "simulation")]
-    alone: bool,
+    is_inline: bool,
 }
 
 /// What the preparer does next.
@@ -80,17 +80,17 @@ enum Next {
     Again,
     /// Waits until it is woken.
     Wake,
-    /// Waits until it is woken, or for [`RETRY`].
+    /// Waits until it is woken, or for [`RETRY_INTERVAL`].
     Retry,
     End,
 }
 
 /// Why a step of the preparer failed.
-enum Trouble {
-    /// No name was changed; it may be tried again.
-    Unchanged(io::Error),
+enum StepError {
+    /// No name was changed, so the step can be retried.
+    Retryable(io::Error),
     /// Names were changed, but not durably.
-    Final(io::Error),
+    Fatal(io::Error),
 }
 
 /// The pool of spare segments.
@@ -102,20 +102,20 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// A pool that starts with the given spare files (those of another size are removed). Where `wait_for_room` isn't
+    /// A pool that starts with the given spare files (those of another size are removed). Unless `wait_for_space` is
     /// set, a full disk fails the writer at once.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
         found: Vec<String>,
-        wait_for_room: bool,
+        wait_for_space: bool,
     ) -> io::Result<Self> {
-        let mut state = State { impatient: !wait_for_room, ..State::default() };
+        let mut state = State { fail_when_full: !wait_for_space, ..State::default() };
         for name in found {
             let number = name.strip_suffix(".free").and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
             state.next_name = state.next_name.max(number + 1);
             let file = disk.open(&name)?;
-            if file.len()? == segment_bytes && state.spares.len() < KEEP {
+            if file.len()? == segment_bytes && state.spares.len() < MAX_SPARES {
                 state.spares.push(Spare { name, file, bytes: segment_bytes });
             } else {
                 disk.remove(&name)?;
@@ -135,30 +135,30 @@ impl Pool {
         s.waiting.clone().or(full)
     }
 
-    /// Whether the writer waits for room: nothing that is queued gets to the disk.
+    /// Whether the writer is waiting for disk space, so that nothing queued gets written.
     pub(crate) fn is_waiting(&self) -> bool {
         self.lock().waiting.is_some()
     }
 
-    /// From now on nobody waits for room.
-    pub(crate) fn hurry(&self) {
-        self.lock().impatient = true;
+    /// Makes current and future waits for disk space fail.
+    pub(crate) fn stop_waiting(&self) {
+        self.lock().fail_when_full = true;
         self.wake.notify_all();
     }
 
-    /// Why the log can't go on, if names could not be made durable.
+    /// The fatal error, if a directory sync has failed.
     pub(crate) fn failed(&self) -> Option<String> {
         self.lock().failed.clone()
     }
 
-    /// Whether a spare is at hand. Stays true until the caller takes it, if only one takes spares.
+    /// Whether a spare is available. Only the writer takes spares, so for the writer this stays true until it does.
     pub(crate) fn ready(&self) -> bool {
         !self.lock().spares.is_empty()
     }
 
-    /// Whether the preparer has done all that it can do now.
+    /// Whether the preparer has nothing left to do for now.
     #[cfg(test)]
-    pub(crate) fn quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let s = self.lock();
         let retiring = s.recycling || !(s.retired.is_empty() || s.stuck);
         s.failed.is_some() || !retiring && (s.full.is_some() || s.oversized || !s.spares.is_empty())
@@ -169,42 +169,42 @@ impl Pool {
         self.lock().ended
     }
 
-    /// Takes a spare of at least `bytes`. One that exceeds the usual size is made on the spot. Waits for the preparer
-    /// if need be, and for room on a full disk; fails at once when the preparer has failed for another reason. `None`:
-    /// there is no room yet, and something may have been asked to be purged; to be called again after that.
+    /// Takes a spare of at least `bytes`. An oversized one is created on demand. Waits for the preparer if necessary,
+    /// and for space on a full disk; fails at once if the preparer has failed for another reason. `None` means that the
+    /// disk is still full and a purge may be queued: the caller should process it and call again.
     pub(crate) fn take(&self, bytes: u64) -> io::Result<Option<Spare>> {
         let taken = if bytes > self.segment_bytes { self.make(bytes) } else { self.take_prepared() };
         if matches!(taken, Ok(None)) {
             return taken;
         }
         let mut s = self.lock();
-        (s.oversized, s.nudged) = (false, false);
+        (s.oversized, s.purge_pending) = (false, false);
         if s.waiting.take().is_some() {
-            tracing::info!(ok = taken.is_ok(), "the log waits for room no longer");
+            tracing::info!(ok = taken.is_ok(), "the log has stopped waiting for disk space");
         }
         self.wake.notify_all();
         taken
     }
 
-    /// A purge is in the writer's queue.
-    pub(crate) fn nudge(&self) {
+    /// Wakes a waiting writer, because a purge was queued.
+    pub(crate) fn notify_purge(&self) {
         let mut s = self.lock();
         if s.waiting.is_some() {
-            s.nudged = true;
+            s.purge_pending = true;
             self.wake.notify_all();
         }
     }
 
-    /// Notes that the writer waits for room; false if it may not wait.
-    fn may_wait(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
-        if kind != io::ErrorKind::StorageFull || s.impatient {
+    /// Records that the writer is waiting for disk space. Returns false if it must fail instead.
+    fn begin_waiting(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
+        if kind != io::ErrorKind::StorageFull || s.fail_when_full {
             return false;
         }
         if s.waiting.is_none() {
-            tracing::error!("the disk is full ({why}): the log waits for room, and takes nothing until then");
+            tracing::error!("the disk is full ({why}): the log accepts no entries until space is freed");
             s.waiting = Some(why.to_owned());
-            // Purges that were queued before didn't nudge.
-            s.nudged = true;
+            // Purges that were queued before the wait began sent no wakeup.
+            s.purge_pending = true;
         }
         true
     }
@@ -221,7 +221,7 @@ impl Pool {
                 Err(error) => error,
             };
             let mut s = self.lock();
-            if !Self::may_wait(&mut s, error.kind(), &error.to_string()) {
+            if !Self::begin_waiting(&mut s, error.kind(), &error.to_string()) {
                 return Err(error);
             }
             s.oversized = true;
@@ -231,11 +231,11 @@ impl Pool {
                 let _ = self.disk.remove(&spare.name);
                 continue;
             }
-            if std::mem::take(&mut s.nudged) {
+            if std::mem::take(&mut s.purge_pending) {
                 return Ok(None);
             }
             // Woken early by a retired segment or by close.
-            drop(self.wake.wait_timeout(s, RETRY).unwrap_or_else(|e| e.into_inner()));
+            drop(self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()));
         }
     }
 
@@ -252,42 +252,42 @@ impl Pool {
                 return Err(io::Error::other(why.clone()));
             }
             #[cfg(feature = "simulation")]
-            if s.alone {
-                s = self.turn(s).0;
+            if s.is_inline {
+                s = self.step(s).0;
                 continue;
             }
-            let coming = s.recycling || !(s.retired.is_empty() || s.stuck);
-            if !coming && let Some((kind, why)) = s.full.clone() {
-                if !Self::may_wait(&mut s, kind, &why) {
+            let is_recycling = s.recycling || !(s.retired.is_empty() || s.stuck);
+            if !is_recycling && let Some((kind, why)) = s.full.clone() {
+                if !Self::begin_waiting(&mut s, kind, &why) {
                     return Err(io::Error::new(kind, why));
                 }
                 failures = s.failures;
                 deadline = std::time::Instant::now() + TAKE_TIMEOUT;
             }
-            if !coming && s.failures > failures {
+            if !is_recycling && s.failures > failures {
                 return Err(io::Error::other("a log segment could not be prepared"));
             }
-            let left = deadline.saturating_duration_since(std::time::Instant::now());
-            if s.waiting.is_some() && std::mem::take(&mut s.nudged) {
+            let remaining = deadline.saturating_duration_since(std::time::Instant::now());
+            if s.waiting.is_some() && std::mem::take(&mut s.purge_pending) {
                 return Ok(None);
             }
-            if s.closing || left.is_zero() {
+            if s.closing || remaining.is_zero() {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "no spare log segment was ready in time",
                 ));
             }
-            s = self.wake.wait_timeout(s, left).unwrap_or_else(|e| e.into_inner()).0;
+            s = self.wake.wait_timeout(s, remaining).unwrap_or_else(|e| e.into_inner()).0;
         }
     }
 
-    /// Hands over a segment that holds nothing live any more. Must be called oldest first.
+    /// Queues a segment without live entries for recycling. Must be called oldest first.
     pub(crate) fn retire(&self, segment: Arc<Segment>) {
         self.lock().retired.push_back(segment);
         self.wake.notify_all();
     }
 
-    /// Ends the preparer thread.
+    /// Stops the preparer thread.
     pub(crate) fn close(&self) {
         self.lock().closing = true;
         self.wake.notify_all();
@@ -298,7 +298,7 @@ impl Pool {
         let mut s = self.lock();
         loop {
             let next;
-            (s, next) = self.turn(s);
+            (s, next) = self.step(s);
             s = match next {
                 Next::Again => continue,
                 Next::End => {
@@ -310,19 +310,19 @@ impl Pool {
                 }
                 Next::Wake => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
                 // Woken early by a retired segment or by close.
-                Next::Retry => self.wake.wait_timeout(s, RETRY).unwrap_or_else(|e| e.into_inner()).0,
+                Next::Retry => self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()).0,
             };
             s.stuck = false;
         }
     }
 
-    /// Takes one step, if there is something to do.
-    fn turn<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
+    /// Does one unit of the preparer's work, if there is any.
+    fn step<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
         if !s.stuck
             && let Some(mut segment) = s.retired.pop_front()
         {
             s.recycling = true;
-            let keep = s.spares.len() < KEEP && !s.oversized;
+            let keep = s.spares.len() < MAX_SPARES && !s.oversized;
             drop(s);
             let result = self.recycle(&mut segment, keep);
             s = self.lock();
@@ -333,12 +333,12 @@ impl Pool {
                     s.spares.push(spare);
                 }
                 Ok(None) => {}
-                Err(Trouble::Unchanged(e)) => {
-                    tracing::error!(error = %e, "can't give up a log segment; will try again");
+                Err(StepError::Retryable(e)) => {
+                    tracing::error!(error = %e, "can't retire a log segment; will retry");
                     s.retired.push_front(segment);
                     s.stuck = true;
                 }
-                Err(Trouble::Final(e)) => s.failed = Some(e.to_string()),
+                Err(StepError::Fatal(e)) => s.failed = Some(e.to_string()),
             }
             self.wake.notify_all();
             return (s, Next::Again);
@@ -364,12 +364,12 @@ impl Pool {
                 self.wake.notify_all();
                 (s, Next::Again)
             }
-            Err(Trouble::Final(e)) => {
+            Err(StepError::Fatal(e)) => {
                 s.failed = Some(e.to_string());
                 self.wake.notify_all();
                 (s, Next::Again)
             }
-            Err(Trouble::Unchanged(e)) => {
+            Err(StepError::Retryable(e)) => {
                 if s.full.is_none() {
                     tracing::error!(error = %e, "can't prepare a log segment; writes will be refused");
                 }
@@ -381,10 +381,10 @@ impl Pool {
         }
     }
 
-    /// Replaces the preparer thread: whoever takes a spare does its work.
+    /// Runs without a preparer thread: `take` does its work instead.
     #[cfg(feature = "simulation")]
-    pub(crate) fn alone(&self) {
-        self.lock().alone = true;
+    pub(crate) fn run_inline(&self) {
+        self.lock().is_inline = true;
     }
 
     /// Does what the preparer thread would have done by now.
@@ -393,7 +393,7 @@ impl Pool {
         let mut s = self.lock();
         loop {
             let next;
-            (s, next) = self.turn(s);
+            (s, next) = self.step(s);
             if next != Next::Again {
                 s.stuck = false;
                 return;
@@ -401,26 +401,26 @@ impl Pool {
         }
     }
 
-    fn prepare(&self, number: u64) -> Result<Spare, Trouble> {
+    fn prepare(&self, number: u64) -> Result<Spare, StepError> {
         let tmp = format!("{number:016}.tmp");
         let name = format!("{number:016}.free");
-        let file = self.disk.create(&tmp, self.segment_bytes).map_err(Trouble::Unchanged)?;
+        let file = self.disk.create(&tmp, self.segment_bytes).map_err(StepError::Retryable)?;
         if let Err(e) = self.disk.rename(&tmp, &name) {
-            // Each attempt makes a file of its own; if this fails too, the next start removes them.
+            // Each attempt creates a new file; if this fails too, the next start removes them.
             let _ = self.disk.remove(&tmp);
-            return Err(Trouble::Unchanged(e));
+            return Err(StepError::Retryable(e));
         }
-        self.disk.sync_names().map_err(Trouble::Final)?;
+        self.disk.sync_names().map_err(StepError::Fatal)?;
         Ok(Spare { name, file, bytes: self.segment_bytes })
     }
 
-    fn recycle(&self, segment: &mut Arc<Segment>, keep: bool) -> Result<Option<Spare>, Trouble> {
+    fn recycle(&self, segment: &mut Arc<Segment>, keep: bool) -> Result<Option<Spare>, StepError> {
         let old = segment::file_name(segment.sequence);
         // Without other references, no reader uses the file.
         let unused = Arc::get_mut(segment).is_some();
         if !(keep && unused && segment.bytes == self.segment_bytes) {
-            self.disk.remove(&old).map_err(Trouble::Unchanged)?;
-            self.disk.sync_names().map_err(Trouble::Final)?;
+            self.disk.remove(&old).map_err(StepError::Retryable)?;
+            self.disk.sync_names().map_err(StepError::Fatal)?;
             return Ok(None);
         }
         let number = {
@@ -429,8 +429,8 @@ impl Pool {
             s.next_name
         };
         let name = format!("{number:016}.free");
-        self.disk.rename(&old, &name).map_err(Trouble::Unchanged)?;
-        self.disk.sync_names().map_err(Trouble::Final)?;
+        self.disk.rename(&old, &name).map_err(StepError::Retryable)?;
+        self.disk.sync_names().map_err(StepError::Fatal)?;
         Ok(Some(Spare { name, file: segment.file.clone(), bytes: segment.bytes }))
     }
 }

@@ -3,10 +3,10 @@
 //! # Layout (little-endian, records start at multiples of 8)
 //! | offset | size | field |
 //! |---|---|---|
-//! | 0 | 4 | marker: low half of the segment's life seed (never 0) |
-//! | 4 | 4 | crc32 of bytes 8..64, started from the life seed's high half |
+//! | 0 | 4 | marker: low half of the segment's seed (never 0) |
+//! | 4 | 4 | crc32 of bytes 8..64, started from the seed's high half |
 //! | 8 | 4 | payload length in bytes |
-//! | 12 | 4 | crc32 of the payload, started from the life seed's high half |
+//! | 12 | 4 | crc32 of the payload, started from the seed's high half |
 //! | 16 | 1 | kind, see [`Kind`] |
 //! | 17 | 7 | zero |
 //! | 24 | 8 | term |
@@ -17,11 +17,12 @@
 //! | 64 | … | payload, zero-padded to a multiple of 8 |
 //!
 //! # Invariants
-//! - Both checksums depend on the *life seed*, a random number in the segment's header that changes whenever a file
-//!   is recycled. So a record of a file's former life never reads as live, and no payload can pose as a record.
-//! - A log is append-only within a life. Truncation and purge are records too ([`Kind::Base`], [`Kind::Purge`]):
-//!   no durable byte is ever overwritten, so a crash at any point leaves a prefix of what was appended.
-//! - `synced` tells a torn tail from damage: see `segment.rs`.
+//! - Both checksums depend on the *seed*, a random number in the segment's header that changes whenever a file is
+//!   recycled. So a record from a file's earlier use is never read as live, and no payload can pose as a record.
+//! - A segment is append-only until it is recycled. Truncation and purge are records too ([`Kind::Base`],
+//!   [`Kind::Purge`]): no durable byte is ever overwritten, so a crash at any point leaves a prefix of what was
+//!   appended.
+//! - `synced` distinguishes a torn tail from corruption: see `segment.rs`.
 
 use crate::LogPosition;
 
@@ -67,7 +68,7 @@ impl Kind {
     }
 }
 
-/// The fields of a record's header that its user sets.
+/// The fields of a record header that the caller sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: Kind,
@@ -80,21 +81,21 @@ pub(crate) struct Header {
 
 /// Why these bytes are not a live record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bad {
-    /// No marker of this life: free space, or a torn header.
+pub(crate) enum RecordError {
+    /// No marker for this seed: free space, or a torn header.
     NoRecord,
     /// A marker, but a wrong header checksum or impossible field.
     Header,
-    /// The header is right, but the payload isn't (or doesn't fit).
+    /// The header is valid, but the payload is corrupt or truncated.
     Payload,
 }
 
-impl std::fmt::Display for Bad {
+impl std::fmt::Display for RecordError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Bad::NoRecord => "no record where one must be",
-            Bad::Header => "record header checksum mismatch",
-            Bad::Payload => "record payload checksum mismatch",
+            RecordError::NoRecord => "expected a record, found none",
+            RecordError::Header => "record header checksum mismatch",
+            RecordError::Payload => "record payload checksum mismatch",
         })
     }
 }
@@ -149,15 +150,15 @@ fn u32_at(b: &[u8; HEADER_BYTES], at: usize) -> u32 {
 }
 
 /// Reads the header at the start of `bytes`, checking it but not the payload. Also returns the payload's checksum.
-pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), Bad> {
-    let Some(b) = bytes.first_chunk::<HEADER_BYTES>() else { return Err(Bad::NoRecord) };
+pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), RecordError> {
+    let Some(b) = bytes.first_chunk::<HEADER_BYTES>() else { return Err(RecordError::NoRecord) };
     if b[0..4] != marker(seed) {
-        return Err(Bad::NoRecord);
+        return Err(RecordError::NoRecord);
     }
     if u32_at(b, 4) != crc(seed, &b[8..]) {
-        return Err(Bad::Header);
+        return Err(RecordError::Header);
     }
-    let kind = Kind::from_u8(b[16]).ok_or(Bad::Header)?;
+    let kind = Kind::from_u8(b[16]).ok_or(RecordError::Header)?;
     let header = Header {
         kind,
         len: u32_at(b, 8),
@@ -169,11 +170,11 @@ pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), Bad> {
 }
 
 /// Reads the record at the start of `bytes`, fully checked.
-pub(crate) fn read(bytes: &[u8], seed: u64) -> Result<(Header, &[u8]), Bad> {
+pub(crate) fn read(bytes: &[u8], seed: u64) -> Result<(Header, &[u8]), RecordError> {
     let (h, check) = header(bytes, seed)?;
-    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + h.len as usize).ok_or(Bad::Payload)?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + h.len as usize).ok_or(RecordError::Payload)?;
     if crc(seed, payload) != check {
-        return Err(Bad::Payload);
+        return Err(RecordError::Payload);
     }
     Ok((h, payload))
 }
@@ -206,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trip_and_any_flipped_bit_shows(
+        fn records_round_trip_and_detect_flipped_bits(
             payload in proptest::collection::vec(any::<u8>(), 0..300), seed in 1u64.., bit in any::<proptest::sample::Index>(),
         ) {
             let seed = seed | 1;
@@ -216,8 +217,8 @@ mod tests {
             let (h, p) = read(&out, seed).unwrap();
             prop_assert_eq!(h, head(payload.len()));
             prop_assert_eq!(p, &payload[..]);
-            prop_assert!(read(&out, seed ^ (1 << 40)).is_err(), "another life");
-            prop_assert!(read(&out, seed ^ 2).is_err(), "another life");
+            prop_assert!(read(&out, seed ^ (1 << 40)).is_err(), "another seed");
+            prop_assert!(read(&out, seed ^ 2).is_err(), "another seed");
             let bit = bit.index((HEADER_BYTES + payload.len()) * 8);
             out[bit / 8] ^= 1 << (bit % 8);
             prop_assert!(read(&out, seed).is_err());

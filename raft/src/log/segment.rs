@@ -1,7 +1,7 @@
 //! One segment: its header, and the scan that decides what in it is live. Pure functions over bytes.
 //!
-//! A segment is a preallocated file `NNNNNNNNNNNNNNNN.seg` (its sequence in decimal). Records start at
-//! [`DATA_START`], one after the other; the rest of the file is zeros or leftovers of a former life.
+//! A segment is a preallocated file `NNNNNNNNNNNNNNNN.seg` (its sequence in decimal). Records start at [`DATA_START`],
+//! one after the other; the rest of the file is zeros or leftovers from an earlier use.
 //!
 //! # Header (first 128 bytes; the block up to 4096 is zero otherwise, so that no record shares a sector with it)
 //! | offset | size | field |
@@ -12,31 +12,31 @@
 //! | 16 | 16 | cluster id |
 //! | 32 | 8 | node id |
 //! | 40 | 8 | sequence, from 1 |
-//! | 48 | 8 | life seed: random, low half not 0 |
+//! | 48 | 8 | seed: random, low half not 0 |
 //! | 56 | 8 | index that the next appended entry has |
 //! | 64 | 8 | end of the previous segment's records, 0 for the first segment |
-//! | 72 | 8 | life seed of the previous segment, 0 for the first |
+//! | 72 | 8 | seed of the previous segment, 0 for the first |
 //! | 80 | 8 | file size |
 //! | 88 | 40 | zero |
 //!
 //! # Which bytes are live
-//! A segment is sealed by the header of its successor, which is written (and synced) only after every record of it
-//! was synced. So a sealed segment must read cleanly up to the recorded end; anything else is damage.
+//! A segment is sealed by the header of its successor, which is written (and synced) only after every record of it was
+//! synced. So a sealed segment must read cleanly up to the recorded end; anything else is corruption.
 //!
-//! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only
-//! then the next write; every record carries how far the segment was synced when it was written. So if any valid
-//! record of the same life lies beyond the bad one and says `synced > bad offset`, the bad record had been durable:
-//! damage, refused. Otherwise the bad record and all that follows belong to one unacknowledged write: a torn tail,
-//! cut and zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record is written, which
-//! protects the last records in the same way; only a flipped bit within the very last write before a crash can't be
-//! told from a torn write. A mark itself says nothing that would be missed.
+//! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only then
+//! the next write; every record carries how far the segment was synced when it was written. So if any valid record with
+//! the same seed lies beyond the bad one and says `synced > bad offset`, the bad record had been durable: that is
+//! corruption, and the log is refused. Otherwise the bad record and all that follows belong to one unacknowledged
+//! write: a torn tail, which is zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record
+//! is written, which protects the last records in the same way; only a flipped bit within the very last write before a
+//! crash is indistinguishable from a torn write. Losing a mark loses no data.
 //!
-//! No checksum covers bytes 128 to 4096, the padding of records, and the bytes after the last record; they
-//! have no effect. One fault stays unnoticed: that the *file* of the last segment is missing.
+//! No checksum covers bytes 128 to 4096, the padding of records, and the bytes after the last record; they have no
+//! effect. One fault goes undetected: the loss of the last segment's *file*.
 
 use std::path::PathBuf;
 
-use super::record::{self, ALIGN, Bad, Header};
+use super::record::{self, ALIGN, Header, RecordError};
 use crate::LogError;
 
 /// Where records start.
@@ -64,7 +64,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) file_bytes: u64,
 }
 
-/// What is wrong with a file, and where. `foreign` means it is sound but not ours.
+/// What is wrong with a file, and where. `foreign` means it is intact, but of another version, cluster or node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) offset: u64,
@@ -73,20 +73,20 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    pub(crate) fn damaged(offset: u64, reason: impl Into<String>) -> Self {
+    pub(crate) fn corrupt(offset: u64, reason: impl Into<String>) -> Self {
         Fault { offset, reason: reason.into(), foreign: false }
     }
 
-    /// Another version of a file; its number stands at offset 8.
+    /// An unsupported file version. The version field is at offset 8.
     pub(crate) fn version(what: &str, found: u32, reads: u32) -> Self {
-        let way_out = if found > reads {
+        let remedy = if found > reads {
             "a newer Quire wrote it; run that version or a later one"
         } else {
             "an older Quire wrote it; run that version, or remove this node from the cluster and let the machine join \
              again under a new id"
         };
         let reason =
-            format!("the {what} has version {found}, this build of Quire reads version {reads}: {way_out}");
+            format!("the {what} has version {found}, this build of Quire reads version {reads}: {remedy}");
         Fault::foreign(8, reason)
     }
 
@@ -94,13 +94,13 @@ impl Fault {
         Fault { offset, reason: reason.into(), foreign: true }
     }
 
-    /// The error of the file at this path.
+    /// Converts the fault into an error for the file at `path`.
     pub(crate) fn at(self, path: PathBuf) -> LogError {
         let Fault { offset, reason, foreign } = self;
         if foreign {
             LogError::Foreign { path, offset, reason }
         } else {
-            LogError::Damaged { path, offset, reason }
+            LogError::Corrupt { path, offset, reason }
         }
     }
 }
@@ -152,17 +152,17 @@ impl SegmentHeader {
     /// Reads the header and checks that it is this owner's.
     pub(crate) fn decode(b: &[u8], owner: Option<&Owner>) -> Result<Self, Fault> {
         if b.len() < HEADER_BYTES {
-            return Err(Fault::damaged(0, format!("{} bytes are too short for a segment header", b.len())));
+            return Err(Fault::corrupt(0, format!("{} bytes are too short for a segment header", b.len())));
         }
         if b[0..8] != MAGIC {
-            return Err(Fault::damaged(0, "no segment magic"));
+            return Err(Fault::corrupt(0, "no segment magic"));
         }
         let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
         if version != VERSION {
             return Err(Fault::version("segment", version, VERSION));
         }
         if u32::from_le_bytes([b[12], b[13], b[14], b[15]]) != header_crc(b) {
-            return Err(Fault::damaged(12, "segment header checksum mismatch"));
+            return Err(Fault::corrupt(12, "segment header checksum mismatch"));
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&b[16..32]);
@@ -204,14 +204,13 @@ pub(crate) struct ScanEnd {
     pub(crate) torn: bool,
 }
 
-/// Walks the records of a segment, handing each to `visit` with its offset. `sealed_at` is the end recorded
-/// by the successor's header, `None` for the last segment. `visit` may refuse a record that is valid by
-/// itself.
+/// Walks the records of a segment, handing each to `visit` with its offset. `sealed_at` is the end recorded by the
+/// successor's header, `None` for the last segment. `visit` may refuse a record that passes its checksums.
 pub(crate) fn scan(
     bytes: &[u8],
     seed: u64,
     sealed_at: Option<u64>,
-    mut visit: impl FnMut(u64, &Header, &[u8]) -> Result<(), String>,
+    mut visit: impl FnMut(u64, &Header, &[u8]) -> Result<(), Fault>,
 ) -> Result<ScanEnd, Fault> {
     let mut at = DATA_START as usize;
     loop {
@@ -220,28 +219,28 @@ pub(crate) fn scan(
                 return Ok(ScanEnd { end, torn: false });
             }
             if at as u64 > end {
-                return Err(Fault::damaged(at as u64, format!("records run past the segment's end {end}")));
+                return Err(Fault::corrupt(at as u64, format!("records run past the segment's end {end}")));
             }
         }
         let rest = bytes.get(at..).unwrap_or_default();
         match record::read(rest, seed) {
             Ok((h, payload)) => {
-                visit(at as u64, &h, payload).map_err(|reason| Fault::damaged(at as u64, reason))?;
+                visit(at as u64, &h, payload)?;
                 at += record::size(payload.len());
             }
-            Err(bad) if sealed_at.is_some() => return Err(Fault::damaged(at as u64, bad.to_string())),
+            Err(bad) if sealed_at.is_some() => return Err(Fault::corrupt(at as u64, bad.to_string())),
             Err(bad) => {
-                let torn = tail(rest, at as u64, seed, bad)?;
+                let torn = classify_tail(rest, at as u64, seed, bad)?;
                 return Ok(ScanEnd { end: at as u64, torn });
             }
         }
     }
 }
 
-/// Decides whether the first bad record is damage, or a torn write that must be zeroed.
-fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
+/// Decides whether the first bad record is corruption, or a torn write that must be zeroed.
+fn classify_tail(rest: &[u8], bad_at: u64, seed: u64, bad: RecordError) -> Result<bool, Fault> {
     let marker = (seed as u32).to_le_bytes();
-    let mut torn = bad != Bad::NoRecord;
+    let mut torn = bad != RecordError::NoRecord;
     let mut at = ALIGN;
     while let Some(candidate) = rest.get(at..) {
         if candidate.len() < record::HEADER_BYTES {
@@ -253,7 +252,7 @@ fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
                 && h.synced > bad_at
             {
                 let later = bad_at + at as u64;
-                return Err(Fault::damaged(
+                return Err(Fault::corrupt(
                     bad_at,
                     format!("{bad}, though it was durable when the record at offset {later} was written"),
                 ));
@@ -261,6 +260,6 @@ fn tail(rest: &[u8], bad_at: u64, seed: u64, bad: Bad) -> Result<bool, Fault> {
         }
         at += ALIGN;
     }
-    // What is left of a torn write without any marker can never read as a record of this life.
+    // The remains of a torn write that contain no marker can never be read as a record with this seed.
     Ok(torn)
 }

@@ -18,10 +18,11 @@ use super::segment::Owner;
 use super::simdisk::SimDisk;
 use super::writer::Writer;
 use super::{LogOptions, LogStore};
+use crate::LogError;
 use crate::types::{Entry, Membership, Vote, log_id, position};
 use crate::{Commands, Committed, LogPosition, NodeId, Payload, Peer, encode};
 
-/// Few entries fill a segment, so that many segments come and go.
+/// Small, so that segments are rolled and recycled often.
 const SEGMENT: u64 = 16 << 10;
 
 /// A node's log.
@@ -47,7 +48,7 @@ impl std::fmt::Debug for Disk {
     }
 }
 
-/// Draws a number below the given one, which is at least 1.
+/// Returns a random number below its argument, which is at least 1.
 pub type Draw<'a> = &'a mut dyn FnMut(u64) -> u64;
 
 /// The bytes of a membership of these voters, whose addresses are made up.
@@ -58,7 +59,7 @@ pub fn membership(at: LogPosition, voters: &[NodeId]) -> Bytes {
     encode::membership(Some(at), &membership.expect("a membership"))
 }
 
-/// The disk as it is when the process ends somewhere within what `work` does to it, or the machine loses power.
+/// The disk after `work` is interrupted at a random point, by a process crash or, if `power`, a power cut.
 fn interrupted(disk: &SimDisk, power: bool, draw: Draw<'_>, work: impl FnOnce(&SimDisk)) -> Disk {
     let busy = disk.fork();
     busy.record();
@@ -74,22 +75,22 @@ fn interrupted(disk: &SimDisk, power: bool, draw: Draw<'_>, work: impl FnOnce(&S
     Disk(if power { left.crash(|| draw(2) == 0) } else { left })
 }
 
-fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), String> {
+fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), LogError> {
     let options = LogOptions {
         owner: Owner { cluster: [7; 16], node },
         segment_bytes: SEGMENT,
         cache_bytes: 4 << 10,
         read_bytes: 8 << 10,
-        wait_for_room: false,
+        wait_for_space: false,
     };
-    let (store, writer) = prepare(Arc::new(disk.clone()), &options).map_err(|error| error.to_string())?;
-    store.shared().pool.alone();
+    let (store, writer) = prepare(Arc::new(disk.clone()), &options)?;
+    store.shared().pool.run_inline();
     Ok((store, writer))
 }
 
 impl Log {
     /// Opens a log.
-    pub fn open(disk: &Disk, node: NodeId) -> Result<Log, String> {
+    pub fn open(disk: &Disk, node: NodeId) -> Result<Log, LogError> {
         let disk = disk.0.fork();
         let (store, writer) = prepared(&disk, node)?;
         let mut log = Log { disk, store, writer };
@@ -99,13 +100,13 @@ impl Log {
     }
 
     /// Opens a log, and crashes somewhere in the middle.
-    pub fn open_in_vain(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, String> {
+    pub fn open_and_crash(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, LogError> {
         let mut opened = Ok(());
         let left = interrupted(&disk.0, power, draw, |busy| opened = prepared(busy, node).map(drop));
         opened.map(|()| left)
     }
 
-    /// Ends the process, possibly within a write, or cuts the machine's power.
+    /// Kills the process, possibly within a write, or cuts the machine's power.
     pub fn crash(mut self, power: bool, draw: Draw<'_>) -> Disk {
         if draw(2) == 0 {
             let left = self.disk.fork();
@@ -115,10 +116,10 @@ impl Log {
         self.disk.record();
         let _ = self.write();
         let changes = self.disk.recorded();
-        interrupted(&before, power, draw, |busy| busy.make(&changes))
+        interrupted(&before, power, draw, |busy| busy.apply_changes(&changes))
     }
 
-    /// Operations that the log must never do.
+    /// Forbidden operations that the log has performed.
     pub fn violations(&self) -> Vec<String> {
         self.disk.violations()
     }
@@ -129,7 +130,7 @@ impl Log {
         vote.map(|vote| (vote.leader_id().term, vote.leader_id().node_id))
     }
 
-    /// The range of entries in the log.
+    /// The indexes in the log, as `first..next`.
     pub fn range(&self) -> (u64, u64) {
         let state = self.store.shared().state();
         (state.first(), state.next())
@@ -153,7 +154,7 @@ impl Log {
             };
             Committed { position, payload }
         };
-        Ok(self.store.reader().read_here(from, to)?.into_iter().map(entry).collect())
+        Ok(self.store.reader().read_blocking(from, to)?.into_iter().map(entry).collect())
     }
 
     /// The reader that a state machine gets.
@@ -161,13 +162,13 @@ impl Log {
         Commands(self.store.reader())
     }
 
-    /// Takes openraft's commit position, which is written with the next entry.
+    /// Records openraft's commit position, which is written with the next entry.
     pub fn commit(&mut self, at: Option<LogPosition>) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.save_committed(at.map(log_id)))
     }
 
-    /// Saves a vote, durably, and with it all that was appended before.
+    /// Durably saves a vote, and everything that was appended before it.
     pub fn save_vote(&mut self, term: u64, node: NodeId) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.save_vote(&Vote::new(term, node)))
@@ -190,14 +191,14 @@ impl Log {
         self.drive(store.append(entries, IOFlushed::noop()))
     }
 
-    /// Gives up entries from `next` on, durably.
+    /// Durably truncates the entries from `next` on.
     pub fn truncate(&mut self, next: u64) -> io::Result<()> {
         let last = next.checked_sub(1).and_then(|index| self.store.position_at(index));
         let mut store = self.store.clone();
         self.drive(store.truncate_after(last.map(log_id)))
     }
 
-    /// Gives up whole segments of entries up to `upto`.
+    /// Purges whole segments of entries up to `upto`.
     pub fn purge(&mut self, upto: u64) -> io::Result<()> {
         let point = self.store.purge_point(upto, 0).and_then(|index| self.store.position_at(index));
         let Some(point) = point else { return Ok(()) };
@@ -205,29 +206,29 @@ impl Log {
         self.drive(store.purge(log_id(point)))
     }
 
-    /// Continues after an entry that the state machine has installed, with all before it.
+    /// Continues the log after the last entry of an installed snapshot.
     pub fn skip(&mut self, to: LogPosition) -> io::Result<()> {
         let mut store = self.store.clone();
         self.drive(store.purge(log_id(to)))
     }
 
-    /// Writes what was appended. Returns how many entries are on disk, counted from the beginning of all.
-    pub fn write(&mut self) -> Result<u64, String> {
+    /// Writes what was appended. Returns the index after the last durable entry.
+    pub fn write(&mut self) -> io::Result<u64> {
         self.store.shared().pool.catch_up();
         self.writer.catch_up();
         self.store.shared().pool.catch_up();
         match self.store.failed() {
-            Some(why) => Err(why),
-            None => Ok(self.store.shared().state().places.next()),
+            Some(why) => Err(io::Error::other(why)),
+            None => Ok(self.store.shared().state().locations.next()),
         }
     }
 
     /// Does what the writer does when idle.
-    pub fn rest(&mut self) {
+    pub fn run_idle(&mut self) {
         self.writer.idle();
     }
 
-    /// Runs one of the store's operations, for which the writer may have to write something.
+    /// Runs one of the store's operations to completion, driving the writer as needed.
     fn drive<T>(&mut self, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let mut operation = pin!(operation);
         let mut context = Context::from_waker(Waker::noop());
@@ -235,8 +236,8 @@ impl Log {
             if let Poll::Ready(result) = operation.as_mut().poll(&mut context) {
                 return result;
             }
-            self.write().map_err(io::Error::other)?;
+            self.write()?;
         }
-        Err(io::Error::other("the log does not get done what it was to do"))
+        Err(io::Error::other("the log operation did not complete"))
     }
 }

@@ -1,9 +1,9 @@
 //! Holds the log store's state in memory: the tail as entries, and where on disk each entry is.
 //!
 //! Two views meet here. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as openraft calls the
-//! store: an appended entry is readable at once. The log writer advances the *physical* one (`places`, `segments`)
+//! store: an appended entry is readable at once. The log writer advances the *physical* one (`locations`, `segments`)
 //! after its sync. Readers see only what is in the logical log. An entry that the cache has evicted was written before,
-//! so it has a place.
+//! so it has a location.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Segment {
         }
     }
 
-    /// The records up to this offset are durable.
+    /// Marks the records up to this offset as durable.
     pub(crate) fn set_end(&self, end: u64) {
         self.end.store(end, Ordering::Release);
     }
@@ -69,23 +69,23 @@ impl Segment {
     }
 }
 
-/// Where an entry is. Offsets are in units of 8 bytes, so that a place takes 12 bytes.
+/// An entry's location on disk. Offsets are in units of 8 bytes, so that this struct takes 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     /// Sequence of the segment (its low half; the log never holds 2^32 segments at once).
     pub(crate) segment: u32,
     pub(crate) offset: u32,
     pub(crate) len: u32,
 }
 
-/// The places of a contiguous run of entries.
+/// The locations of a contiguous run of entries.
 #[derive(Default, Debug)]
-pub(crate) struct Places {
+pub(crate) struct Locations {
     first: u64,
-    list: VecDeque<Place>,
+    list: VecDeque<Location>,
 }
 
-impl Places {
+impl Locations {
     pub(crate) fn next(&self) -> u64 {
         self.first + self.list.len() as u64
     }
@@ -99,21 +99,21 @@ impl Places {
         self.list.front().map(|p| p.segment)
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<Place> {
+    pub(crate) fn get(&self, index: u64) -> Option<Location> {
         self.list.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 
-    /// False if `index` doesn't follow.
+    /// Appends a location. Returns false if `index` is not the next index.
     #[must_use]
-    pub(crate) fn push(&mut self, index: u64, place: Place) -> bool {
+    pub(crate) fn push(&mut self, index: u64, location: Location) -> bool {
         if index != self.next() {
             return false;
         }
-        self.list.push_back(place);
+        self.list.push_back(location);
         true
     }
 
-    /// Voids entries at `next` and above; the next entry has that index.
+    /// Discards entries from `next` on, and makes `next` the next index.
     pub(crate) fn rebase(&mut self, next: u64) {
         if next >= self.first && next <= self.next() {
             self.list.truncate((next - self.first) as usize);
@@ -174,7 +174,7 @@ impl Terms {
     }
 }
 
-/// The last entries, bounded by bytes except for what isn't on disk yet.
+/// A cache of the newest entries. Its byte limit doesn't apply to entries that aren't on disk yet.
 #[derive(Default)]
 pub(crate) struct Cache {
     entries: VecDeque<Entry>,
@@ -240,9 +240,9 @@ pub(crate) struct State {
     pub(crate) membership: Option<u64>,
     pub(crate) terms: Terms,
     pub(crate) cache: Cache,
-    pub(crate) places: Places,
+    pub(crate) locations: Locations,
     pub(crate) segments: VecDeque<Arc<Segment>>,
-    /// Why the store failed; final.
+    /// The fatal error, if the store has failed.
     pub(crate) failed: Option<String>,
 }
 
@@ -254,8 +254,8 @@ impl State {
 
     /// The first index at or after `from` that can have an entry. A log that was never purged may begin after
     /// [`State::first`].
-    pub(crate) fn begins(&self, from: u64) -> u64 {
-        let first = [self.places.first(), self.cache.first()].into_iter().flatten().min();
+    pub(crate) fn first_from(&self, from: u64) -> u64 {
+        let first = [self.locations.first(), self.cache.first()].into_iter().flatten().min();
         from.max(self.first()).max(first.unwrap_or_else(|| self.next()))
     }
 
@@ -297,8 +297,8 @@ impl State {
         self.cache.purge(upto.index);
     }
 
-    /// The writer has put entries below `next` on disk.
-    pub(crate) fn written(&mut self, next: u64, cache_limit: usize) {
+    /// Shrinks the cache to its limit, now that entries below `next` are on disk.
+    pub(crate) fn evict_written(&mut self, next: u64, cache_limit: usize) {
         self.cache.shrink(cache_limit, next);
     }
 

@@ -1,4 +1,4 @@
-//! Gives openraft its view of the log. Calls only touch memory and the writer's queue, except for reads of entries that
+//! Implements openraft's log storage. Calls only touch memory and the writer's queue, except for reads of entries that
 //! have left the cache, which go to a blocking thread.
 
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::Shared;
 use super::record::{self, Kind};
-use super::state::{Place, Segment, entry_bytes};
+use super::state::{Location, Segment, entry_bytes};
 use super::writer::Op;
 use crate::types::{C, Entry, LogId, Vote, log_id, position};
 use crate::{Latencies, LogPosition, encode};
@@ -39,7 +39,7 @@ pub(crate) struct LogReader {
 /// An entry to be returned: in memory, or still to be read from disk.
 enum Found {
     Ready(Entry),
-    OnDisk(LogPosition, Arc<Segment>, Place),
+    OnDisk(LogPosition, Arc<Segment>, Location),
 }
 
 impl LogStore {
@@ -52,12 +52,12 @@ impl LogStore {
         &self.shared
     }
 
-    /// Highest durable index.
+    /// Watches the highest durable index.
     pub(crate) fn flushed(&self) -> watch::Receiver<u64> {
         self.shared.flushed.subscribe()
     }
 
-    /// The same as it is now.
+    /// The highest durable index.
     pub(crate) fn durable(&self) -> u64 {
         *self.shared.flushed.borrow()
     }
@@ -78,12 +78,12 @@ impl LogStore {
         self.shared.failed()
     }
 
-    /// See [`Shared::room_for`].
-    pub(crate) fn room_for(&self, bytes: u64) -> Result<(), String> {
-        self.shared.room_for(bytes)
+    /// See [`Shared::check_space`].
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), super::NoSpace> {
+        self.shared.check_space(bytes)
     }
 
-    /// Whether the writer waits for room on a full disk.
+    /// Whether the writer waits for space on a full disk.
     #[cfg(test)]
     pub(crate) fn is_waiting(&self) -> bool {
         self.shared.pool.is_waiting()
@@ -104,22 +104,21 @@ impl LogStore {
         }
     }
 
-    /// Whether this node's vote is for that leader. The log has a new vote before any other node learns of
-    /// it.
+    /// Whether this node's vote is for that leader. A new vote is stored here before any other node learns of it.
     pub(crate) fn follows(&self, leader: &Vote) -> bool {
         self.shared.state().vote.is_some_and(|vote| vote.leader_id() == leader.leader_id())
     }
 
-    /// Notes that everything up to there is committed; it is written with the next record.
-    pub(crate) fn commits(&self, upto: LogPosition) {
+    /// Advances the commit position, which is written with the next record.
+    pub(crate) fn advance_committed(&self, upto: LogPosition) {
         let committed = &mut self.shared.state().committed;
         if committed.is_none_or(|known| known.index < upto.index) {
             *committed = Some(upto);
         }
     }
 
-    /// The entries from `from` on up to `upto`, if all are in memory.
-    pub(crate) fn at_hand(&self, from: u64, upto: LogPosition) -> Option<Vec<Entry>> {
+    /// The entries from `from` through `upto`, if all are cached.
+    pub(crate) fn cached_entries(&self, from: u64, upto: LogPosition) -> Option<Vec<Entry>> {
         let s = self.shared.state();
         let entries: Vec<_> =
             (from..=upto.index).map(|index| s.cache.get(index).cloned()).collect::<Option<_>>()?;
@@ -136,8 +135,8 @@ impl LogStore {
         self.shared.state().committed
     }
 
-    /// Some entries from `start` on, before `end`: as many as a reader takes at once.
-    pub(crate) async fn read_some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    /// Reads entries of `start..end`, up to the reader's byte limit.
+    pub(crate) async fn read_batch(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.reader.read(start, end, self.reader.read_bytes).await
     }
 
@@ -191,44 +190,44 @@ impl LogStore {
         self.shared.state().last
     }
 
-    /// From now on a full disk fails the log instead of making it wait: the node is about to stop.
-    pub(crate) fn wait_no_longer(&self) {
-        self.shared.pool.hurry();
+    /// Makes a full disk fail the log instead of blocking it. Called when the node is about to stop.
+    pub(crate) fn stop_waiting_for_space(&self) {
+        self.shared.pool.stop_waiting();
     }
 
     /// Writes out what is queued, ends the threads and releases the directory.
     pub(crate) async fn close(&self, deadline: Duration) -> bool {
         let _ = self.queue.send(Op::Close);
-        self.shared.pool.hurry();
+        self.shared.pool.stop_waiting();
         let mut closed = self.shared.closed.subscribe();
         tokio::time::timeout(deadline, closed.wait_for(|c| *c)).await.is_ok_and(|r| r.is_ok())
     }
 
-    /// Waits until all that was queued is done, and the preparer has nothing to do.
+    /// Waits until the writer's queue is drained and the preparer is idle.
     #[cfg(test)]
     pub(crate) async fn settled(&self) {
         let (tx, rx) = oneshot::channel();
         let _ = self.submit(Op::Probe(tx));
         let _ = Self::wait(rx).await;
         let deadline = std::time::Instant::now() + Duration::from_secs(60);
-        while !self.shared.pool.quiet() {
-            assert!(std::time::Instant::now() < deadline, "the preparer doesn't come to rest");
+        while !self.shared.pool.is_idle() {
+            assert!(std::time::Instant::now() < deadline, "the preparer never becomes idle");
             tokio::task::yield_now().await;
             std::thread::yield_now();
         }
     }
 
-    /// Has the writer do what it does when idle.
+    /// Makes the writer do its idle work now.
     #[cfg(test)]
-    pub(crate) async fn rest(&self) -> io::Result<()> {
+    pub(crate) async fn run_idle(&self) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
-        self.submit(Op::Rest(tx))?;
+        self.submit(Op::Idle(tx))?;
         Self::wait(rx).await
     }
 
-    /// Whether the preparer makes no more files by itself: it has ended, or has one ready.
+    /// Whether the preparer will create no more files: it has exited, or has a spare ready.
     #[cfg(test)]
-    pub(crate) fn makes_no_more(&self) -> bool {
+    pub(crate) fn is_preparer_done(&self) -> bool {
         self.shared.pool.ended() || self.shared.pool.ready()
     }
 
@@ -245,7 +244,7 @@ impl LogReader {
     /// Finds the entries of `start..end`, clipped to the log, up to `max` bytes (but at least one).
     fn find(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<Found>> {
         let s = self.shared.state();
-        let (start, end) = (s.begins(start), end.min(s.next()));
+        let (start, end) = (s.first_from(start), end.min(s.next()));
         let mut found = Vec::new();
         let mut bytes = 0usize;
         for index in start..end {
@@ -255,12 +254,12 @@ impl LogReader {
                     Found::Ready(e.clone())
                 }
                 None => {
-                    let lost = || io::Error::other(format!("entry {index} is not where it must be"));
-                    let place = s.places.get(index).ok_or_else(lost)?;
+                    let lost = || io::Error::other(format!("entry {index} is missing from the log's index"));
+                    let location = s.locations.get(index).ok_or_else(lost)?;
                     let position = s.terms.at(index).ok_or_else(lost)?;
-                    let segment = s.segment(place.segment).ok_or_else(lost)?;
-                    bytes = bytes.saturating_add(place.len as usize + record::HEADER_BYTES);
-                    Found::OnDisk(position, segment, place)
+                    let segment = s.segment(location.segment).ok_or_else(lost)?;
+                    bytes = bytes.saturating_add(location.len as usize + record::HEADER_BYTES);
+                    Found::OnDisk(position, segment, location)
                 }
             };
             if bytes > max && !found.is_empty() {
@@ -271,8 +270,8 @@ impl LogReader {
         Ok(found)
     }
 
-    /// Entries from `start` on, before `end`, read on the caller's thread.
-    pub(crate) fn read_here(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    /// Reads the entries of `start..end` on the caller's thread.
+    pub(crate) fn read_blocking(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
     }
 
@@ -294,14 +293,14 @@ impl Found {
         }
     }
 
-    /// Reads the entry and checks it once more: checksums, and that it is the one that was appended.
+    /// Reads the entry, and verifies its checksums and its position.
     fn load(self) -> io::Result<Entry> {
-        let (at, segment, place) = match self {
+        let (at, segment, location) = match self {
             Found::Ready(e) => return Ok(e),
-            Found::OnDisk(at, segment, place) => (at, segment, place),
+            Found::OnDisk(at, segment, location) => (at, segment, location),
         };
-        let offset = u64::from(place.offset) * record::ALIGN as u64;
-        let raw = segment.read(offset, record::HEADER_BYTES + place.len as usize)?;
+        let offset = u64::from(location.offset) * record::ALIGN as u64;
+        let raw = segment.read(offset, record::HEADER_BYTES + location.len as usize)?;
         let bad = |why: &str| {
             let why = format!("log segment {} at offset {offset}: entry {at}: {why}", segment.sequence);
             io::Error::new(io::ErrorKind::InvalidData, why)
@@ -323,8 +322,8 @@ impl Found {
     }
 }
 
-/// Gives a command memory of its own. Its buffer may be many times as large, and would stay in the cache.
-fn on_its_own(mut entry: Entry) -> Entry {
+/// Copies a command out of its receive buffer, which may be much larger and would otherwise stay in the cache.
+fn detach_payload(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(command) = &mut entry.payload {
         command.bytes = Bytes::copy_from_slice(&command.bytes);
     }
@@ -428,7 +427,7 @@ impl RaftLogStorage<C> for LogStore {
     /// Written with the next record, without a sync of its own, as openraft allows.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = &committed {
-            self.commits(position(committed));
+            self.advance_committed(position(committed));
         }
         Ok(())
     }
@@ -442,7 +441,7 @@ impl RaftLogStorage<C> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().map(on_its_own).collect();
+        let entries: Vec<Entry> = entries.into_iter().map(detach_payload).collect();
         {
             let mut s = self.shared.state();
             if let Some(first) = entries.first().map(|e| e.log_id.index())
@@ -451,7 +450,7 @@ impl RaftLogStorage<C> for LogStore {
                 if s.last.is_some() {
                     let want = s.next();
                     return Err(io::Error::other(format!(
-                        "append of index {first} where {want} must follow"
+                        "append of index {first} out of order, expected {want}"
                     )));
                 }
                 // The very first entry of a log may have any index.
@@ -470,14 +469,14 @@ impl RaftLogStorage<C> for LogStore {
             if next >= s.next() {
                 return Ok(());
             }
-            // `history.rs` keeps such requests from openraft.
+            // `history.rs` keeps such requests from reaching openraft.
             if let Some(committed) = s.committed.filter(|committed| committed.index >= next) {
                 let last = committed.index;
                 return Err(io::Error::other(format!(
                     "refusing to truncate committed entries {next} to {last}"
                 )));
             }
-            tracing::info!(from = next, to = s.next() - 1, "log tail of a deposed leader dropped");
+            tracing::info!(from = next, to = s.next() - 1, "truncating a deposed leader's entries");
             s.truncate(next);
         }
         self.submit(Op::Base(next, Some(tx)))?;
@@ -488,7 +487,7 @@ impl RaftLogStorage<C> for LogStore {
         let upto = position(&upto);
         self.shared.state().purge(upto);
         self.submit(Op::Purge(upto))?;
-        self.shared.pool.nudge();
+        self.shared.pool.notify_purge();
         Ok(())
     }
 }

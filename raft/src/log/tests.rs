@@ -1,5 +1,5 @@
-//! The log store as a whole: openraft's suite over the real disk; crashes, damage and full disks over the simulated
-//! one.
+//! Tests of the entire log store: openraft's suite over the real disk; crashes, corruption and full disks over the
+//! simulated one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,8 +15,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, OptionalSend, StorageError};
 use proptest::prelude::*;
 
+mod corruption;
 mod crash;
-mod damage;
 mod faults;
 mod regressions;
 mod retention;
@@ -26,7 +26,7 @@ use super::segment::{self, DATA_START, Owner};
 use super::simdisk::{SimDisk, Site};
 use super::{LogOptions, LogStore, record};
 use crate::rng::Rng;
-use crate::types::{C, Entry, HandedOver, LogId, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
+use crate::types::{Applied, C, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{LogError, LogPosition};
 
 const OWNER: Owner = Owner { cluster: [3; 16], node: 1 };
@@ -38,7 +38,7 @@ fn options() -> LogOptions {
         segment_bytes: SEGMENT,
         cache_bytes: 20_000,
         read_bytes: 30_000,
-        wait_for_room: false,
+        wait_for_space: false,
     }
 }
 
@@ -46,7 +46,7 @@ fn open(disk: &SimDisk) -> Result<LogStore, LogError> {
     super::open::open_on(Arc::new(disk.clone()), options(), None)
 }
 
-/// Segments of 4 KiB of records: few bytes make many of them.
+/// Small segments with 4 KiB of records, so that little data fills many of them.
 const SMALL: u64 = 8 << 10;
 
 fn open_small(disk: &SimDisk) -> Result<LogStore, LogError> {
@@ -88,12 +88,12 @@ async fn all(log: &mut LogStore) -> Vec<Entry> {
     log.try_get_log_entries(0..u64::MAX).await.unwrap()
 }
 
-/// How long anything may take. Other programs may keep the machine busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for every wait. It is generous, as the machine may be busy.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for what must come.
+/// Polls until `met` is true.
 async fn until(what: &str, met: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !met() {
         assert!(Instant::now() < deadline, "never happened: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -101,7 +101,7 @@ async fn until(what: &str, met: impl Fn() -> bool) {
 }
 
 async fn close(log: LogStore) {
-    assert!(log.close(PATIENCE).await);
+    assert!(log.close(TEST_TIMEOUT).await);
 }
 
 // ---- openraft's suite ----
@@ -147,7 +147,7 @@ impl RaftStateMachine<C> for MemMachine {
                 s.membership = StoredMembership::new(Some(entry.log_id), m);
             }
             if let Some(r) = responder {
-                r.send(HandedOver);
+                r.send(Applied);
             }
         }
         Ok(())
@@ -281,7 +281,7 @@ fn truncation_and_purge_survive() {
             assert_eq!(state.last_log_id, Some(log_id(at(2, 79))));
             close(log).await;
         }
-        // Beyond the tail: everything goes, and the next entry follows the mark.
+        // Beyond the tail: everything is purged, and the next entry follows the mark.
         let mut log = open(&disk).unwrap();
         log.purge(log_id(at(3, 500))).await.unwrap();
         append(&mut log, vec![command(3, 501, 10)]).await.unwrap();
@@ -295,7 +295,7 @@ fn truncation_and_purge_survive() {
 }
 
 #[test]
-fn recycled_segments_show_nothing_of_their_former_life() {
+fn recycled_segments_expose_no_old_records() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -324,17 +324,17 @@ fn recycled_segments_show_nothing_of_their_former_life() {
     });
 }
 
-// ---- damage ----
+// ---- corruption ----
 
-fn damaged(r: Result<LogStore, LogError>) -> (String, u64) {
+fn expect_corrupt(r: Result<LogStore, LogError>) -> (String, u64) {
     match r.err() {
-        Some(LogError::Damaged { path, offset, .. }) => (path.display().to_string(), offset),
-        other => panic!("must be refused as damaged, got {other:?}"),
+        Some(LogError::Corrupt { path, offset, .. }) => (path.display().to_string(), offset),
+        other => panic!("must be refused as corrupt, got {other:?}"),
     }
 }
 
 #[test]
-fn damage_in_the_middle_is_refused_by_name_and_offset() {
+fn corruption_in_the_middle_is_reported_with_file_and_offset() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -343,7 +343,7 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
         }
         close(log).await;
         let step = record::size(4000) as u64;
-        // In a sealed segment, in the last one, and the very last entry (the mark record tells that it was durable).
+        // In a sealed segment, in the last one, and the very last entry (the mark record proves that it was durable).
         for (sequence, nth) in [(1, 3), (3, 0), (3, 5), (3, 40 - 2 * 15 - 1)] {
             let name = segment::file_name(sequence);
             let offset = DATA_START + nth * step;
@@ -351,7 +351,7 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
                 let bad = disk.crash(|| true);
                 bad.corrupt(&name, |b| b[(offset + within) as usize] ^= 0x10);
                 assert_eq!(
-                    damaged(open(&bad)),
+                    expect_corrupt(open(&bad)),
                     (format!("sim/{name}"), offset),
                     "byte {within} of record {nth}"
                 );
@@ -359,17 +359,17 @@ fn damage_in_the_middle_is_refused_by_name_and_offset() {
         }
         let bad = disk.crash(|| true);
         bad.corrupt(&segment::file_name(2), |b| b[60] ^= 1);
-        assert_eq!(damaged(open(&bad)).1, 12);
+        assert_eq!(expect_corrupt(open(&bad)).1, 12);
         // Missing segments.
         use super::disk::Disk;
         for sequence in [1, 2] {
             let bad = disk.crash(|| true);
             bad.remove(&segment::file_name(sequence)).unwrap();
-            assert_eq!(damaged(open(&bad)).0, format!("sim/{}", segment::file_name(sequence)));
+            assert_eq!(expect_corrupt(open(&bad)).0, format!("sim/{}", segment::file_name(sequence)));
         }
         let bad = disk.crash(|| true);
         bad.remove("vote").unwrap();
-        assert_eq!(damaged(open(&bad)).0, "sim/vote");
+        assert_eq!(expect_corrupt(open(&bad)).0, "sim/vote");
         // Another version.
         let bad = disk.crash(|| true);
         bad.corrupt(&segment::file_name(1), |b| b[8] = 9);
@@ -400,12 +400,12 @@ fn vote_slots() {
             b[60] ^= 1;
             b[4096 + 60] ^= 1;
         });
-        assert_eq!(damaged(open(&bad)), ("sim/vote".to_string(), 12));
+        assert_eq!(expect_corrupt(open(&bad)), ("sim/vote".to_string(), 12));
         // A torn save leaves the old vote or the new one.
         for syncs in 0..2 {
             let disk = disk.crash(|| true);
             let mut log = open(&disk).unwrap();
-            // Of writes alone: a spare segment is being made at the same time.
+            // Fail only data syncs: a spare segment is being prepared at the same time.
             disk.fail(&[Site::Sync], syncs, false, io::ErrorKind::Other, false);
             assert!(log.save_vote(&Vote::new(9, 1)).await.is_err());
             close(log).await;
@@ -423,7 +423,7 @@ fn vote_slots() {
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn a_failed_sync_is_fatal() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
@@ -445,30 +445,30 @@ fn a_full_disk_refuses_and_recovers() {
         let disk = SimDisk::default();
         let mut log = open(&disk).unwrap();
         append(&mut log, vec![command(1, 0, 1000)]).await.unwrap();
-        // Let the preparer have its spare, then no more files.
+        // Wait for the preparer's spare, then fill the disk.
         until("a spare", || disk.list_spares()).await;
         disk.set_full(true);
         let mut i = 1;
-        while log.room_for(5000).is_ok() {
+        while log.check_space(5000).is_ok() {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;
             assert!(i < 100);
-            // Once the spare is in use, the preparer has to find out that there is no other.
-            until("a spare, or none", || disk.list_spares() || log.room_for(u64::MAX).is_err()).await;
+            // Once the spare is in use, wait for the preparer to discover that it can't create another.
+            until("a spare, or none", || disk.list_spares() || log.check_space(u64::MAX).is_err()).await;
         }
-        // The reserve still takes what isn't a proposal.
+        // The reserve still accepts records other than proposals.
         append(&mut log, vec![command(1, i, 4000)]).await.unwrap();
         i += 1;
         assert!(log.failed().is_none());
         disk.set_full(false);
-        until("room", || log.room_for(5000).is_ok()).await;
+        until("free space", || log.check_space(5000).is_ok()).await;
         for _ in 0..20 {
             append(&mut log, vec![command(1, i, 4900)]).await.unwrap();
             i += 1;
         }
         close(log).await;
 
-        // Who appends regardless is told so, and nothing was acknowledged or damaged.
+        // An append that ignores the refusal gets an error, and nothing is acknowledged or corrupted.
         let mut log = open(&disk).unwrap();
         disk.set_full(true);
         let error = loop {
@@ -531,7 +531,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     /// Whatever subset of unsynced sectors and names a power cut leaves, at whichever sync it strikes: the log opens,
-    /// has everything that was acknowledged, and beyond that only what was being appended. And it goes on.
+    /// has everything that was acknowledged, and beyond that only what was being appended. It also accepts further
+    /// appends.
     #[test]
     fn any_crash_image_opens(
         steps in proptest::collection::vec(step(), 1..25), syncs in 0u64..60, seed in any::<u64>(), keep in 0u8..=4,
@@ -584,7 +585,7 @@ proptest! {
                     break;
                 }
             }
-            let _ = log.close(PATIENCE).await;
+            let _ = log.close(TEST_TIMEOUT).await;
             let mut rng = Rng::new(seed);
             let crashed = disk.crash(|| rng.below(4) < u64::from(keep));
             for round in 0..2 {
@@ -619,9 +620,9 @@ proptest! {
         });
     }
 
-    /// A flipped bit anywhere in the log is refused or cut, and never read as something else.
+    /// A flipped bit anywhere in the log is refused or truncated, and never read as something else.
     #[test]
-    fn a_flipped_bit_never_shows(position in any::<proptest::sample::Index>(), bit in 0u8..8, clean in any::<bool>()) {
+    fn a_flipped_bit_is_never_returned(position in any::<proptest::sample::Index>(), bit in 0u8..8, clean in any::<bool>()) {
         run(async {
             let disk = SimDisk::default();
             let mut log = open(&disk).unwrap();
@@ -636,7 +637,7 @@ proptest! {
             let offset = position.index(end);
             bad.corrupt(&segment::file_name(1), |b| b[offset] ^= 1 << bit);
             match open(&bad) {
-                Err(LogError::Damaged { .. } | LogError::Foreign { .. }) => {}
+                Err(LogError::Corrupt { .. } | LogError::Foreign { .. }) => {}
                 Err(e) => panic!("{e}"),
                 Ok(mut log) => {
                     let entries = all(&mut log).await;
@@ -659,7 +660,7 @@ fn every_prefix_of_an_unsynced_write_opens() {
         disk.fail_syncs_after(0);
         let batch: Vec<_> = (1..8).map(|i| command(1, i, 700)).collect();
         assert!(append(&mut log, batch).await.is_err());
-        let _ = log.close(PATIENCE).await;
+        let _ = log.close(TEST_TIMEOUT).await;
         for sectors in 0..16 {
             let mut left = sectors;
             let crashed = disk.crash(|| {
@@ -669,16 +670,17 @@ fn every_prefix_of_an_unsynced_write_opens() {
             let mut log = open(&crashed).unwrap();
             let entries = all(&mut log).await;
             assert!(entries.iter().enumerate().all(|(i, e)| e.log_id.index() == i as u64));
-            let whole = (sectors as usize * 512).saturating_sub(488) / record::size(700);
-            assert!(entries.len() > whole.min(7), "{sectors} sectors, {} entries", entries.len());
+            let complete = (sectors as usize * 512).saturating_sub(488) / record::size(700);
+            assert!(entries.len() > complete.min(7), "{sectors} sectors, {} entries", entries.len());
             close(log).await;
         }
     });
 }
 
-/// A leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may hold.
+/// Regression: a leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may
+/// hold.
 #[test]
-fn an_entry_keeps_nothing_of_the_buffer_that_it_came_in() {
+fn an_entry_does_not_retain_its_receive_buffer() {
     struct Received {
         bytes: Vec<u8>,
         _held: Arc<()>,
@@ -695,7 +697,7 @@ fn an_entry_keeps_nothing_of_the_buffer_that_it_came_in() {
     run(async {
         let mut log = open(&SimDisk::default()).unwrap();
         append(&mut log, vec![entry]).await.unwrap();
-        assert_eq!(data(&log.at_hand(0, at(1, 0)).unwrap()[0]), [7; 10]);
+        assert_eq!(data(&log.cached_entries(0, at(1, 0)).unwrap()[0]), [7; 10]);
         assert_eq!(Arc::strong_count(&held), 1);
         close(log).await;
     });

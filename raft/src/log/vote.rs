@@ -18,9 +18,9 @@
 //! Slot 0 is at offset 0, slot 1 at 4096; the file is 8192 bytes.
 //!
 //! # Invariant
-//! A vote is acknowledged only when *both* slots hold it, each written and synced after the other. So one bad
-//! slot never loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if
-//! either rots, the other has it. Both bad is a refusal. Opening the file writes both again, the unreliable
+//! A vote is acknowledged only when *both* slots hold it, each written and synced after the other. So one bad slot
+//! never loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either is
+//! corrupted, the other has it. If both are bad, the log is refused. Opening the file writes both again, the unreliable
 //! one first, so that a vote that was found is durable, too (see `open.rs`).
 
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub(crate) fn encode(owner: &Owner, slot: &Slot) -> [u8; SLOT_BYTES] {
 /// Decodes one slot; offsets in the fault are relative to the slot.
 pub(crate) fn decode(bytes: &[u8], owner: Option<&Owner>) -> Result<Slot, Fault> {
     let Some(b) = bytes.first_chunk::<SLOT_BYTES>() else {
-        return Err(Fault::damaged(0, "vote slot too short"));
+        return Err(Fault::corrupt(0, "vote slot too short"));
     };
     let u64_at = |at: usize| {
         let mut n = [0; 8];
@@ -79,11 +79,11 @@ pub(crate) fn decode(bytes: &[u8], owner: Option<&Owner>) -> Result<Slot, Fault>
         u64::from_le_bytes(n)
     };
     if b[0..8] != MAGIC {
-        return Err(Fault::damaged(0, "no vote magic"));
+        return Err(Fault::corrupt(0, "no vote magic"));
     }
     let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
     if u32::from_le_bytes([b[12], b[13], b[14], b[15]]) != slot_crc(b) {
-        return Err(Fault::damaged(12, "vote slot checksum mismatch"));
+        return Err(Fault::corrupt(12, "vote slot checksum mismatch"));
     }
     if version != VERSION {
         return Err(Fault::version("vote file", version, VERSION));
@@ -136,7 +136,7 @@ impl VoteFile {
     pub(crate) fn open(file: Arc<dyn DiskFile>, owner: Owner) -> Result<Self, VoteError> {
         let len = file.len()?;
         if len != FILE_BYTES {
-            return Err(VoteError::Fault(Fault::damaged(
+            return Err(VoteError::Fault(Fault::corrupt(
                 len,
                 format!("vote file is {len} bytes, not {FILE_BYTES}"),
             )));
@@ -162,7 +162,7 @@ impl VoteFile {
             }
         }
         let Some(slot) = slots.iter().flatten().max_by_key(|s| s.sequence).copied() else {
-            // A newer version may have its checksum elsewhere, so the version counts if both slots have it.
+            // A newer version may have its checksum elsewhere, so report the version if both slots agree on it.
             if let [Some(a), Some(b)] = versions
                 && a == b
                 && a != VERSION
@@ -170,7 +170,7 @@ impl VoteFile {
                 return Err(VoteError::Fault(Fault::version("vote file", a, VERSION)));
             }
             let fault = faults.into_iter().next();
-            let fault = fault.unwrap_or_else(|| Fault::damaged(0, "no vote slot"));
+            let fault = fault.unwrap_or_else(|| Fault::corrupt(0, "no vote slot"));
             return Err(VoteError::Fault(Fault {
                 reason: format!("both vote slots are bad: {}", fault.reason),
                 ..fault

@@ -5,17 +5,18 @@
 //! queue: what was queued before a vote is durable before it.
 //!
 //! # Invariants
-//! - There is never more than one unsynced write. `segment.rs` relies on that to tell torn tails from damage.
+//! - There is never more than one unsynced write. `segment.rs` relies on that to distinguish torn tails from
+//!   corruption.
 //! - A segment is synced before its successor's header is written; that header is synced before the file gets its name,
 //!   and the name before any record is written to it.
 //! - The segment with the latest purge record is never retired.
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
-//! On a full disk the writer waits until there is room for a segment, and acknowledges nothing meanwhile, votes
-//! included. Only purges that give back a segment go on, as they may make room: each segment keeps some bytes for them
-//! ([`TAIL`]). A leader rarely gets there, as proposals are refused earlier ([`Shared::room_for`]). A follower can't
-//! refuse its leader: the others are a majority without it, and it catches up later. If the log is closed first, or may
-//! not wait, the append fails with [`std::io::ErrorKind::StorageFull`].
+//! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
+//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]).
+//! A leader rarely gets there, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its
+//! leader: the others form a majority without it, and it catches up later. If the log is closed first, or may not wait,
+//! the append fails with [`std::io::ErrorKind::StorageFull`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -32,57 +33,57 @@ use tokio::sync::oneshot;
 use super::Shared;
 use super::record::{self, Header, Kind};
 use super::segment::{self, DATA_START, Owner, SegmentHeader};
-use super::state::{Place, Segment};
+use super::state::{Location, Segment};
 use super::vote::VoteFile;
 use crate::types::{C, Entry, Vote, position};
 use crate::{LogPosition, encode};
 
-/// A batch stops growing here, so that no sync covers too much.
+/// The size at which a batch is written, so that no single sync takes too long.
 const BATCH_BYTES: usize = 8 << 20;
 /// Bytes of the buffer kept between batches.
-const KEEP_BUFFER: usize = 1 << 20;
-/// Writes end where a block of the file system ends, filled up with zeros. To change a part of a block that isn't in memory, the
-/// system would first read it from the disk, within the commit.
-const BLOCK: u64 = 4096;
+const RETAINED_BUFFER_BYTES: usize = 1 << 20;
+/// Writes are padded with zeros to a file system block boundary. To modify part of an uncached block, the kernel would
+/// first read it from disk, delaying the commit.
+const BLOCK_BYTES: u64 = 4096;
 /// Idle time after which a mark record protects the last entries.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// Bytes at the end of each segment that are kept for two purge records.
-pub(super) const TAIL: u64 = 2 * record::size(0) as u64;
+pub(super) const PURGE_RESERVE_BYTES: u64 = 2 * record::size(0) as u64;
 
-/// Answers the caller.
+/// Reports an operation's result to the caller.
 pub(crate) type Ack = oneshot::Sender<io::Result<()>>;
 
 /// Work for the writer.
 pub(crate) enum Op {
-    /// Append entries, then tell openraft.
+    /// Append entries, then notify openraft.
     Append(Vec<Entry>, IOFlushed<C>),
     /// Save the vote.
     Vote(Vote, Ack),
-    /// Void entries at this index and above; it is the next one to be appended.
+    /// Truncate the entries from this index on; it becomes the next index.
     Base(u64, Option<Ack>),
-    /// Everything up to this position is gone.
+    /// Purge everything up to this position.
     Purge(LogPosition),
     /// Write out what is queued, then end.
     Close,
-    /// Does nothing. A test learns by it how far the writer is.
+    /// A no-op that lets a test wait for all earlier operations.
     #[cfg(test)]
     Probe(Ack),
-    /// Does what the writer does after [`IDLE`], at once; for tests.
+    /// Does what the writer does after [`IDLE_MARK_DELAY`], at once; for tests.
     #[cfg(test)]
-    Rest(Ack),
+    Idle(Ack),
 }
 
 /// What to do once the current batch is durable.
-enum Done {
+enum Completion {
     Flushed(IOFlushed<C>),
     Ack(Ack),
     Purged,
 }
 
-/// A change of the places, in order, to be made when the batch is durable.
-enum Move {
-    Push(u64, Place),
+/// An update of the entry locations, applied in order once the batch is durable.
+enum LocationChange {
+    Push(u64, Location),
     Base(u64),
     Purge(u64),
 }
@@ -104,7 +105,7 @@ pub(crate) struct Tail {
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     queue: Receiver<Op>,
-    /// Operations that were taken from the queue while the writer waited for room.
+    /// Operations that were taken from the queue while the writer waited for disk space.
     backlog: VecDeque<Op>,
     owner: Owner,
     votes: VoteFile,
@@ -113,8 +114,8 @@ pub(crate) struct Writer {
     next: u64,
     purge_segment: u64,
     buf: Vec<u8>,
-    moves: Vec<Move>,
-    done: Vec<Done>,
+    location_changes: Vec<LocationChange>,
+    done: Vec<Completion>,
     /// Records were written since the last mark record.
     unmarked: bool,
 }
@@ -138,7 +139,7 @@ impl Writer {
             next: tail.next,
             purge_segment: tail.purge_segment,
             buf: Vec::new(),
-            moves: Vec::new(),
+            location_changes: Vec::new(),
             done: Vec::new(),
             unmarked: tail.unmarked,
         }
@@ -149,7 +150,7 @@ impl Writer {
         self.begin();
         loop {
             let backlog = self.backlog.pop_front();
-            let first = match backlog.map_or_else(|| self.queue.recv_timeout(IDLE), Ok) {
+            let first = match backlog.map_or_else(|| self.queue.recv_timeout(IDLE_MARK_DELAY), Ok) {
                 Ok(op) => op,
                 Err(RecvTimeoutError::Timeout) if !self.unmarked => match self.queue.recv() {
                     Ok(op) => op,
@@ -157,29 +158,29 @@ impl Writer {
                 },
                 Err(RecvTimeoutError::Timeout) => {
                     let result = self.in_batch(Writer::mark);
-                    self.settle(result);
+                    self.complete_batch(result);
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if self.in_batch(|writer| writer.turn(first)) {
+            if self.in_batch(|writer| writer.run_batch(first)) {
                 break;
             }
         }
         if self.unmarked && self.check().is_ok() {
             let result = self.mark();
-            self.settle(result);
+            self.complete_batch(result);
         }
-        // Callers that queued more get an answer, too.
+        // Fail the operations that are still queued, so that their callers don't hang.
         while let Some(op) = self.next_op() {
             let gone = Err(io::Error::other("the log is closed"));
             let result = self.handle(op, gone);
-            self.settle(result);
+            self.complete_batch(result);
         }
         self.shared.pool.close();
     }
 
-    /// Does work that uses the disk, so that others can tell if it stalls.
+    /// Runs disk work with the batch counter raised, so that a stall can be detected.
     fn in_batch<T>(&mut self, work: impl FnOnce(&mut Writer) -> T) -> T {
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         let result = work(self);
@@ -192,13 +193,13 @@ impl Writer {
         self.backlog.pop_front().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Gives back segments that a crash or a failure has left.
+    /// Retires segments that a crash or a failure has left behind.
     pub(crate) fn begin(&mut self) {
         self.retire();
     }
 
-    /// Does one operation, and all that are queued behind it. True if the log was closed.
-    fn turn(&mut self, first: Op) -> bool {
+    /// Processes one operation and those queued behind it as a batch. Returns true if the log was closed.
+    fn run_batch(&mut self, first: Op) -> bool {
         let mut closing = false;
         let mut next = Some(first);
         let mut result = self.check();
@@ -210,15 +211,15 @@ impl Writer {
             }
         }
         let result = result.and_then(|()| self.flush());
-        self.settle(result);
+        self.complete_batch(result);
         closing
     }
 
-    /// Does all that is in the queue, on the caller's thread: a simulation has no other.
+    /// Drains the queue on the caller's thread, for simulations.
     #[cfg(feature = "simulation")]
     pub(crate) fn catch_up(&mut self) {
         while let Some(op) = self.next_op() {
-            self.turn(op);
+            self.run_batch(op);
         }
     }
 
@@ -227,7 +228,7 @@ impl Writer {
     pub(crate) fn idle(&mut self) {
         if self.unmarked && self.check().is_ok() {
             let result = self.mark();
-            self.settle(result);
+            self.complete_batch(result);
         }
     }
 
@@ -235,39 +236,39 @@ impl Writer {
         self.shared.check()
     }
 
-    /// Takes one operation into the batch. After an error, the operation isn't done, and gets the same error.
+    /// Adds an operation to the batch. After an earlier error, the operation is skipped and gets that error.
     fn handle(&mut self, op: Op, so_far: io::Result<()>) -> io::Result<()> {
         let ok = so_far.is_ok();
         match op {
             Op::Append(entries, flushed) => {
                 let result = if ok { entries.iter().try_for_each(|e| self.append(e)) } else { so_far };
-                self.done.push(Done::Flushed(flushed));
+                self.done.push(Completion::Flushed(flushed));
                 result
             }
             Op::Vote(vote, ack) => {
                 let result = so_far.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
-                self.done.push(Done::Ack(ack));
+                self.done.push(Completion::Ack(ack));
                 result
             }
             Op::Base(next, ack) => {
                 let result = if ok { self.base(next) } else { so_far };
-                self.done.extend(ack.map(Done::Ack));
+                self.done.extend(ack.map(Completion::Ack));
                 result
             }
             Op::Purge(upto) => {
                 let result = if ok { self.purge(upto) } else { so_far };
-                self.done.push(Done::Purged);
+                self.done.push(Completion::Purged);
                 result
             }
             Op::Close => so_far,
             #[cfg(test)]
             Op::Probe(ack) => {
-                self.done.push(Done::Ack(ack));
+                self.done.push(Completion::Ack(ack));
                 so_far
             }
             #[cfg(test)]
-            Op::Rest(ack) => {
-                self.done.push(Done::Ack(ack));
+            Op::Idle(ack) => {
+                self.done.push(Completion::Ack(ack));
                 let result = so_far.and_then(|()| self.flush());
                 if self.unmarked { result.and_then(|()| self.mark()) } else { result }
             }
@@ -278,7 +279,10 @@ impl Writer {
         let p = position(&e.log_id);
         if p.index != self.next {
             let want = self.next;
-            return Err(io::Error::other(format!("append of index {} where {want} must follow", p.index)));
+            return Err(io::Error::other(format!(
+                "append of index {} out of order, expected {want}",
+                p.index
+            )));
         }
         match &e.payload {
             EntryPayload::Blank => self.put(Kind::Blank, p, &[]),
@@ -291,7 +295,7 @@ impl Writer {
 
     fn base(&mut self, next: u64) -> io::Result<()> {
         self.put(Kind::Base, LogPosition { index: next, ..LogPosition::default() }, &[])?;
-        self.moves.push(Move::Base(next));
+        self.location_changes.push(LocationChange::Base(next));
         self.next = next;
         Ok(())
     }
@@ -299,15 +303,15 @@ impl Writer {
     fn purge(&mut self, upto: LogPosition) -> io::Result<()> {
         self.put(Kind::Purge, upto, &[])?;
         self.purge_segment = self.active.sequence;
-        self.moves.push(Move::Purge(upto.index));
+        self.location_changes.push(LocationChange::Purge(upto.index));
         self.next = self.next.max(upto.index + 1);
         Ok(())
     }
 
     fn mark(&mut self) -> io::Result<()> {
-        let fits = self.synced + record::size(0) as u64 + TAIL <= self.active.bytes;
+        let fits = self.synced + record::size(0) as u64 + PURGE_RESERVE_BYTES <= self.active.bytes;
         if !fits && !self.shared.pool.ready() {
-            // The mark can wait; the log must not fail for it because the disk is full.
+            // The mark can wait: it must not make the log fail on a full disk.
             return Ok(());
         }
         self.put(Kind::Mark, LogPosition::default(), &[])?;
@@ -319,7 +323,7 @@ impl Writer {
     fn put(&mut self, kind: Kind, position: LogPosition, payload: &[u8]) -> io::Result<()> {
         let size = record::size(payload.len()) as u64;
         let len = u32::try_from(payload.len()).map_err(|_| io::Error::other("entry too long"))?;
-        let tail = if kind == Kind::Purge { 0 } else { TAIL };
+        let tail = if kind == Kind::Purge { 0 } else { PURGE_RESERVE_BYTES };
         if self.synced + self.buf.len() as u64 + size + tail > self.active.bytes {
             // Entries that are about to be truncated must not be purged.
             let keep_from = if kind == Kind::Base { position.index } else { u64::MAX };
@@ -333,9 +337,9 @@ impl Writer {
         if kind.is_entry() {
             let offset = u32::try_from(offset / record::ALIGN as u64);
             let offset = offset.map_err(|_| io::Error::other("segment too long"))?;
-            self.moves.push(Move::Push(
+            self.location_changes.push(LocationChange::Push(
                 position.index,
-                Place { segment: self.active.sequence as u32, offset, len },
+                Location { segment: self.active.sequence as u32, offset, len },
             ));
         }
         Ok(())
@@ -345,7 +349,7 @@ impl Writer {
     fn flush(&mut self) -> io::Result<()> {
         if !self.buf.is_empty() {
             let end = self.synced + self.buf.len() as u64;
-            let filled = end.next_multiple_of(BLOCK).min(self.active.bytes);
+            let filled = end.next_multiple_of(BLOCK_BYTES).min(self.active.bytes);
             self.buf.resize((filled - self.synced) as usize, 0);
             let began = Instant::now();
             self.active.file.write_at(&self.buf, self.synced)?;
@@ -355,38 +359,38 @@ impl Writer {
             self.synced = end;
             self.active.set_end(self.synced);
             self.buf.clear();
-            self.buf.shrink_to(KEEP_BUFFER);
+            self.buf.shrink_to(RETAINED_BUFFER_BYTES);
         }
-        if self.moves.is_empty() {
+        if self.location_changes.is_empty() {
             return Ok(());
         }
         let mut state = self.shared.state();
-        for m in self.moves.drain(..) {
+        for m in self.location_changes.drain(..) {
             match m {
-                Move::Base(next) => state.places.rebase(next),
-                Move::Purge(upto) => state.places.purge(upto),
-                Move::Push(index, place) => {
-                    if !state.places.push(index, place) {
+                LocationChange::Base(next) => state.locations.rebase(next),
+                LocationChange::Purge(upto) => state.locations.purge(upto),
+                LocationChange::Push(index, location) => {
+                    if !state.locations.push(index, location) {
                         return Err(io::Error::other(format!("entry {index} written out of order")));
                     }
                 }
             }
         }
-        let next = state.places.next();
-        state.written(next, self.shared.cache_bytes);
+        let next = state.locations.next();
+        state.evict_written(next, self.shared.cache_bytes);
         Ok(())
     }
 
-    /// Ends the active segment and starts the next one, which must hold `size` more bytes. Entries from `keep_from` on
-    /// are not to be purged before.
+    /// Seals the active segment and starts the next one, which must hold `size` more bytes. While it waits for space,
+    /// entries from `keep_from` on must not be purged.
     fn roll(&mut self, size: u64, keep_from: u64) -> io::Result<()> {
         self.flush()?;
-        // A purge in this batch may make room.
+        // A purge in this batch may free a segment.
         self.retire();
         let spare = loop {
-            match self.shared.pool.take(DATA_START + size + TAIL)? {
+            match self.shared.pool.take(DATA_START + size + PURGE_RESERVE_BYTES)? {
                 Some(spare) => break spare,
-                None => self.purge_meanwhile(keep_from)?,
+                None => self.purge_while_waiting(keep_from)?,
             }
         };
         let header = SegmentHeader {
@@ -409,14 +413,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Called when there is no room for the next segment, and all earlier operations are durable. Brings a
-    /// queued purge forward if it gives back a segment.
-    fn purge_meanwhile(&mut self, keep_from: u64) -> io::Result<()> {
+    /// Called when there is no space for the next segment, and all earlier operations are durable. Runs a queued purge
+    /// out of order if it frees a segment.
+    fn purge_while_waiting(&mut self, keep_from: u64) -> io::Result<()> {
         self.backlog.extend(self.queue.try_iter());
         let upto = {
             let state = self.shared.state();
-            let next = state.places.next().min(keep_from);
-            // A purge behind a truncation may be of entries that aren't written yet.
+            let next = state.locations.next().min(keep_from);
+            // A purge that is queued after a truncation may cover entries that aren't written yet.
             let before = self.backlog.iter().take_while(|op| !matches!(op, Op::Base(..)));
             let purges = before.filter_map(|op| match op {
                 Op::Purge(upto) => Some(*upto),
@@ -424,8 +428,8 @@ impl Writer {
             });
             let upto = purges.filter(|upto| upto.index < next).max_by_key(|upto| upto.index);
             let segment_after = |upto: LogPosition| {
-                let place = state.places.get(upto.index + 1);
-                place.map_or(self.active.sequence as u32, |place| place.segment)
+                let location = state.locations.get(upto.index + 1);
+                location.map_or(self.active.sequence as u32, |location| location.segment)
             };
             let oldest = state.segments.front().map(|segment| segment.sequence as u32);
             upto.filter(|upto| oldest != Some(segment_after(*upto)))
@@ -436,34 +440,34 @@ impl Writer {
         self.flush()?;
         self.retire();
         self.backlog.retain(|op| !matches!(op, Op::Purge(other) if other.index <= upto.index));
-        tracing::info!(upto = upto.index, "purged while the log waits for room");
+        tracing::info!(upto = upto.index, "purged while waiting for disk space");
         Ok(())
     }
 
-    /// Completes everything of the batch, with its result.
-    fn settle(&mut self, result: io::Result<()>) {
+    /// Completes all operations of the batch with its result.
+    fn complete_batch(&mut self, result: io::Result<()>) {
         self.shared.set_tail(self.active.bytes.saturating_sub(self.synced));
         if let Err(e) = &result {
             self.fail(e);
         } else {
-            let durable = self.shared.state().places.next().saturating_sub(1);
+            let durable = self.shared.state().locations.next().saturating_sub(1);
             self.shared.flushed.send_if_modified(|f| std::mem::replace(f, durable) != durable);
         }
         for done in std::mem::take(&mut self.done) {
             let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
             match done {
-                Done::Flushed(f) => f.io_completed(result),
+                Completion::Flushed(f) => f.io_completed(result),
                 // The caller may have given up waiting; that does no harm.
-                Done::Ack(a) => drop(a.send(result)),
-                Done::Purged if result.is_ok() => self.retire(),
-                Done::Purged => {}
+                Completion::Ack(a) => drop(a.send(result)),
+                Completion::Purged if result.is_ok() => self.retire(),
+                Completion::Purged => {}
             }
         }
     }
 
     fn fail(&mut self, e: &io::Error) {
         self.buf.clear();
-        self.moves.clear();
+        self.location_changes.clear();
         self.unmarked = false;
         let mut state = self.shared.state();
         if state.failed.is_none() {
@@ -472,10 +476,10 @@ impl Writer {
         }
     }
 
-    /// Gives up segments that hold nothing live any more, oldest first.
+    /// Retires segments without live entries, oldest first.
     fn retire(&mut self) {
         let mut state = self.shared.state();
-        let live = state.places.first_segment();
+        let live = state.locations.first_segment();
         while let Some(oldest) = state.segments.front() {
             let needed = oldest.sequence >= self.purge_segment || live == Some(oldest.sequence as u32);
             if needed || oldest.sequence == self.active.sequence {
@@ -488,12 +492,12 @@ impl Writer {
     }
 }
 
-/// A new life seed; its low half, the record marker, is not 0.
+/// A new segment seed; its low half, the record marker, is not 0.
 pub(crate) fn new_seed() -> io::Result<u64> {
     let rng = ring::rand::SystemRandom::new();
     loop {
         let mut b = [0; 8];
-        rng.fill(&mut b).map_err(|_| io::Error::other("the system has no random numbers"))?;
+        rng.fill(&mut b).map_err(|_| io::Error::other("the system's random number generator failed"))?;
         let seed = u64::from_le_bytes(b);
         if seed as u32 != 0 {
             return Ok(seed);

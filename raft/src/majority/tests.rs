@@ -1,5 +1,5 @@
-//! A small Raft of five nodes that loses messages, disks' caches and leaders, and counts by [`Count`]. Whatever that calls
-//! committed has to be in the log of every later leader. Each rule is taken away in turn, which has to show.
+//! A small Raft model of five nodes that loses messages, unsynced writes and leaders, and commits by [`QuorumTracker`].
+//! Every committed entry must be in the log of every later leader. Disabling any one rule must violate that.
 
 use super::*;
 use crate::rng::Rng;
@@ -9,13 +9,13 @@ enum Without {
     Nothing,
     /// Entries of earlier terms are counted.
     OwnTerm,
-    /// The leader hands over what isn't on its own disk.
+    /// The leader applies entries that it has not synced itself.
     OwnDisk,
-    /// Followers answer before they have synced.
+    /// Followers respond before they have synced.
     TheirDisks,
-    /// The new voters alone are asked while they change.
+    /// Only the new voters are counted in a joint configuration.
     BothGroups,
-    /// A leader goes on with the voters that it was elected by.
+    /// A leader keeps using the membership that elected it.
     NewestMembership,
 }
 
@@ -33,7 +33,7 @@ struct Node {
     /// Entries on disk.
     durable: usize,
     leads: bool,
-    count: Option<(Count, Vec<BTreeSet<NodeId>>)>,
+    count: Option<(QuorumTracker, Vec<BTreeSet<NodeId>>)>,
 }
 
 impl Node {
@@ -58,7 +58,7 @@ enum Message {
         from: NodeId,
         log: Vec<Entry>,
     },
-    Answer {
+    Response {
         from: NodeId,
         at: LogPosition,
     },
@@ -82,7 +82,8 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a node")
     }
 
-    /// Stands for election; voters may be out of reach. False: the new leader lacks what is committed.
+    /// Runs an election in which some voters may be unreachable. Returns false if the new leader lacks a committed
+    /// entry.
     fn elect(&mut self, id: NodeId) -> bool {
         let node = self.node(id);
         let (groups, last) = (node.groups(), node.last());
@@ -116,7 +117,7 @@ impl Cluster {
         node.log.push(Entry { at, groups });
     }
 
-    /// The next step to other voters, once the last one is committed.
+    /// Takes the next step of a membership change, once the previous one is committed.
     fn change_voters(&mut self, id: NodeId) {
         let committed = self.committed.len();
         // Any three, so that majorities of the old and the new voters can be disjoint.
@@ -138,8 +139,8 @@ impl Cluster {
         self.append(id, Some(groups));
     }
 
-    /// What openraft and the network do with an answer, and then [`Majority::answered`].
-    fn answered(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
+    /// Models the handling of a response by openraft and the network, and then [`Majority::record_match`].
+    fn on_response(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
         let without = self.without;
         let node = self.node(id);
         if !node.leads || node.log.get(at.index as usize - 1).is_none_or(|entry| entry.at != at) {
@@ -150,13 +151,15 @@ impl Cluster {
             groups.drain(..groups.len() - 1);
         }
         let term = node.term;
-        let is_current = |(_, known): &(Count, _)| *known == groups || without == Without::NewestMembership;
+        let is_current =
+            |(_, known): &(QuorumTracker, _)| *known == groups || without == Without::NewestMembership;
         if !node.count.as_ref().is_some_and(is_current) {
-            node.count = Some((Count::new(id, term, groups.clone()), groups));
+            node.count = Some((QuorumTracker::new(id, term, groups.clone()), groups));
         }
         let durable = if without == Without::OwnDisk { u64::MAX } else { node.durable as u64 };
-        let told = if without == Without::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
-        let is_committed = node.count.as_mut().is_some_and(|(count, _)| count.has(from, told, durable));
+        let reported = if without == Without::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
+        let is_committed =
+            node.count.as_mut().is_some_and(|(count, _)| count.record_match(from, reported, durable));
         if is_committed && at.index as usize > self.committed.len() {
             self.committed = self.node(id).log[..at.index as usize].to_vec();
         }
@@ -181,14 +184,14 @@ impl Cluster {
                     node.durable = node.log.len();
                 }
                 if let Some(last) = log.last() {
-                    self.messages.push((from, Message::Answer { from: to, at: last.at }));
+                    self.messages.push((from, Message::Response { from: to, at: last.at }));
                 }
             }
-            Message::Answer { from, at } => self.answered(to, from, at),
+            Message::Response { from, at } => self.on_response(to, from, at),
         }
     }
 
-    /// False: something that was committed is lost.
+    /// Takes a random step. Returns false if a committed entry was lost.
     fn step(&mut self) -> bool {
         let id = self.rng.below(5) + 1;
         match self.rng.below(40) {
@@ -227,7 +230,7 @@ impl Cluster {
     }
 }
 
-/// The seed of the first run that loses something, of so many.
+/// Runs `seeds` simulations. Returns the first seed that loses an entry, and the number of entries committed before it.
 fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
     let mut committed = 0;
     for seed in 0..seeds {
@@ -241,24 +244,24 @@ fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
 }
 
 #[test]
-fn what_a_majority_has_is_in_every_later_leaders_log() {
+fn committed_entries_survive_every_election() {
     let (lost, committed) = first_loss(Without::Nothing, 400);
     assert_eq!(lost, None);
     assert!(committed > 400, "only {committed} entries were committed");
 }
 
 #[test]
-fn no_rule_of_the_count_can_be_spared() {
+fn every_commit_rule_is_necessary() {
     use Without::{BothGroups, NewestMembership, OwnDisk, OwnTerm, TheirDisks};
     for without in [OwnTerm, OwnDisk, TheirDisks, BothGroups, NewestMembership] {
         assert!(first_loss(without, 20_000).0.is_some(), "nothing is lost without {without:?}");
     }
 }
 
-fn spare_after(voters: &[NodeId], answers: &[(NodeId, u64)]) -> Vec<NodeId> {
-    let mut count = Count::new(1, 1, vec![voters.iter().copied().collect()]);
-    for &(member, index) in answers {
-        count.has(member, LogPosition { term: 1, leader: 1, index }, index);
+fn spare_after(voters: &[NodeId], responses: &[(NodeId, u64)]) -> Vec<NodeId> {
+    let mut count = QuorumTracker::new(1, 1, vec![voters.iter().copied().collect()]);
+    for &(member, index) in responses {
+        count.record_match(member, LogPosition { term: 1, leader: 1, index }, index);
     }
     count.spare.into_iter().collect()
 }
@@ -266,7 +269,11 @@ fn spare_after(voters: &[NodeId], answers: &[(NodeId, u64)]) -> Vec<NodeId> {
 #[test]
 fn members_are_spare_while_a_majority_answers_before_them() {
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5)]), [3]);
-    assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]), [3], "an answer to news says nothing");
+    assert_eq!(
+        spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]),
+        [3],
+        "the response to a commit notice changes nothing"
+    );
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6)]), [0; 0], "node 2 is silent");
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (3, 6), (2, 6)]), [2]);
     assert_eq!(spare_after(&[1, 2, 3, 4, 5], &[(5, 5), (2, 5), (3, 5), (4, 5)]), [3, 4]);
@@ -281,12 +288,12 @@ fn members_are_spare_while_a_majority_answers_before_them() {
 fn the_members_that_are_not_spare_are_always_a_majority() {
     let mut rng = crate::rng::Rng::new(1);
     let groups = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 3, 4, 5, 6])];
-    let (mut count, mut has) = (Count::new(1, 1, groups.clone()), [0; 8]);
+    let (mut count, mut has) = (QuorumTracker::new(1, 1, groups.clone()), [0; 8]);
     for newest in 1..10_000 {
         let member = 2 + rng.below(6);
         let index = &mut has[member as usize];
         *index += rng.below(newest - *index + 1);
-        count.has(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
+        count.record_match(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
         assert!(is_majority(&groups, |id| !count.spare.contains(id)), "{count:?}");
     }
 }

@@ -1,15 +1,23 @@
-//! Cuts the bytes of a stream into frames: a u32 length and that many bytes. Sans-io.
+//! Splits a byte stream into frames: a u32 length and that many bytes. Sans-io.
 //!
-//! It allocates memory for the bytes that have arrived and [`EAGER`] more, whatever length the peer claims.
+//! It allocates memory for the bytes that have arrived and [`PREALLOCATE_BYTES`] more, whatever length the peer claims.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes that are allocated ahead.
-pub(crate) const EAGER: usize = 1 << 20;
-/// Bytes of a frame's length.
+/// The maximum number of bytes to allocate ahead of the data.
+pub(crate) const PREALLOCATE_BYTES: usize = 1 << 20;
+/// The size of a frame's length prefix.
 const LENGTH: usize = 4;
 
-/// Bytes that have come and were not taken yet.
+/// A frame's length prefix exceeds the receiver's limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("frame of {length} bytes exceeds the limit of {max}")]
+pub(crate) struct FrameTooLong {
+    length: usize,
+    max: usize,
+}
+
+/// Bytes that were received and not yet consumed.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer(BytesMut);
 
@@ -18,42 +26,43 @@ impl Buffer {
         self.0.is_empty()
     }
 
-    /// How many bytes still have to come until there are `n`.
+    /// How many more bytes are needed to have `n`.
     pub(crate) fn missing(&self, n: usize) -> usize {
         n.saturating_sub(self.0.len())
     }
 
-    /// Adds bytes that have arrived. `missing` is how many are awaited, these included.
+    /// Adds bytes that have arrived. `missing` is how many are still expected, including these.
     pub(crate) fn push(&mut self, chunk: &[u8], missing: usize) {
-        // One copy, into the buffer that the frame is then cut from.
-        self.0.reserve(missing.min(EAGER.max(self.0.len())).max(chunk.len()));
+        // One copy, into the buffer that the frame is later split from.
+        self.0.reserve(missing.min(PREALLOCATE_BYTES.max(self.0.len())).max(chunk.len()));
         self.0.extend_from_slice(chunk);
     }
 
-    /// The first `N` bytes, if they are there.
+    /// Consumes the first `N` bytes, if they have arrived.
     pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let head = self.0.first_chunk::<N>().copied()?;
         self.0.advance(N);
         Some(head)
     }
 
-    /// How many bytes must be there until [`Buffer::frame`] has something. The error is a length above `max`.
-    pub(crate) fn wanted(&self, max: usize) -> Result<usize, String> {
+    /// How many bytes must be buffered for [`Buffer::frame`] to return a frame. Fails if the frame is longer than
+    /// `max`.
+    pub(crate) fn wanted(&self, max: usize) -> Result<usize, FrameTooLong> {
         let Some(length) = self.0.first_chunk::<LENGTH>() else { return Ok(LENGTH) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > max {
-            return Err(format!("frame of {length} bytes exceeds the limit of {max}"));
+            return Err(FrameTooLong { length, max });
         }
         Ok(LENGTH + length)
     }
 
-    /// Length of the frame that comes next, if that much of it is there.
-    pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, String> {
+    /// The length of the next frame, if its prefix has arrived.
+    pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, FrameTooLong> {
         Ok(self.wanted(max)?.checked_sub(LENGTH).filter(|_| self.0.len() >= LENGTH))
     }
 
-    /// The next frame, if all of it is there.
-    pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, String> {
+    /// The next frame, if it is complete.
+    pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, FrameTooLong> {
         let wanted = self.wanted(max)?;
         if self.0.len() < wanted || self.0.len() < LENGTH {
             return Ok(None);
@@ -74,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_whatever_pieces_they_come_in() {
+    fn frames_are_reassembled_from_any_chunking() {
         let stream = [&9u32.to_le_bytes()[..], b"unanimous", &0u32.to_le_bytes(), &2u32.to_le_bytes(), b"ab"];
         let stream = stream.concat();
         for piece in 1..=stream.len() {
@@ -95,11 +104,15 @@ mod tests {
         let mut buffer = Buffer::default();
         buffer.push(&(1u32 << 30).to_le_bytes(), 4);
         assert!(
-            buffer.wanted(1 << 20).unwrap_err().contains("1073741824 bytes exceeds the limit of 1048576")
+            buffer
+                .wanted(1 << 20)
+                .unwrap_err()
+                .to_string()
+                .contains("1073741824 bytes exceeds the limit of 1048576")
         );
         assert_eq!(buffer.length(1 << 30), Ok(Some(1 << 30)));
         buffer.push(b"x", (1 << 30) - 1);
-        assert!(buffer.capacity() <= 2 * EAGER, "{}", buffer.capacity());
+        assert!(buffer.capacity() <= 2 * PREALLOCATE_BYTES, "{}", buffer.capacity());
         assert_eq!(buffer.frame(1 << 30), Ok(None));
     }
 }

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use quinn::{RecvStream, SendStream};
 
-use super::buffer::{Buffer, EAGER};
+use super::buffer::{Buffer, PREALLOCATE_BYTES};
 
-/// A frame or stream broke the rules, or the stream ended.
+/// A protocol violation, or the end of the stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     /// The peer doesn't speak the protocol.
@@ -15,9 +15,15 @@ pub(crate) enum FrameError {
     /// The stream or its connection is gone.
     #[error("{0}")]
     Gone(String),
-    /// This node lacks what was left out of an append.
-    #[error("this node lacks what was left out of an append")]
-    Lacking,
+    /// This node lacks the content to restore an abridged append.
+    #[error("this node lacks the content to restore an abridged append")]
+    MissingContent,
+}
+
+impl From<super::buffer::FrameTooLong> for FrameError {
+    fn from(error: super::buffer::FrameTooLong) -> Self {
+        FrameError::Malformed(error.to_string())
+    }
 }
 
 impl From<crate::encode::Malformed> for FrameError {
@@ -44,7 +50,7 @@ impl FrameReader {
             if missing == 0 {
                 return Ok(true);
             }
-            match self.stream.read_chunk(missing.max(EAGER), true).await {
+            match self.stream.read_chunk(missing.max(PREALLOCATE_BYTES), true).await {
                 Ok(Some(chunk)) => self.buffer.push(&chunk.bytes, missing),
                 Ok(None) if self.buffer.is_empty() => return Ok(false),
                 Ok(None) => return Err(FrameError::Gone("stream ended within a frame".into())),
@@ -67,25 +73,25 @@ impl FrameReader {
         if !self.fill(4).await? {
             return Ok(None);
         }
-        self.buffer.length(max).map_err(FrameError::Malformed)
+        self.buffer.length(max).map_err(FrameError::from)
     }
 
     /// The next frame; `None` at the end of the stream.
     pub(crate) async fn next(&mut self, max: usize) -> Result<Option<Bytes>, FrameError> {
         let Some(len) = self.length(max).await? else { return Ok(None) };
         self.fill(4 + len).await?;
-        self.buffer.frame(max).map_err(FrameError::Malformed)
+        self.buffer.frame(max).map_err(FrameError::from)
     }
 
-    /// The next frame, which must be there.
+    /// The next frame. The end of the stream is an error.
     pub(crate) async fn one(&mut self, max: usize) -> Result<Bytes, FrameError> {
-        self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without an answer".into()))
+        self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without a response".into()))
     }
 }
 
 impl Drop for FrameReader {
-    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC asks the peer to stop sending, by a
-    /// packet of its own for each request.
+    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC sends STOP_SENDING, an extra packet
+    /// for each request.
     fn drop(&mut self) {
         let _ = self.stream.read_chunk(1, true).now_or_never();
     }
@@ -111,9 +117,9 @@ mod tests {
     use crate::net::tls::node_name;
     use crate::{ClusterKey, Peer, RaftConfig};
 
-    /// Both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
+    /// Regression: both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
     #[tokio::test]
-    async fn a_request_and_its_answer_need_no_further_packet() {
+    async fn a_round_trip_sends_no_stop_sending_frame() {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::generate(dir.path().join("key")).unwrap();
         let peer = Peer { raft_addr: String::new(), http_addr: String::new() };
@@ -123,18 +129,18 @@ mod tests {
         let connecting = both.connect(endpoint.local_addr(), &node_name(1)).unwrap();
         let server = both.accept().await.unwrap().await.unwrap();
         let client = connecting.await.unwrap();
-        let say = async |mut stream: SendStream| {
+        let send = async |mut stream: SendStream| {
             write(&mut stream, vec![Bytes::from_static(b"word")]).await.unwrap();
             stream.finish().unwrap();
         };
-        let hear = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
+        let receive = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
         for _ in 0..3 {
-            let (question, answer) = client.open_bi().await.unwrap();
-            say(question).await;
+            let (outgoing, incoming) = client.open_bi().await.unwrap();
+            send(outgoing).await;
             let (reply, request) = server.accept_bi().await.unwrap();
-            hear(request).await;
-            say(reply).await;
-            hear(answer).await;
+            receive(request).await;
+            send(reply).await;
+            receive(incoming).await;
         }
         assert_eq!([client, server].map(|end| end.stats().frame_tx.stop_sending), [0, 0]);
     }

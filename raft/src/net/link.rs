@@ -1,7 +1,7 @@
-//! Keeps connections to peers: makes them on demand, gives up silent ones, and makes them anew with back-off.
+//! Manages connections to peers: connects on demand, closes unresponsive connections, and reconnects with backoff.
 //!
-//! Several tasks share one link. One of them at a time connects, in a task of its own, so that a caller that gives up
-//! doesn't undo the attempt.
+//! Several tasks share one link. One connection attempt runs at a time, in a separate task, so that a caller's timeout
+//! doesn't cancel it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,27 +13,66 @@ use futures_util::future::select_ok;
 use quinn::{Connection, SendStream};
 
 use super::codec::{self, StreamKind};
+use super::eager::EagerMembers;
 use super::endpoint::Endpoint;
 use super::frame::{self, FrameError, FrameReader};
-use super::haste::Haste;
 use super::pack::Packer;
 use super::snapshot::Offers;
 use super::tls;
-use crate::read::Told;
+use crate::read::AnnouncedCommit;
 use crate::{Message, NodeId, RequestError, StateMachine};
 
-/// Calls in a row without an answer after which a connection is given up.
-const SUSPECT_AFTER: u32 = 3;
+/// Consecutive timed-out calls after which a connection is closed.
+const MAX_UNANSWERED_CALLS: u32 = 3;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How long a member may be away before the log says so.
-const RESTART: Duration = Duration::from_secs(10);
-/// How long a peer gets whole commands, once it has lacked something.
-const WHOLE: Duration = Duration::from_secs(10);
-/// Delay before the next address of a name is tried beside the previous one (RFC 8305).
-const STAGGER: Duration = Duration::from_millis(250);
-/// Links kept; the ones beyond it (addresses that members had long ago) are forgotten.
+/// How long a member may be unreachable before a warning is logged.
+const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
+/// How long a peer gets unabridged commands after it failed to restore one.
+const ABRIDGE_COOLDOWN: Duration = Duration::from_secs(10);
+/// Delay before the next address of a name is tried in parallel with the previous one (RFC 8305).
+const CONNECT_STAGGER: Duration = Duration::from_millis(250);
+/// The number of links at which unused ones, to members' former addresses, are evicted.
 const MAX_LINKS: usize = 1024;
+
+/// Why a link has no connection or can't open a stream. No request has been sent in either case.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    /// A failed attempt to connect. All callers share its cause until the backoff ends.
+    #[error("{peer} at {addr}: {cause}")]
+    Connect { peer: String, addr: String, cause: Arc<ConnectError> },
+    #[error("the cluster key was rotated during the handshake")]
+    KeyRotated,
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    OpenStream(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    SendHello(#[from] quinn::WriteError),
+}
+
+impl From<LinkError> for RequestError {
+    fn from(error: LinkError) -> Self {
+        RequestError::Unreachable(error.to_string())
+    }
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("no answer within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Resolve(#[from] std::io::Error),
+    #[error("the name has no address of the family that this node listens on")]
+    NoAddress,
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Start(#[from] quinn::ConnectError),
+    #[error("{}", tls::describe_error(.0))]
+    Handshake(quinn::ConnectionError),
+}
 
 /// What a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,7 +85,7 @@ pub(crate) enum Lane {
 /// The peer (if known), its address, the lane.
 type LinkKey = (Option<NodeId>, String, Lane);
 
-/// Where members say that they are, ahead of the membership.
+/// Addresses that members have announced, which may be newer than the membership's.
 type Moved = Mutex<HashMap<NodeId, String>>;
 
 /// All links of a node.
@@ -55,12 +94,12 @@ pub(crate) struct Links {
     pub(crate) node: NodeId,
     connect_timeout: Duration,
     links: Mutex<HashMap<LinkKey, Arc<Link>>>,
-    /// Where members are of whom this node knows by a snapshot only, which it has yet to install.
+    /// Addresses of members that this node knows only from a snapshot that it has not installed yet.
     offered: Mutex<HashMap<NodeId, String>>,
     moved: Arc<Moved>,
-    pub(crate) haste: Haste,
+    pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
-    pub(crate) told: Arc<Told>,
+    pub(crate) announced: Arc<AnnouncedCommit>,
 }
 
 /// A link to one peer, on one lane.
@@ -68,7 +107,7 @@ pub(crate) struct Link {
     endpoint: Arc<Endpoint>,
     node: NodeId,
     peer: Option<NodeId>,
-    /// Where the membership has it.
+    /// The peer's address in the membership.
     addr: String,
     moved: Arc<Moved>,
     server_name: String,
@@ -77,17 +116,17 @@ pub(crate) struct Link {
     current: Mutex<Option<Connection>>,
     connecting: tokio::sync::Mutex<Backoff>,
     unanswered: AtomicU32,
-    /// When the peer last lacked bytes that a command had left out.
-    lacked: Mutex<Option<Instant>>,
+    /// When the peer last failed to restore an abridged command.
+    missing_content_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Backoff {
     failures: u32,
-    /// Since when there is no connection, until the log says so.
+    /// When the outage began. Cleared once it has been logged.
     since: Option<Instant>,
-    until: Option<Instant>,
-    error: String,
+    /// The end of the backoff, and the failure that started it.
+    until: Option<(Instant, Arc<ConnectError>)>,
 }
 
 impl Links {
@@ -95,11 +134,11 @@ impl Links {
         endpoint: Arc<Endpoint>,
         node: NodeId,
         connect_timeout: Duration,
-        told: Arc<Told>,
+        announced: Arc<AnnouncedCommit>,
     ) -> Self {
         let (links, moved, offered) = (Mutex::default(), Arc::default(), Mutex::default());
-        let (haste, offers) = (Haste::default(), Arc::default());
-        Links { endpoint, node, connect_timeout, links, moved, offered, haste, offers, told }
+        let (eager, offers) = (EagerMembers::default(), Arc::default());
+        Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, announced }
     }
 
     /// The link to `peer` (`None`: any member that answers there) at `addr`.
@@ -121,7 +160,7 @@ impl Links {
                 current: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 unanswered: AtomicU32::new(0),
-                lacked: Mutex::default(),
+                missing_content_at: Mutex::default(),
             })
         };
         links.entry((peer, addr.to_string(), lane)).or_insert_with(make).clone()
@@ -129,22 +168,22 @@ impl Links {
 }
 
 impl Links {
-    /// A snapshot says where a member is.
-    pub(crate) fn offered(&self, peer: NodeId, addr: &str) {
+    /// Records a member's address from a snapshot offer.
+    pub(crate) fn record_offered_address(&self, peer: NodeId, addr: &str) {
         let mut offered = self.offered.lock().unwrap_or_else(|e| e.into_inner());
         if offered.len() < MAX_LINKS {
             offered.insert(peer, addr.to_string());
         }
     }
 
-    /// Where a member is, as a snapshot says.
+    /// A member's address, as recorded from a snapshot offer.
     pub(crate) fn offered_address(&self, peer: NodeId) -> Option<String> {
         self.offered.lock().unwrap_or_else(|e| e.into_inner()).get(&peer).cloned()
     }
 
-    /// A member says that it is reached at `addr`. Links to it, those in use too, try that in turn with the address
-    /// that they were made for: either may be the newer one, and who answers must be that member.
-    pub(crate) fn moved(&self, peer: NodeId, addr: &str) {
+    /// Records that a member has announced the address `addr`. All links to it then alternate between that and their
+    /// original address: either may be the newer one, and TLS verifies the member's identity.
+    pub(crate) fn record_move(&self, peer: NodeId, addr: &str) {
         let before = self.moved.lock().unwrap_or_else(|e| e.into_inner()).insert(peer, addr.to_string());
         if before.as_deref() == Some(addr) {
             return;
@@ -158,35 +197,34 @@ impl Links {
         }
     }
 
-    /// The process of a peer has ended: what is connected to it is closed, and what waits for answers gets an error.
-    pub(crate) fn lost(&self, peer: NodeId) {
-        self.end(Some(peer), |_| true);
+    /// Closes the connections to a peer whose process has exited, so that pending requests fail.
+    pub(crate) fn disconnect(&self, peer: NodeId) {
+        self.close_matching(Some(peer), |_| true);
     }
 
-    /// A peer has connected to this node. Closes connections to an earlier process of the peer, which would
-    /// get no answer.
-    pub(crate) fn met(&self, peer: NodeId, connection: &Connection) {
+    /// Called when a peer connects. Closes the connections to its previous process, which would never respond.
+    pub(crate) fn close_stale(&self, peer: NodeId, connection: &Connection) {
         let process = tls::certificate(connection);
-        self.end(Some(peer), |other| tls::certificate(other) != process);
+        self.close_matching(Some(peer), |other| tls::certificate(other) != process);
     }
 
     /// Closes connections to peers whose key was retired.
-    pub(crate) fn end_untrusted(&self) {
-        self.end(None, |connection| !self.endpoint.trusts(connection));
+    pub(crate) fn close_untrusted(&self) {
+        self.close_matching(None, |connection| !self.endpoint.trusts(connection));
     }
 
-    /// Closes some connections to a peer, or to any.
-    fn end(&self, peer: Option<NodeId>, is_over: impl Fn(&Connection) -> bool) {
+    /// Closes the connections to `peer` (`None`: any peer) that match the predicate.
+    fn close_matching(&self, peer: Option<NodeId>, should_close: impl Fn(&Connection) -> bool) {
         let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
         for link in links.values().filter(|link| peer.is_none() || link.peer == peer) {
             let mut current = link.current.lock().unwrap_or_else(|e| e.into_inner());
-            if let Some(c) = current.take_if(|c| is_over(c)) {
+            if let Some(c) = current.take_if(|c| should_close(c)) {
                 c.close(0u32.into(), b"the process has ended");
             }
         }
     }
 
-    /// Lets go of all connections (each holds on to the socket).
+    /// Drops all connections, each of which keeps the socket open.
     pub(crate) fn clear(&self) {
         let links = std::mem::take(&mut *self.links.lock().unwrap_or_else(|e| e.into_inner()));
         for link in links.into_values() {
@@ -204,29 +242,31 @@ impl Link {
         current.clone()
     }
 
-    /// The live connection, or a new one; the error says why there is none.
-    pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, String> {
+    /// Returns the live connection, or connects.
+    pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, LinkError> {
         if let Some(c) = self.live() {
             return Ok(c);
         }
         let link = self.clone();
         let attempt = tokio::spawn(async move { link.connect().await });
-        attempt.await.map_err(|e| e.to_string())?
+        attempt.await?
     }
 
-    async fn connect(&self) -> Result<Connection, String> {
+    async fn connect(&self) -> Result<Connection, LinkError> {
         let mut backoff = self.connecting.lock().await;
         if let Some(c) = self.live() {
             return Ok(c);
         }
-        if backoff.until.is_some_and(|t| Instant::now() < t) {
-            return Err(backoff.error.clone());
+        let failed =
+            |cause| LinkError::Connect { peer: self.server_name.clone(), addr: self.addr.clone(), cause };
+        if let Some((until, cause)) = &backoff.until
+            && Instant::now() < *until
+        {
+            return Err(failed(cause.clone()));
         }
         let attempt = tokio::time::timeout(self.connect_timeout, self.handshake(backoff.failures)).await;
-        match attempt.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.connect_timeout))) {
-            Ok(c) if !self.endpoint.trusts(&c) => {
-                Err("the cluster key was rotated during the handshake".into())
-            }
+        match attempt.unwrap_or(Err(ConnectError::Timeout(self.connect_timeout))) {
+            Ok(c) if !self.endpoint.trusts(&c) => Err(LinkError::KeyRotated),
             Ok(c) => {
                 *backoff = Backoff::default();
                 self.unanswered.store(0, Ordering::Relaxed);
@@ -235,24 +275,23 @@ impl Link {
                 Ok(c)
             }
             Err(e) => {
-                let error = format!("{} at {}: {e}", self.server_name, self.addr);
                 if backoff.failures == 0 {
                     backoff.since = Some(Instant::now());
                 }
-                // A member that is only being restarted is no fault.
-                if backoff.since.take_if(|since| since.elapsed() > RESTART).is_some() {
+                // Don't warn about a member that is only restarting.
+                if backoff.since.take_if(|since| since.elapsed() > OUTAGE_WARNING_DELAY).is_some() {
                     tracing::warn!(peer = self.server_name, addr = self.addr, error = %e, "can't connect");
                 }
-                let pause = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
+                let delay = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
                 backoff.failures = backoff.failures.saturating_add(1);
-                backoff.until = Some(Instant::now() + pause.min(BACKOFF_MAX));
-                backoff.error.clone_from(&error);
-                Err(error)
+                let cause = Arc::new(e);
+                backoff.until = Some((Instant::now() + delay.min(BACKOFF_MAX), cause.clone()));
+                Err(failed(cause))
             }
         }
     }
 
-    async fn handshake(&self, attempt: u32) -> Result<Connection, String> {
+    async fn handshake(&self, attempt: u32) -> Result<Connection, ConnectError> {
         let moved = self.peer.and_then(|id| {
             self.moved
                 .lock()
@@ -261,68 +300,71 @@ impl Link {
                 .filter(|_| attempt.is_multiple_of(2))
                 .cloned()
         });
-        let addrs =
-            tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await.map_err(|e| e.to_string())?;
+        let addrs = tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await?;
         let v4 = self.endpoint.local_addr().is_ipv4();
-        let endpoint = self.endpoint.get().ok_or("this node is shutting down")?;
+        let endpoint = self.endpoint.get().ok_or(ConnectError::ShuttingDown)?;
         let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
         let connect = async |addr| {
-            let connecting = endpoint.connect(addr, &self.server_name).map_err(|e| e.to_string())?;
-            connecting.await.map_err(|e| tls::why(&e))
+            let connecting = endpoint.connect(addr, &self.server_name)?;
+            connecting.await.map_err(ConnectError::Handshake)
         };
-        let stagger = STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
+        let stagger = CONNECT_STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
         let connected = first_success(addrs.into_iter().map(connect), stagger).await;
-        connected
-            .unwrap_or_else(|| Err("the name has no address of the family that this node listens on".into()))
+        connected.unwrap_or(Err(ConnectError::NoAddress))
     }
 
-    /// Opens a stream of a kind.
+    /// Opens a stream of the given kind.
     pub(crate) async fn open(
         self: &Arc<Self>,
         kind: StreamKind,
-    ) -> Result<(SendStream, FrameReader), String> {
+    ) -> Result<(SendStream, FrameReader), LinkError> {
         let connection = self.connection().await?;
         self.open_on(&connection, kind).await
     }
 
-    /// Opens a stream of a kind on a connection of this link.
+    /// Opens a stream of the given kind on one of this link's connections.
     pub(crate) async fn open_on(
         &self,
         connection: &Connection,
         kind: StreamKind,
-    ) -> Result<(SendStream, FrameReader), String> {
-        let (mut send, recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
-        send.write_all(&codec::hello(kind, self.node)).await.map_err(|e| e.to_string())?;
+    ) -> Result<(SendStream, FrameReader), LinkError> {
+        let (mut send, recv) = connection.open_bi().await?;
+        send.write_all(&codec::hello(kind, self.node)).await?;
         Ok((send, FrameReader::new(recv)))
     }
 
-    /// Opens a stream for appends, with what packs them if the peer takes that. What may be left out of a command, the
-    /// state machine says, unless the peer has lately lacked something of that.
+    /// Opens an append stream, with a packer if the peer supports one. The state machine abridges commands, unless the
+    /// peer has recently failed to restore one.
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
-    ) -> Result<(SendStream, FrameReader, Option<Packer>), String> {
+    ) -> Result<(SendStream, FrameReader, Option<Packer>), LinkError> {
         let connection = self.connection().await?;
-        let is_packed = tls::takes_packed(&connection);
+        let is_packed = tls::supports_packed(&connection);
         let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
-        let (send, answers) = self.open_on(&connection, kind).await?;
+        let (send, responses) = self.open_on(&connection, kind).await?;
         let packer = is_packed.then(|| {
             let (link, machine) = (self.clone(), machine.clone());
             let abridge = move |command: &Bytes| {
-                let lacked = *link.lacked.lock().unwrap_or_else(|e| e.into_inner());
-                if lacked.is_some_and(|at| at.elapsed() < WHOLE) { None } else { machine.abridge(command) }
+                let missing_content_at = *link.missing_content_at.lock().unwrap_or_else(|e| e.into_inner());
+                if missing_content_at.is_some_and(|at| at.elapsed() < ABRIDGE_COOLDOWN) {
+                    None
+                } else {
+                    machine.abridge(command)
+                }
             };
             Packer::new(move || connection.rtt(), Box::new(abridge))
         });
-        Ok((send, answers, packer))
+        Ok((send, responses, packer))
     }
 
-    /// The peer lacks what was left out of a command: for a while it gets everything.
-    pub(crate) fn lacks(&self) {
-        *self.lacked.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
+    /// Records that the peer could not restore an abridged command, which suspends abridging.
+    pub(crate) fn record_missing_content(&self) {
+        *self.missing_content_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
     }
 
-    /// One frame there, one back. The caller limits the time, and reports through [`Link::unanswered`].
+    /// Sends one frame and receives one. The caller applies the timeout, and reports it through
+    /// [`Link::record_timeout`].
     pub(crate) async fn exchange(
         self: &Arc<Self>,
         kind: StreamKind,
@@ -330,28 +372,31 @@ impl Link {
         max: usize,
     ) -> Result<Bytes, RequestError> {
         let Message { since, body } = message;
-        let connection = self.connection().await.map_err(RequestError::Unreachable)?;
+        let connection = self.connection().await?;
         if since > 1 && tls::version(&connection) < since {
             return Err(RequestError::Older);
         }
-        let opened = self.open_on(&connection, kind).await;
-        let (mut send, mut recv) = opened.map_err(RequestError::Unreachable)?;
+        let (mut send, mut recv) = self.open_on(&connection, kind).await?;
         let lost = |e: FrameError| RequestError::Lost(e.to_string());
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.
         let _ = send.finish();
-        let answer = recv.one(max).await.map_err(lost)?;
+        let response = recv.one(max).await.map_err(lost)?;
         self.unanswered.store(0, Ordering::Relaxed);
-        Ok(answer)
+        Ok(response)
     }
 
-    /// A call ran into its deadline. After a few in a row the connection is given up, rather than at its idle
-    /// time-out: the peer may have restarted.
-    pub(crate) fn unanswered(&self) {
-        if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= SUSPECT_AFTER {
+    /// Records a timed-out call. After a few in a row, closes the connection without waiting for its idle timeout: the
+    /// peer may have restarted.
+    pub(crate) fn record_timeout(&self) {
+        if self.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_UNANSWERED_CALLS {
             let mut current = self.current.lock().unwrap_or_else(|e| e.into_inner());
             if let Some(c) = current.take() {
-                tracing::warn!(peer = self.server_name, addr = self.addr, "no answers; reconnecting");
+                tracing::warn!(
+                    peer = self.server_name,
+                    addr = self.addr,
+                    "calls keep timing out; reconnecting"
+                );
                 c.close(0u32.into(), b"no answers");
             }
             self.unanswered.store(0, Ordering::Relaxed);
@@ -359,11 +404,12 @@ impl Link {
     }
 }
 
-/// Starts attempts at intervals, as a dead address gives no error. Returns the first success, or else the last error.
-async fn first_success<T>(
-    attempts: impl Iterator<Item = impl Future<Output = Result<T, String>>>,
+/// Runs the attempts with staggered starts, as a dead address hangs instead of failing. Returns the first success, or
+/// else the last error.
+async fn first_success<T, E>(
+    attempts: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     stagger: Duration,
-) -> Option<Result<T, String>> {
+) -> Option<Result<T, E>> {
     let delayed = attempts.zip(0..).map(|(attempt, n)| {
         Box::pin(async move {
             if n > 0 {

@@ -1,13 +1,12 @@
-//! Makes appends shorter. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
+//! Shrinks appends. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
 //!
-//! - **Compressed**, to a member that is far away. A page hardly changes between two commits, so most of the next
-//!   append was sent before: all of a stream's appends share one zstd stream. Over a short distance that takes longer
-//!   than it saves.
+//! - **Compressed**, to a distant member. A page hardly changes between two commits, so most of the next append was
+//!   sent before: all of a stream's appends share one zstd stream. Over a short distance that takes longer than it
+//!   saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on
-//!   the leader, and completes it on the member ([`crate::StateMachine::abridge`]). A digest proves that it is the same
-//!   append.
+//!   the leader, and restores it on the member ([`crate::StateMachine::abridge`]). A digest verifies the result.
 //!
-//! | part | there if |
+//! | part | present if |
 //! |---|---|
 //! | u8 form: 1 compressed, 2 abridged, 3 both, 0 neither | |
 //! | u32 length of the append | form isn't 0 |
@@ -24,33 +23,33 @@ use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Oper
 
 use crate::encode::Malformed;
 
-/// From this round trip on compression pays.
-const FAR: Duration = Duration::from_millis(2);
-/// How often the distance is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// So many looks in a row must show a distance: on machines that are busy, near ones seem far at times.
-const LOOKS: u32 = 5;
+/// Compression pays off at this round-trip time and above.
+const COMPRESSION_MIN_RTT: Duration = Duration::from_millis(2);
+/// How often the round-trip time is sampled.
+const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive slow samples that enable compression: on busy machines, near peers sometimes seem distant.
+const MIN_SLOW_SAMPLES: u32 = 5;
 /// Longer messages aren't compressed, as that would delay the heartbeats on the same thread.
-const LONGEST: usize = 512 << 10;
-const LEVEL: i32 = 1;
+const MAX_COMPRESSED_BYTES: usize = 512 << 10;
+const ZSTD_LEVEL: i32 = 1;
 /// Size of the compression window, as a power of two: 2 MiB.
-const WINDOW: u32 = 21;
-/// A command that is shorter isn't abridged.
-const LONG: usize = 64 << 10;
+const ZSTD_WINDOW_LOG: u32 = 21;
+/// Shorter commands aren't abridged.
+const MIN_ABRIDGED_BYTES: usize = 64 << 10;
 
 const COMPRESSED: u8 = 1;
 const ABRIDGED: u8 = 2;
 
-/// Says a command in fewer bytes, if the peer has most of it.
+/// Shortens a command, if the peer already has most of its content.
 pub(crate) type Abridge = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send>;
 
 /// Packs the appends of a stream.
 pub(crate) struct Packer {
     round_trip: Box<dyn Fn() -> Duration + Send>,
     abridge: Abridge,
-    /// Looks in a row that have shown a distance.
-    far: u32,
-    looked: Option<Instant>,
+    /// Consecutive samples with a long round trip.
+    slow_samples: u32,
+    sampled_at: Option<Instant>,
     encoder: Option<Encoder<'static>>,
 }
 
@@ -67,21 +66,26 @@ fn digest(chunks: &[Bytes]) -> [u8; SHA256_OUTPUT_LEN] {
 }
 
 impl Packer {
-    /// For a peer that is so far away.
+    /// Creates a packer. `round_trip` returns the current round-trip time to the peer.
     pub(crate) fn new(round_trip: impl Fn() -> Duration + Send + 'static, abridge: Abridge) -> Self {
-        Packer { round_trip: Box::new(round_trip), abridge, far: 0, looked: None, encoder: None }
+        Packer { round_trip: Box::new(round_trip), abridge, slow_samples: 0, sampled_at: None, encoder: None }
     }
 
-    /// Packs one append, in the order in which they are sent.
+    /// Packs one append. Appends must be packed in the order in which they are sent.
     pub(crate) fn pack(&mut self, append: Vec<Bytes>) -> io::Result<Vec<Bytes>> {
-        if self.looked.is_none_or(|at| at.elapsed() > LOOK) {
-            self.far = if (self.round_trip)() >= FAR { self.far + 1 } else { 0 };
-            self.looked = Some(Instant::now());
+        if self.sampled_at.is_none_or(|at| at.elapsed() > RTT_SAMPLE_INTERVAL) {
+            self.slow_samples =
+                if (self.round_trip)() >= COMPRESSION_MIN_RTT { self.slow_samples + 1 } else { 0 };
+            self.sampled_at = Some(Instant::now());
         }
-        let pieces = if append.iter().any(|chunk| chunk.len() >= LONG) { self.pieces(&append) } else { None };
+        let pieces = if append.iter().any(|chunk| chunk.len() >= MIN_ABRIDGED_BYTES) {
+            self.pieces(&append)
+        } else {
+            None
+        };
         let content = pieces.as_ref().unwrap_or(&append);
         let content_len = length(content);
-        let is_compressed = self.far >= LOOKS && content_len <= LONGEST;
+        let is_compressed = self.slow_samples >= MIN_SLOW_SAMPLES && content_len <= MAX_COMPRESSED_BYTES;
         if pieces.is_none() && !is_compressed {
             return Ok([Bytes::from_static(&[0])].into_iter().chain(append).collect());
         }
@@ -103,7 +107,8 @@ impl Packer {
 
     /// The append as pieces, if a command of it can be abridged.
     fn pieces(&self, append: &[Bytes]) -> Option<Vec<Bytes>> {
-        let abridge = |chunk: &Bytes| if chunk.len() >= LONG { (self.abridge)(chunk) } else { None };
+        let abridge =
+            |chunk: &Bytes| if chunk.len() >= MIN_ABRIDGED_BYTES { (self.abridge)(chunk) } else { None };
         let abridged: Vec<Option<Bytes>> = append.iter().map(abridge).collect();
         abridged.iter().any(Option::is_some).then(|| {
             let piece = |(chunk, abridged): (&Bytes, Option<Bytes>)| {
@@ -121,12 +126,12 @@ impl Packer {
         let encoder = match &mut self.encoder {
             Some(encoder) => encoder,
             none => {
-                let mut encoder = Encoder::new(LEVEL)?;
-                encoder.set_parameter(CParameter::WindowLog(WINDOW))?;
+                let mut encoder = Encoder::new(ZSTD_LEVEL)?;
+                encoder.set_parameter(CParameter::WindowLog(ZSTD_WINDOW_LOG))?;
                 none.insert(encoder)
             }
         };
-        // Room for what can't be compressed, so that one pass does.
+        // Size the buffer for incompressible input, so that one pass suffices.
         let mut out = vec![0; zstd::zstd_safe::compress_bound(len) + 64];
         let mut output = OutBuffer::around(&mut out[..]);
         for chunk in content {
@@ -147,24 +152,25 @@ impl Packer {
 /// The other side of a [`Packer`].
 pub(crate) struct Unpacker(Decoder<'static>);
 
-/// An append that came packed.
+/// An unpacked append.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unpacked {
     Whole(Bytes),
     Abridged(Abridged),
 }
 
-/// An append of which the state machine has to complete commands.
+/// An append with commands that the state machine must restore.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Abridged {
     len: usize,
     digest: [u8; SHA256_OUTPUT_LEN],
-    /// Whether each is an abridged command.
+    /// The pieces, each with a flag that is true for an abridged command.
     pieces: Vec<(bool, Bytes)>,
 }
 
 impl Abridged {
-    /// The append, if `complete` has all that is needed; it is told how long a command may be.
+    /// Restores the append. `complete` gets each abridged command and its maximum length. Returns `None` if that fails
+    /// or the digest doesn't match.
     pub(crate) fn complete(self, complete: impl Fn(&Bytes, usize) -> Option<Bytes>) -> Option<Bytes> {
         let mut all = BytesMut::with_capacity(self.len);
         for (is_abridged, piece) in &self.pieces {
@@ -188,39 +194,39 @@ fn take<const N: usize>(packed: &mut Bytes) -> Result<[u8; N], Malformed> {
 
 fn take_length(packed: &mut Bytes, max: usize) -> Result<usize, Malformed> {
     let length = u32::from_le_bytes(take(packed)?) as usize;
-    if length > max { Err(Malformed("packed append: longer than it may be")) } else { Ok(length) }
+    if length > max { Err(Malformed("packed append: exceeds the size limit")) } else { Ok(length) }
 }
 
 impl Unpacker {
     pub(crate) fn new() -> io::Result<Self> {
         let mut decoder = Decoder::new()?;
-        decoder.set_parameter(DParameter::WindowLogMax(WINDOW))?;
+        decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG))?;
         Ok(Unpacker(decoder))
     }
 
-    /// How many bytes a packed append has when it is unpacked: `max` at most.
+    /// The unpacked size of a packed append. Fails if it exceeds `max`.
     pub(crate) fn size(packed: &Bytes, max: usize) -> Result<usize, Malformed> {
         let mut packed = packed.clone();
         match take(&mut packed)? {
             [0] if packed.len() <= max => Ok(packed.len()),
-            [0] => Err(Malformed("packed append: longer than it may be")),
+            [0] => Err(Malformed("packed append: exceeds the size limit")),
             [_] => take_length(&mut packed, max),
         }
     }
 
-    /// Unpacks one, in the order in which they came.
+    /// Unpacks one append. Appends must be unpacked in the order in which they arrived.
     pub(crate) fn unpack(&mut self, mut packed: Bytes, max: usize) -> Result<Unpacked, Malformed> {
         let [form] = take(&mut packed)?;
         if form == 0 {
             return Ok(Unpacked::Whole(packed));
         }
         if form & !(COMPRESSED | ABRIDGED) != 0 {
-            return Err(Malformed("packed append: its form"));
+            return Err(Malformed("packed append: unknown form"));
         }
         let len = take_length(&mut packed, max)?;
         let digest = if form & ABRIDGED != 0 { Some(take(&mut packed)?) } else { None };
         if form & COMPRESSED != 0 {
-            let content = take_length(&mut packed, LONGEST)?;
+            let content = take_length(&mut packed, MAX_COMPRESSED_BYTES)?;
             packed = self.decompress(&packed, content)?;
         }
         let Some(digest) = digest else {
@@ -228,7 +234,7 @@ impl Unpacker {
             return if is_whole {
                 Ok(Unpacked::Whole(packed))
             } else {
-                Err(Malformed("packed append: its length"))
+                Err(Malformed("packed append: length mismatch"))
             };
         };
         let mut pieces = Vec::new();
@@ -236,7 +242,7 @@ impl Unpacker {
             let [kind] = take(&mut packed)?;
             let length = take_length(&mut packed, usize::MAX)?;
             if kind > 1 || length > packed.len() {
-                return Err(Malformed("packed append: a piece"));
+                return Err(Malformed("packed append: invalid piece"));
             }
             pieces.push((kind == 1, packed.split_to(length)));
         }
@@ -244,17 +250,17 @@ impl Unpacker {
     }
 
     fn decompress(&mut self, compressed: &[u8], len: usize) -> Result<Bytes, Malformed> {
-        let damaged = |_| Malformed("packed append: not what the stream goes on with");
+        let corrupt = |_| Malformed("packed append: invalid zstd data");
         let mut all = BytesMut::with_capacity(len);
         let mut input = InBuffer::around(compressed);
         let mut piece = [0; 16 << 10];
         loop {
             let mut output = OutBuffer::around(&mut piece[..]);
             let before = input.pos();
-            self.0.run(&mut input, &mut output).map_err(damaged)?;
+            self.0.run(&mut input, &mut output).map_err(corrupt)?;
             let got = output.as_slice();
             if got.len() > len - all.len() {
-                return Err(Malformed("packed append: longer than it says"));
+                return Err(Malformed("packed append: longer than its declared length"));
             }
             all.put_slice(got);
             if got.is_empty() && input.pos() == before {
@@ -262,7 +268,7 @@ impl Unpacker {
             }
         }
         if all.len() != len || input.pos() != compressed.len() {
-            return Err(Malformed("packed append: shorter than it says"));
+            return Err(Malformed("packed append: shorter than its declared length"));
         }
         Ok(all.freeze())
     }
@@ -273,15 +279,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A packer whose peer has all bytes of value 7: a command that begins with them says how many there are.
+    /// A packer that abridges a leading run of 7s to its length.
     fn packer(is_far: bool) -> Packer {
         let abridge = |command: &Bytes| {
             let known = command.iter().take_while(|byte| **byte == 7).count();
-            (known >= LONG / 2)
+            (known >= MIN_ABRIDGED_BYTES / 2)
                 .then(|| [&(known as u32).to_le_bytes()[..], &command[known..]].concat().into())
         };
-        let round_trip = if is_far { FAR } else { FAR / 2 };
-        Packer { far: LOOKS - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
+        let round_trip = if is_far { COMPRESSION_MIN_RTT } else { COMPRESSION_MIN_RTT / 2 };
+        Packer { slow_samples: MIN_SLOW_SAMPLES - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
     }
 
     fn complete(abridged: &Bytes, max: usize) -> Option<Bytes> {
@@ -298,9 +304,9 @@ mod tests {
         }
     }
 
-    /// Pages that hardly change take few bytes, and what is too long, or near, goes as it is.
+    /// Slightly changed pages compress well. Long appends, and appends to near peers, are sent unchanged.
     #[test]
-    fn appends_come_out_as_they_went_in() {
+    fn appends_round_trip() {
         let (mut far, mut near, mut unpacker) = (packer(true), packer(false), Unpacker::new().unwrap());
         let mut page: Vec<u8> = (0..8192u32).map(|n| ((n * n) >> 7) as u8).collect();
         let mut sent = Vec::new();
@@ -312,7 +318,7 @@ mod tests {
             assert_eq!(unpack(&mut unpacker, packed, 10_000).unwrap(), append.concat());
         }
         assert!(sent[1..].iter().all(|len| *len < 150), "{sent:?}");
-        for (packer, len) in [(&mut near, 100), (&mut far, LONGEST + 1)] {
+        for (packer, len) in [(&mut near, 100), (&mut far, MAX_COMPRESSED_BYTES + 1)] {
             let packed = packer.pack(vec![vec![8; len].into()]).unwrap().concat();
             assert_eq!(packed.len(), len + 1);
             assert_eq!(unpack(&mut unpacker, packed.into(), len).unwrap(), vec![8; len]);
@@ -320,8 +326,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_peer_has_is_not_sent() {
-        let command = [vec![7; 3 * LONG], b"new".to_vec()].concat();
+    fn known_content_is_abridged() {
+        let command = [vec![7; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat();
         let append = vec![Bytes::from_static(b"head"), command.clone().into(), Bytes::from_static(b"tail")];
         let pieces: [&[u8]; 3] = [b"\0\x04\0\0\0head", b"\x01\x07\0\0\0\0\0\x03\0new", b"\0\x04\0\0\0tail"];
         let len = (length(&append) as u32).to_le_bytes();
@@ -329,14 +335,16 @@ mod tests {
         assert_eq!(packer(false).pack(append.clone()).unwrap().concat(), documented);
         for is_far in [false, true] {
             let packed = Bytes::from(packer(is_far).pack(append.clone()).unwrap().concat());
-            let whole = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * LONG);
+            let whole = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * MIN_ABRIDGED_BYTES);
             assert_eq!(whole.unwrap(), append.concat());
             // The peer has something else, or nothing.
-            let abridged = || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * LONG).unwrap() {
-                Unpacked::Abridged(abridged) => abridged,
-                other => panic!("{other:?}"),
-            };
-            let other = |_: &Bytes, _| Some([vec![6; 3 * LONG], b"new".to_vec()].concat().into());
+            let abridged =
+                || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * MIN_ABRIDGED_BYTES).unwrap() {
+                    Unpacked::Abridged(abridged) => abridged,
+                    other => panic!("{other:?}"),
+                };
+            let other =
+                |_: &Bytes, _| Some([vec![6; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat().into());
             assert_eq!(abridged().complete(other), None);
             assert_eq!(abridged().complete(|_, _| None), None);
             assert_eq!(abridged().complete(|_, max| Some(vec![7; max + 1].into())), None);
@@ -344,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_longer_than_it_says_or_than_it_may_be_is_refused() {
+    fn wrong_or_excessive_lengths_are_refused() {
         let packed = packer(true).pack(vec![vec![8; 100_000].into()]).unwrap().concat();
         let unpack = |packed: Vec<u8>, max| Unpacker::new().unwrap().unpack(packed.into(), max);
         assert!(matches!(unpack(packed.clone(), 100_000), Ok(Unpacked::Whole(all)) if all.len() == 100_000));
@@ -361,7 +369,7 @@ mod tests {
         }
     }
 
-    /// Two appends as the first version of this packed them.
+    /// Two appends as the first release of this format packed them.
     #[test]
     fn golden_packed_appends() {
         const PACKED: [&[u8]; 2] = [
@@ -394,7 +402,7 @@ mod tests {
             let (mut packer, mut unpacker) = (packer(is_far), Unpacker::new().unwrap());
             for chunks in appends {
                 let chunks: Vec<Bytes> =
-                    chunks.into_iter().map(|(known, rest)| [vec![7; known * LONG], rest].concat().into()).collect();
+                    chunks.into_iter().map(|(known, rest)| [vec![7; known * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
                 let whole = chunks.concat();
                 let packed = packer.pack(chunks).unwrap().concat();
                 prop_assert_eq!(unpack(&mut unpacker, packed.into(), whole.len()).unwrap(), whole);

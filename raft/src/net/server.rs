@@ -3,14 +3,15 @@
 //! - A connection exists only after mutual TLS; the peer's id is in its certificate.
 //! - Each stream names its opener again, and each vote, heartbeat and append the node that it speaks for: all must be
 //!   the certificate's.
-//! - From a member that the cluster was recovered without only requests are taken, nothing of Raft.
-//! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it votes alone. Then
-//!   only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id lost
-//!   its disk.
-//! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves nothing.
-//! - A malformed frame closes its connection, with one log line; other connections don't notice.
+//! - A member that a recovery has abandoned may send requests, but no Raft messages.
+//! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it is the only voter.
+//!   Then only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id
+//!   lost its disk.
+//! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
+//!   nothing.
+//! - A malformed frame closes its connection, with one log line; other connections are unaffected.
 //! - Memory is bounded: connections, streams per connection (`endpoint.rs`), bytes of appends being handled per stream,
-//!   bytes of request bodies altogether.
+//!   bytes of request bodies in total.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -34,26 +35,27 @@ use crate::admission::Admission;
 use crate::election::Elections;
 use crate::history::{Contradiction, History};
 use crate::log::LogStore;
-use crate::machine::{Core, Machine, look};
+use crate::machine::{Core, Machine, read_core_state};
 use crate::types::{C, LogId, Vote, log_id, position};
 use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 
-/// Connections of peers; more are refused.
+/// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
-/// Bulk streams served at a time; more wait for their turn.
+/// The maximum number of bulk streams served at once; more are queued.
 pub(crate) const MAX_BULK: usize = 8;
-/// For a handshake to end: until then, a stranger holds one of the connections.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// For a peer to send the rest of what it began, and to take an answer.
-const TRANSFER: Duration = Duration::from_secs(30);
-/// For a request to be handled.
-const HANDLE: Duration = Duration::from_secs(120);
-/// Delay of a conflict that an older leader would answer with the same append at once, for ever.
+/// Bounds a handshake, during which an unauthenticated peer occupies a connection slot.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a peer may take to finish sending a frame, or to accept a response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the handler may take for a request.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delays a conflict response during a rollback. An older leader would otherwise resend the same append in a tight
+/// loop.
 const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
-const PROTOCOL: u32 = 1;
+const PROTOCOL_ERROR_CODE: u32 = 1;
 
-/// Why a stream gets no answer.
+/// The reason for closing streams after a divergence.
 const DIVERGED: &str = "this node has diverged from the cluster";
 
 /// The server of one node.
@@ -66,15 +68,15 @@ pub(crate) struct Server {
     pub(crate) links: Arc<Links>,
     pub(crate) elections: Arc<Elections>,
     pub(crate) history: Arc<History>,
-    /// One snapshot at a time is received.
+    /// Held while a snapshot is received, so that only one is at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Bulk streams served at a time.
+    /// Limits the number of concurrent bulk streams.
     pub(crate) bulk: Semaphore,
     pub(crate) append_frame: usize,
     pub(crate) append_window: usize,
     pub(crate) request_bytes: usize,
-    /// Members that the cluster was recovered without (`recover.rs`).
-    pub(crate) given_up: BTreeSet<NodeId>,
+    /// Members that a recovery has abandoned (`recover.rs`).
+    pub(crate) abandoned: BTreeSet<NodeId>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
     pub(crate) status: watch::Receiver<RaftStatus>,
@@ -89,7 +91,7 @@ fn malformed(e: impl std::fmt::Display) -> FrameError {
     FrameError::Malformed(e.to_string())
 }
 
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     f: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
@@ -110,29 +112,29 @@ impl Server {
 
     async fn connection(self: Arc<Self>, incoming: Incoming) {
         let addr = incoming.remote_address();
-        let connection = match tokio::time::timeout(HANDSHAKE, incoming).await {
+        let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
             Ok(Err(e)) if tls::is_refusal(&e) => {
-                return tracing::warn!(%addr, error = tls::why(&e), "connection refused");
+                return tracing::warn!(%addr, error = tls::describe_error(&e), "connection refused");
             }
-            // The peer has ended meanwhile, or this node is about to.
-            Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "connection given up"),
+            // The peer has exited meanwhile, or this node is shutting down.
+            Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "handshake aborted"),
             Err(_) => return tracing::warn!(%addr, "connection refused: no handshake in time"),
         };
         let Some(peer) = peer_id(&connection) else {
             tracing::warn!(%addr, "connection refused: the certificate names no node");
-            return connection.close(PROTOCOL.into(), b"certificate names no node");
+            return connection.close(PROTOCOL_ERROR_CODE.into(), b"certificate names no node");
         };
         tracing::info!(peer, %addr, "peer connected");
-        self.links.met(peer, &connection);
-        if self.given_up.contains(&peer) {
+        self.links.close_stale(peer, &connection);
+        if self.abandoned.contains(&peer) {
             tracing::warn!(
                 peer, %addr,
                 "this cluster was recovered without that node; its Raft messages are refused: stop it, remove its \
                  directory, and let the machine join under a new node id"
             );
         }
-        let mut distrusted = std::pin::pin!(self.links.endpoint.distrusts(&connection));
+        let mut distrusted = std::pin::pin!(self.links.endpoint.wait_until_untrusted(&connection));
         let reason = loop {
             let accepted = tokio::select! {
                 biased;
@@ -148,12 +150,12 @@ impl Server {
                     tokio::spawn(async move {
                         match server.stream((peer, addr), send, FrameReader::new(recv)).await {
                             Ok(()) => {}
-                            Err(error @ (FrameError::Gone(_) | FrameError::Lacking)) => {
+                            Err(error @ (FrameError::Gone(_) | FrameError::MissingContent)) => {
                                 tracing::debug!(peer, %error, "stream ended");
                             }
                             Err(FrameError::Malformed(e)) => {
                                 tracing::warn!(peer, error = %e, "malformed frame; connection closed");
-                                connection.close(PROTOCOL.into(), b"malformed frame");
+                                connection.close(PROTOCOL_ERROR_CODE.into(), b"malformed frame");
                             }
                         }
                     });
@@ -170,17 +172,17 @@ impl Server {
         send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let (kind, from) = codec::read_hello(within(TRANSFER, recv.take()).await?)?;
+        let (kind, from) = codec::read_hello(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?)?;
         if from != peer {
-            return Err(malformed(format!("the stream says it is from node {from}")));
+            return Err(malformed(format!("the stream claims to be from node {from}")));
         }
         if self.history.diverged().is_some() {
             return Err(gone(DIVERGED));
         }
-        if self.given_up.contains(&peer) && !matches!(kind, StreamKind::Request) {
+        if self.abandoned.contains(&peer) && !matches!(kind, StreamKind::Request) {
             return Err(gone("the cluster was recovered without this peer"));
         }
-        // No answer at all, as if this node were down: nothing that counts as a vote or as having an entry.
+        // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.
         if !self.admission.is_admitted() && !matches!(kind, StreamKind::Request) {
             return Err(gone("this node is not admitted yet"));
         }
@@ -193,7 +195,7 @@ impl Server {
             }
             StreamKind::Request => self.request(peer, send, recv).await,
             StreamKind::Bulk => {
-                let _place = self.bulk.acquire().await.map_err(gone)?;
+                let _permit = self.bulk.acquire().await.map_err(gone)?;
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;
                 Ok(())
             }
@@ -203,18 +205,18 @@ impl Server {
         }
     }
 
-    /// Checks that the sender of a message of Raft's speaks for itself, and that it may have something to say here.
-    pub(crate) fn hears(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
+    /// Checks that a Raft message names its authenticated sender, and that this node accepts Raft messages.
+    pub(crate) fn check_sender(&self, vote: &Vote, peer: NodeId) -> Result<(), FrameError> {
         let claimed = vote.leader_id().node_id;
         if claimed != peer {
-            return Err(malformed(format!("a message that speaks for node {claimed}")));
+            return Err(malformed(format!("the message claims to be from node {claimed}")));
         }
         if self.history.diverged().is_some() {
             return Err(gone(DIVERGED));
         }
         let voters = &self.status.borrow().voters;
         if voters.len() == 1 && voters.contains(&self.node_id) {
-            return Err(gone("this node votes alone"));
+            return Err(gone("this node is the only voter"));
         }
         Ok(())
     }
@@ -227,7 +229,7 @@ impl Server {
         self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
     }
 
-    /// Stops this node if entries that a leader calls committed contradict its history. If that leader is deposed
+    /// Stops this node if entries that a leader reports as committed contradict its history. If that leader is deposed
     /// and this node has another one, it is the sender that has to stop, when it hears from that one.
     pub(crate) async fn check_committed(
         &self,
@@ -243,7 +245,7 @@ impl Server {
 
     async fn diverge(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
         let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
-        // On a task of its own, which doesn't end with the stream.
+        // In a separate task, so that it outlives the stream.
         let stopping = tokio::spawn(async move {
             history.diverge(leader, contradiction).await;
             let _ = core.shutdown().await;
@@ -252,26 +254,26 @@ impl Server {
         gone(DIVERGED)
     }
 
-    /// Hands over what a leader says is committed, if that is all it says: somebody here may wait for it. What this node
-    /// has in common with the leader's log ends with the entry that the leader names as the last.
-    fn learn(&self, news: &AppendEntriesRequest<C>) {
-        let (Some(last), Some(committed)) = (&news.prev_log_id, &news.leader_commit) else { return };
+    /// Applies the entries of a commit notice (an append without entries) early, as a local client may be waiting. This
+    /// node's log must match the leader's up to the notice's previous entry.
+    fn apply_commit_notice(&self, notice: &AppendEntriesRequest<C>) {
+        let (Some(last), Some(committed)) = (&notice.prev_log_id, &notice.leader_commit) else { return };
         let has = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
-        if news.entries.is_empty()
+        if notice.entries.is_empty()
             && committed <= last
-            && self.log.follows(&news.vote)
+            && self.log.follows(&notice.vote)
             && has(last)
             && committed.index() <= self.log.durable()
-            // openraft doesn't know of entries that were handed over early, and would install an older snapshot.
+            // openraft doesn't know of entries that were applied early, and would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
-            self.applier.hand_over_early(&self.log, position(committed));
+            self.applier.apply_early(&self.log, position(committed));
         }
     }
 
-    /// The answer to a candidate while this node has a leader.
+    /// Builds the refusal of a vote request.
     async fn refusal(&self) -> Result<VoteResponse<C>, RaftError<C>> {
-        let refusal = look(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
+        let refusal = read_core_state(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
         refusal.await.map_err(RaftError::Fatal)
     }
 
@@ -281,19 +283,19 @@ impl Server {
         mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let call = codec::read_call(within(TRANSFER, recv.one(CALL_BYTES)).await?)?;
-        let answer = match call {
+        let call = codec::read_call(with_timeout(TRANSFER_TIMEOUT, recv.one(CALL_BYTES)).await?)?;
+        let response = match call {
             Call::Append(req) => {
-                self.hears(&req.vote, peer)?;
+                self.check_sender(&req.vote, peer)?;
                 self.check_append(&req).await?;
                 if let Some(acknowledged) = &req.prev_log_id {
-                    self.history.note_acknowledged(&req.vote, position(acknowledged)).await;
+                    self.history.record_acknowledged(&req.vote, position(acknowledged)).await;
                 }
-                self.elections.heard(req.vote.leader_id().term, addr);
-                let is_question =
+                self.elections.record_leader_message(req.vote.leader_id().term, addr);
+                let is_read_probe =
                     req.entries.is_empty() && req.prev_log_id.is_none() && req.leader_commit.is_none();
-                if is_question && self.log.follows(&req.vote) {
-                    return answer_with(&mut send, codec::append_result(Some(&Ok(None)))).await;
+                if is_read_probe && self.log.follows(&req.vote) {
+                    return respond(&mut send, codec::append_result(Some(&Ok(None)))).await;
                 }
                 let prev = req.prev_log_id;
                 let last = req.entries.last().map(|e| e.log_id).or(prev);
@@ -303,36 +305,36 @@ impl Server {
                 }
             }
             Call::Vote(req) => {
-                self.hears(&req.vote, peer)?;
-                // The leader itself has asked for one that hands over.
-                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
-                    && (req.leadership_transfer || self.elections.lets_stand(peer).await)
+                self.check_sender(&req.vote, peer)?;
+                // A leadership transfer was requested by the leader itself, so it is allowed while the leader is alive.
+                let response = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && (req.leadership_transfer || self.elections.admit_candidate(peer).await)
                 {
                     true => self.core.vote(req).await,
                     false => self.refusal().await,
                 };
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::vote_answer(&r))
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r))
             }
             Call::PreVote(req) => {
-                self.hears(&req.vote, peer)?;
+                self.check_sender(&req.vote, peer)?;
                 if req.last_log_id < self.log.last().map(log_id) {
-                    self.elections.candidate_lags();
+                    self.elections.record_lagging_candidate();
                 }
-                let answer = match self.history.may_vote_for(req.last_log_id.as_ref())
-                    && self.elections.lets_stand(peer).await
+                let response = match self.history.may_vote_for(req.last_log_id.as_ref())
+                    && self.elections.admit_candidate(peer).await
                 {
                     true => self.core.pre_vote(req).await,
                     false => self.refusal().await,
                 };
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::vote_answer(&r))
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r))
             }
             Call::Transfer(req) => {
-                self.hears(req.from_leader(), peer)?;
-                let answer = self.core.handle_transfer_leader(req).await;
-                answer.map_or_else(|_| codec::stopped_answer(), |r| codec::transfer_answer(&r))
+                self.check_sender(req.from_leader(), peer)?;
+                let response = self.core.handle_transfer_leader(req).await;
+                response.map_or_else(|_| codec::stopped_response(), |r| codec::transfer_response(&r))
             }
         };
-        answer_with(&mut send, answer).await
+        respond(&mut send, response).await
     }
 
     async fn appends(
@@ -343,11 +345,13 @@ impl Server {
         unpacker: Option<Unpacker>,
     ) -> Result<(), FrameError> {
         let max = self.append_frame;
-        // Appends handed to the core and not answered yet, in bytes: a peer that ignores its own window waits.
+        // Limits the bytes of appends that the core has not answered yet, so that a peer that ignores its window
+        // blocks.
         let window = Arc::new(Semaphore::new(self.append_window * 2));
         let limit = self.append_window as u32;
         let held: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>> = Arc::default();
-        // What ended the stream, and its other half: without that the peer stops reading answers.
+        // The error that ended the stream, and the receiving half. If that half were dropped, the peer would stop
+        // reading responses.
         let broken: Arc<Mutex<Option<(FrameError, FrameReader)>>> = Arc::default();
         let input = {
             let (server, held, broken) = (self.clone(), held.clone(), broken.clone());
@@ -356,25 +360,27 @@ impl Server {
                 async move {
                     let next = async {
                         let Some(len) = recv.length(max).await? else { return Ok(None) };
-                        let room = async |len: usize| {
-                            let room = window.clone().acquire_many_owned((len as u32).min(limit));
-                            room.await.map_err(gone)
+                        let reserve = async |len: usize| {
+                            let reserve = window.clone().acquire_many_owned((len as u32).min(limit));
+                            reserve.await.map_err(gone)
                         };
                         let (permit, body) = match &mut unpacker {
-                            None => (room(len).await?, within(TRANSFER, recv.one(max)).await?),
+                            None => {
+                                (reserve(len).await?, with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?)
+                            }
                             Some(unpacker) => {
-                                let packed = within(TRANSFER, recv.one(max)).await?;
-                                let permit = room(Unpacker::size(&packed, max)?).await?;
+                                let packed = with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?;
+                                let permit = reserve(Unpacker::size(&packed, max)?).await?;
                                 (permit, server.complete(unpacker.unpack(packed, max)?).await?)
                             }
                         };
                         let req = codec::read_append(body)?;
                         tracing::trace!(target: "quire_commit", "append received");
-                        server.hears(&req.vote, peer)?;
+                        server.check_sender(&req.vote, peer)?;
                         server.check_append(&req).await?;
-                        server.elections.heard(req.vote.leader_id().term, addr);
+                        server.elections.record_leader_message(req.vote.leader_id().term, addr);
                         held.lock().unwrap_or_else(|e| e.into_inner()).push_back(permit);
-                        server.learn(&req);
+                        server.apply_commit_notice(&req);
                         Ok(Some(req))
                     };
                     match next.await {
@@ -388,10 +394,10 @@ impl Server {
                 }
             })
         };
-        let mut answers = std::pin::pin!(self.core.stream_append(input));
-        // Whatever ends this stream ends the reader too, be it waiting for the window.
+        let mut responses = std::pin::pin!(self.core.stream_append(input));
+        // When this stream ends, also stop the reader, which may be waiting for the window.
         let _close = CloseOnDrop(window);
-        while let Some(result) = answers.next().await {
+        while let Some(result) = responses.next().await {
             held.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the log here");
@@ -400,18 +406,22 @@ impl Server {
                 }
             }
             let body = codec::append_result(result.as_ref().ok());
-            within(TRANSFER, frame::write(&mut send, vec![body])).await?;
+            with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
             tracing::trace!(target: "quire_commit", "append answered");
         }
         let broken = broken.lock().unwrap_or_else(|e| e.into_inner()).take();
-        if let Some((FrameError::Lacking, _)) = &broken {
-            within(TRANSFER, frame::write(&mut send, vec![Bytes::from_static(codec::LACKING)])).await?;
+        if let Some((FrameError::MissingContent, _)) = &broken {
+            with_timeout(
+                TRANSFER_TIMEOUT,
+                frame::write(&mut send, vec![Bytes::from_static(codec::MISSING_CONTENT)]),
+            )
+            .await?;
         }
         let _ = send.finish();
         match broken {
             Some((error, _recv)) => {
-                if matches!(error, FrameError::Lacking) {
-                    let _ = tokio::time::timeout(TRANSFER, send.stopped()).await;
+                if matches!(error, FrameError::MissingContent) {
+                    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, send.stopped()).await;
                 }
                 Err(error)
             }
@@ -419,7 +429,7 @@ impl Server {
         }
     }
 
-    /// The append, whole.
+    /// Restores the abridged commands of an append, if it has any.
     async fn complete(&self, unpacked: Unpacked) -> Result<Bytes, FrameError> {
         let abridged = match unpacked {
             Unpacked::Whole(append) => return Ok(append),
@@ -429,7 +439,7 @@ impl Server {
         let completing = tokio::task::spawn_blocking(move || {
             abridged.complete(|command, max| machine.complete(command, max))
         });
-        completing.await.map_err(gone)?.ok_or(FrameError::Lacking)
+        completing.await.map_err(gone)?.ok_or(FrameError::MissingContent)
     }
 
     async fn request(
@@ -440,26 +450,26 @@ impl Server {
     ) -> Result<(), FrameError> {
         let read = async {
             let len = recv.length(self.request_bytes).await?.ok_or_else(|| gone("no request"))?;
-            let room = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
-            Ok((room, recv.one(self.request_bytes).await?))
+            let reserve = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
+            Ok((reserve, recv.one(self.request_bytes).await?))
         };
-        let (_room, body) = within(TRANSFER, read).await?;
+        let (_permit, body) = with_timeout(TRANSFER_TIMEOUT, read).await?;
         let ends = self.handler.ends_with_caller(&body);
         let handled = tokio::select! {
             biased;
-            handled = tokio::time::timeout(HANDLE, self.handler.handle(peer, body)) => handled,
+            handled = tokio::time::timeout(HANDLER_TIMEOUT, self.handler.handle(peer, body)) => handled,
             _ = send.stopped(), if ends => return Ok(()),
         };
-        let answer = handled.map_err(|_| gone("the request took too long"))?;
-        if answer.len() > self.request_bytes {
-            return Err(gone(format!("an answer of {} bytes exceeds the limit", answer.len())));
+        let response = handled.map_err(|_| gone("the request took too long"))?;
+        if response.len() > self.request_bytes {
+            return Err(gone(format!("a response of {} bytes exceeds the limit", response.len())));
         }
-        answer_with(&mut send, answer).await
+        respond(&mut send, response).await
     }
 }
 
-async fn answer_with(send: &mut SendStream, answer: Bytes) -> Result<(), FrameError> {
-    within(TRANSFER, frame::write(send, vec![answer])).await?;
+async fn respond(send: &mut SendStream, response: Bytes) -> Result<(), FrameError> {
+    with_timeout(TRANSFER_TIMEOUT, frame::write(send, vec![response])).await?;
     // Fails only if the peer is gone.
     let _ = send.finish();
     Ok(())

@@ -1,6 +1,6 @@
-//! Transfers snapshots between members. The leader says which state it has. The member that lacks purged entries gets
-//! what it needs of that state itself ([`crate::StateMachine::fetch`]), and then installs it. Meanwhile it tells the
-//! leader once a second that it is still at work.
+//! Transfers snapshots between members. The leader offers a description of its state. The member that lacks purged
+//! entries fetches the parts that it needs ([`crate::StateMachine::fetch`]), and installs them. Meanwhile it reports
+//! progress to the leader once a second.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -11,39 +11,48 @@ use openraft::network::RPCTypes;
 use openraft::raft::SnapshotResponse;
 use quinn::SendStream;
 
-use super::codec::{
-    self, SnapshotAnswer, StreamKind, offer, read_offer, read_snapshot_answer, snapshot_answer,
-};
+use super::codec::{self, SnapshotReply, StreamKind, offer, read_offer, read_snapshot_reply, snapshot_reply};
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Link;
-use super::server::{Server, gone, within};
+use super::server::{Server, gone, with_timeout};
 use super::tls;
 use crate::history::History;
 use crate::types::{C, Snapshot, Vote, position};
 use crate::{NodeId, StateMachine};
 
-/// Longest offer: what describes a state, in bytes.
-const OFFER_BYTES: usize = 64 << 20;
+/// The maximum size of an offer, which describes a state.
+const MAX_OFFER_BYTES: usize = 64 << 20;
 /// Longest frame of boundaries.
-const BOUNDARIES_BYTES: usize = 1 << 20;
-/// Longest answer.
-const ANSWER_BYTES: usize = 64 << 10;
-/// Longest reason in one.
-const WHY_CHARS: usize = 8 << 10;
-/// The receiver says so often that it is at it.
-const PROGRESS: Duration = Duration::from_secs(1);
-/// A receiver that says nothing for so long is lost.
-const STALL: Duration = Duration::from_secs(30);
-/// For the offer to be received.
-const TRANSFER: Duration = Duration::from_secs(60);
+const MAX_BOUNDARIES_BYTES: usize = 1 << 20;
+/// The maximum size of a reply.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// The maximum length of a failure's reason in a reply.
+const MAX_REASON_CHARS: usize = 8 << 10;
+/// How often the receiver reports progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the leader waits for the next reply.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the offer may take to transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The last indexes of the snapshots that members are getting from this node. They need the entries after these next,
+/// Why a member could not take an offered snapshot.
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error("fetching it: {0}")]
+    Fetch(std::io::Error),
+    #[error("installing it: {0}")]
+    Install(openraft::errors::Fatal<C>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// The last indexes of the snapshots that members are receiving from this node. They need the entries after these next,
 /// which openraft doesn't keep for them.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<Vec<Weak<u64>>>);
 
 impl Offers {
-    /// Adds an offer, which lasts until the result is dropped.
+    /// Registers an offer until the result is dropped.
     fn begin(&self, index: u64) -> Arc<u64> {
         let offer = Arc::new(index);
         let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -79,20 +88,20 @@ pub(crate) async fn send(
     let index = snapshot.meta.last_log_id.map(|l| l.index());
     let stalled = || {
         let action = RPCTypes::InstallSnapshot;
-        StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL })
+        StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL_TIMEOUT })
     };
     let exchange = async {
         let opening = async {
             let connection = link.connection().await?;
             let protocol = tls::version(&connection);
-            let kind = if protocol >= tls::BOUNDARIES {
+            let kind = if protocol >= tls::BOUNDARIES_SINCE {
                 StreamKind::SnapshotWithHistory
             } else {
                 StreamKind::Snapshot
             };
-            Ok::<_, String>((link.open_on(&connection, kind).await?, protocol))
+            Ok::<_, super::link::LinkError>((link.open_on(&connection, kind).await?, protocol))
         };
-        let opened = tokio::time::timeout(STALL, opening).await;
+        let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
         let ((mut send, mut recv), protocol) =
             opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
@@ -100,24 +109,26 @@ pub(crate) async fn send(
             tracing::warn!(peer = target, protocol, %error, "snapshot can't be converted for the member");
             StreamingError::from(Unreachable::from_string(error))
         })?;
-        // Only now, as a member that is down needs nothing yet.
+        // Register the offer only once connected: a member that is down must not hold back purges.
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
-        if protocol >= tls::BOUNDARIES {
+        if protocol >= tls::BOUNDARIES_SINCE {
             let mut boundaries = history.boundaries();
             boundaries.retain(|at| Some(at.index) <= index);
             let boundaries = vec![codec::boundaries(&boundaries)];
-            within(TRANSFER, frame::write(&mut send, boundaries)).await.map_err(network)?;
+            with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
         }
-        within(TRANSFER, frame::write(&mut send, offer(&vote, &snapshot))).await.map_err(network)?;
+        with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, offer(&vote, &snapshot)))
+            .await
+            .map_err(network)?;
         loop {
-            let next = tokio::time::timeout(STALL, recv.one(ANSWER_BYTES)).await;
-            let answer = read_snapshot_answer(next.map_err(|_| stalled())?.map_err(network)?);
-            match answer.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
-                SnapshotAnswer::AtWork => {}
-                SnapshotAnswer::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
-                SnapshotAnswer::Failed(why) => {
+            let next = tokio::time::timeout(STALL_TIMEOUT, recv.one(MAX_RESPONSE_BYTES)).await;
+            let response = read_snapshot_reply(next.map_err(|_| stalled())?.map_err(network)?);
+            match response.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
+                SnapshotReply::InProgress => {}
+                SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
+                SnapshotReply::Failed(why) => {
                     tracing::warn!(peer = target, why, "snapshot not installed; it is offered again");
                     return Err(Unreachable::from_string(why).into());
                 }
@@ -130,7 +141,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Takes a snapshot that the leader offers: gets what it describes, and installs it. One at a time.
+/// Handles a snapshot offer: fetches the state that it describes, and installs it. Only one runs at a time.
 pub(crate) async fn receive(
     server: &Arc<Server>,
     (peer, addr): (NodeId, SocketAddr),
@@ -140,62 +151,66 @@ pub(crate) async fn receive(
 ) -> Result<(), FrameError> {
     let boundaries = match kind {
         StreamKind::SnapshotWithHistory => {
-            codec::read_boundaries(within(TRANSFER, recv.one(BOUNDARIES_BYTES)).await?)?
+            codec::read_boundaries(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_BOUNDARIES_BYTES)).await?)?
         }
         _ => Vec::new(),
     };
-    let (vote, snapshot) = read_offer(within(TRANSFER, recv.one(OFFER_BYTES)).await?)?;
-    server.hears(&vote, peer)?;
-    // Before anything is fetched, as the state machine may use that at once.
+    let (vote, snapshot) = read_offer(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_OFFER_BYTES)).await?)?;
+    server.check_sender(&vote, peer)?;
+    // Check before fetching, as the state machine may use fetched data at once.
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
     server.check_committed(&vote, committed).await?;
     if server.history.is_deposed(&vote)
         && let Some(ours) = server.log.vote()
     {
         // The higher vote tells the sender that it no longer leads.
-        return finish(send, &SnapshotAnswer::Installed(ours)).await;
+        return finish(send, &SnapshotReply::Installed(ours)).await;
     }
-    // A new member knows nobody yet, and the snapshot may be older than the leader's membership.
+    // Record the leader's address: a new member knows no peers yet, and the snapshot's membership may be too old to
+    // list the leader.
     let known = snapshot.meta.last_membership.membership().get_node(&peer);
-    server.links.offered(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
+    server
+        .links
+        .record_offered_address(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
     let ours = server.clone();
-    // On a task of its own: what is fetched and under installation is not given up with the stream.
+    // In a separate task, so that a broken stream doesn't cancel the fetch or the installation.
     let mut work = tokio::spawn(async move {
         let server = ours;
-        let _one = server.receiving.lock().await;
+        let _guard = server.receiving.lock().await;
         let index = snapshot.meta.last_log_id.map(|l| l.index());
         tracing::info!(peer, index, "receiving a snapshot");
         let fetched = server.machine.clone().fetch(peer, snapshot.snapshot.clone()).await;
-        fetched.map_err(|e| format!("fetching it: {e}"))?;
+        fetched.map_err(ReceiveError::Fetch)?;
         let installed = server.core.install_full_snapshot(vote, snapshot).await;
         server.machine.abandon();
-        let response = installed.map_err(|e| format!("installing it: {e}"))?;
+        let response = installed.map_err(ReceiveError::Install)?;
         if response.vote == vote {
-            server.history.keep_boundaries(&boundaries).await;
+            server.history.store_boundaries(&boundaries).await;
         }
-        Ok::<_, String>(response)
+        Ok::<_, ReceiveError>(response)
     });
-    let answer = loop {
+    let response = loop {
         tokio::select! {
-            done = &mut work => break done.unwrap_or_else(|e| Err(e.to_string())),
-            () = tokio::time::sleep(PROGRESS) => {
-                let at_work = snapshot_answer(&SnapshotAnswer::AtWork);
-                within(STALL, frame::write(&mut send, vec![at_work])).await?;
+            done = &mut work => break done.unwrap_or_else(|e| Err(e.into())),
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                let in_progress = snapshot_reply(&SnapshotReply::InProgress);
+                with_timeout(STALL_TIMEOUT, frame::write(&mut send, vec![in_progress])).await?;
             }
         }
     };
-    let answer = match answer {
-        Ok(response) => SnapshotAnswer::Installed(response.vote),
-        Err(why) => {
+    let response = match response {
+        Ok(response) => SnapshotReply::Installed(response.vote),
+        Err(error) => {
+            let why = error.to_string();
             tracing::warn!(peer, why, "snapshot not received");
-            SnapshotAnswer::Failed(why.chars().take(WHY_CHARS).collect())
+            SnapshotReply::Failed(why.chars().take(MAX_REASON_CHARS).collect())
         }
     };
-    finish(send, &answer).await
+    finish(send, &response).await
 }
 
-async fn finish(mut send: SendStream, answer: &SnapshotAnswer) -> Result<(), FrameError> {
-    within(STALL, frame::write(&mut send, vec![snapshot_answer(answer)])).await?;
+async fn finish(mut send: SendStream, response: &SnapshotReply) -> Result<(), FrameError> {
+    with_timeout(STALL_TIMEOUT, frame::write(&mut send, vec![snapshot_reply(response)])).await?;
     send.finish().map_err(gone)
 }
 

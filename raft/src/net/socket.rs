@@ -1,7 +1,7 @@
-//! The UDP socket, with fewer system calls than quinn's own, and counts of what it sends.
+//! The UDP socket, with fewer system calls than quinn's own, and counters of the traffic sent.
 //!
-//! It is registered with epoll for reading only, as the kernel reports room to write after each packet that has left.
-//! A sender that finds it full has a second registration until there is room.
+//! It is registered with epoll for reading only, as the kernel would report it writable after every sent packet. A
+//! sender that finds it full registers a duplicate for writing, until it is writable again.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -17,10 +17,10 @@ use tokio::io::unix::AsyncFd;
 
 /// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
 pub(super) const MAX_PACKET: u16 = 8952;
-/// Payload that the kernel takes in one call, also if it is to split that into packets.
-const MAX_CALL: usize = 65_507;
+/// The maximum payload of one `sendmsg`, even if the kernel splits it into packets.
+const MAX_SEND_BYTES: usize = 65_507;
 
-/// What was sent, to all peers.
+/// Traffic sent to all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
     bytes: AtomicU64,
@@ -43,13 +43,13 @@ impl Sent {
 pub(crate) struct Socket {
     fd: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// Whether the last packet found no room.
+    /// Whether the last send found the socket buffer full.
     is_full: AtomicBool,
     pub(crate) sent: Arc<Sent>,
 }
 
 fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
-    // SAFETY: a `UdpSocket` has one open descriptor for as long as it lives, and the result has it to itself.
+    // SAFETY: a `UdpSocket` has one open descriptor for as long as it lives, and the result owns it.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
@@ -62,7 +62,7 @@ impl Socket {
     }
 }
 
-/// Lets one connection wait for room in the socket.
+/// Lets one connection wait until the socket is writable.
 #[derive(Debug)]
 struct Sender {
     socket: Arc<Socket>,
@@ -74,7 +74,7 @@ impl UdpPoller for Sender {
         let Sender { socket, waiting } = &mut *self;
         if socket.is_full.load(Ordering::Relaxed) {
             if waiting.is_none() {
-                // Without a free descriptor, quinn tries again at once. An error would end the connection.
+                // If no descriptor is free, let quinn retry at once. An error would close the connection.
                 let second = socket.fd.get_ref().try_clone();
                 *waiting = second.and_then(|second| register(second, Interest::WRITABLE)).ok();
             }
@@ -94,7 +94,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // It fails only for want of room, and treats other errors as lost packets.
+        // This fails only if the buffer is full; it treats other errors as lost packets.
         let sent = self.state.send(self.fd.get_ref().into(), transmit);
         sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))?;
         let bytes = transmit.contents.len();
@@ -121,7 +121,7 @@ impl AsyncUdpSocket for Socket {
                     return Poll::Ready(Ok(count));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
-                // An error of an earlier packet is reported once, and would end the endpoint.
+                // An error from an earlier packet is reported once. Returning it would close the endpoint.
                 Err(error) => tracing::debug!(%error, "receiving a packet"),
             }
         }
@@ -133,7 +133,7 @@ impl AsyncUdpSocket for Socket {
 
     fn max_transmit_segments(&self) -> usize {
         // quinn treats packets that the kernel refuses as lost: it slows down, and falls back to packets of 1200 bytes.
-        self.state.max_gso_segments().min(MAX_CALL / usize::from(MAX_PACKET))
+        self.state.max_gso_segments().min(MAX_SEND_BYTES / usize::from(MAX_PACKET))
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -152,7 +152,7 @@ mod tests {
     use std::future::poll_fn;
     use std::time::Duration;
 
-    /// Eight or more jumbo packets in one call were lost.
+    /// Regression: eight or more jumbo packets in one call were lost.
     #[tokio::test]
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
@@ -174,12 +174,12 @@ mod tests {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         from.connect(to.local_addr().unwrap()).unwrap();
         let socket = Socket::new(to).unwrap();
-        let (mut room, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
+        let (mut buffer, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
         for packets in [5, 1, 2, 1] {
             (0..packets).for_each(|_| _ = from.send(b"packet").unwrap());
             let mut got = 0;
             while got < packets {
-                let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
+                let mut bufs = buffer.each_mut().map(|buffer| IoSliceMut::new(buffer));
                 let batch = poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta));
                 got += tokio::time::timeout(Duration::from_secs(60), batch).await.unwrap().unwrap();
             }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_sender_that_found_no_room_is_woken_when_there_is_some() {
+    async fn blocked_senders_wake_when_the_socket_is_writable() {
         let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
         let mut senders = [(); 2].map(|()| socket.clone().create_io_poller());
         // Loopback is never full.
@@ -196,8 +196,8 @@ mod tests {
             assert!(poll_fn(|cx| sender.as_mut().poll_writable(cx)).now_or_never().is_none());
         }
         for sender in &mut senders {
-            let room = poll_fn(|cx| sender.as_mut().poll_writable(cx));
-            tokio::time::timeout(Duration::from_secs(60), room).await.unwrap().unwrap();
+            let buffer = poll_fn(|cx| sender.as_mut().poll_writable(cx));
+            tokio::time::timeout(Duration::from_secs(60), buffer).await.unwrap().unwrap();
         }
         assert!(!socket.is_full.load(Ordering::Relaxed));
     }

@@ -1,10 +1,10 @@
 //! Certificates and TLS configuration.
 //!
 //! From the cluster key every node derives the same Ed25519 CA key, so every node can issue its own leaf and trusts
-//! exactly the leaves that a holder of the key issued. A leaf is made afresh (fresh key) at each start and never
-//! leaves memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows whom it calls verifies the
-//! first name, one that joins by address only the second. A server demands a certificate and takes the caller's id
-//! from its `node-<id>.quire` name.
+//! exactly the leaves that a holder of the key issued. A leaf is issued with a new key at each start and never leaves
+//! memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows whom it calls verifies the first name,
+//! one that joins by address only the second. A server demands a certificate and takes the caller's id from its
+//! `node-<id>.quire` name.
 //!
 //! Validity runs from 1975 to 4096: trust rests on the key alone, and a node with a wrong clock (a board without a
 //! battery starts in 1980) must still find its cluster. Revocation is a rotation of the cluster key.
@@ -25,20 +25,20 @@ use quinn::crypto::rustls::HandshakeData;
 
 use crate::{ClusterKey, NodeId};
 
-/// Names protocol and version, the newest first; peers that don't share one don't get past the handshake.
+/// The ALPN names of the protocol versions, newest first. Peers without a common one fail the handshake.
 ///
 /// | version | what is new |
 /// |---|---|
-/// | 2 | packed appends (`pack.rs`), and the requests of nodes that came with them |
-/// | 3 | requests only |
+/// | 2 | packed appends (`pack.rs`), and new node requests |
+/// | 3 | new node requests only |
 /// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
 ///
-/// Each request of the node's says since which version it is known ([`crate::Message`]).
+/// Each request declares the version that introduced it ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
-/// Since when appends are packed.
-const PACKED: u8 = 2;
-/// Since when the offer of a snapshot has the boundaries of its history (`history.rs`).
-pub(crate) const BOUNDARIES: u8 = 4;
+/// The protocol version that introduced packed appends.
+const PACKED_SINCE: u8 = 2;
+/// The protocol version that added history boundaries (`history.rs`) to snapshot offers.
+pub(crate) const BOUNDARIES_SINCE: u8 = 4;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.
@@ -57,79 +57,82 @@ pub(crate) struct Tls {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-fn text(e: impl std::fmt::Display) -> String {
-    e.to_string()
+/// The certificates or the TLS configuration can't be built.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error(transparent)]
+    Certificate(#[from] rcgen::Error),
+    #[error(transparent)]
+    Config(#[from] rustls::Error),
+    #[error(transparent)]
+    Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
 impl Tls {
-    /// Those of a node that speaks no version after `newest`.
-    pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, String> {
-        let spoken = ALPN.iter().filter(|name| number_of(name) <= newest).map(|name| name.to_vec());
-        let spoken: Vec<Vec<u8>> = spoken.collect();
+    /// Builds the configurations for a node that speaks protocol versions up to `newest`.
+    pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, TlsError> {
+        let protocols = ALPN.iter().filter(|name| version_of(name) <= newest).map(|name| name.to_vec());
+        let protocols: Vec<Vec<u8>> = protocols.collect();
         let validity = (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
         let authority = |seed: [u8; 32]| {
             let mut der = PKCS8_ED25519.to_vec();
             der.extend_from_slice(&seed);
             let ca_key =
                 KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &rcgen::PKCS_ED25519);
-            let ca_key = ca_key.map_err(text)?;
+            let ca_key = ca_key?;
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
             params.distinguished_name.push(DnType::CommonName, "quire cluster");
             (params.not_before, params.not_after) = validity;
-            let ca = params.self_signed(&ca_key).map_err(text)?;
-            Ok::<_, String>((ca, Issuer::new(params, ca_key)))
+            let ca = params.self_signed(&ca_key)?;
+            Ok::<_, TlsError>((ca, Issuer::new(params, ca_key)))
         };
         let (_, issuer) = authority(key.ca_seed())?;
 
-        let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(text)?;
-        let mut params = CertificateParams::new(vec![node_name(id), ANY_NODE.to_string()]).map_err(text)?;
+        let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
+        let mut params = CertificateParams::new(vec![node_name(id), ANY_NODE.to_string()])?;
         params.distinguished_name.push(DnType::CommonName, node_name(id));
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         (params.not_before, params.not_after) = validity;
-        let leaf = params.signed_by(&leaf_key, &issuer).map_err(text)?;
+        let leaf = params.signed_by(&leaf_key, &issuer)?;
 
         let chain = vec![leaf.der().clone()];
         let private = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(leaf_key.serialize_der()));
         let mut roots = rustls::RootCertStore::empty();
         for secret in key.secrets() {
-            roots.add(authority(secret.ca_seed())?.0.der().clone()).map_err(text)?;
+            roots.add(authority(secret.ca_seed())?.0.der().clone())?;
         }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier.build().map_err(text)?;
+        let verifier = verifier.build()?;
         let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(text)?
+            .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier.clone())
-            .with_single_cert(chain.clone(), private())
-            .map_err(text)?;
-        server.alpn_protocols.clone_from(&spoken);
+            .with_single_cert(chain.clone(), private())?;
+        server.alpn_protocols.clone_from(&protocols);
         server.send_tls13_tickets = 0;
         server.max_early_data_size = 0;
 
         let mut client = rustls::ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(text)?
+            .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain, private())
-            .map_err(text)?;
-        client.alpn_protocols = spoken;
+            .with_client_auth_cert(chain, private())?;
+        client.alpn_protocols = protocols;
         client.resumption = rustls::client::Resumption::disabled();
         client.enable_early_data = false;
         Ok(Tls { server: Arc::new(server), client: Arc::new(client), verifier })
     }
 }
 
-/// TLS: the peers have no protocol in common.
+/// The TLS alert for peers that have no protocol in common.
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
-/// Why there is no connection.
-pub(crate) fn why(error: &quinn::ConnectionError) -> String {
+/// Describes a connection error, with the remedy for a version mismatch.
+pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
     let versions = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     let code = match error {
         quinn::ConnectionError::ConnectionClosed(close) => Some(close.error_code),
@@ -139,13 +142,13 @@ pub(crate) fn why(error: &quinn::ConnectionError) -> String {
     if code == Some(versions) {
         let ours = ALPN.map(String::from_utf8_lossy).join(" or ");
         return format!(
-            "one of the two doesn't speak {ours}: run the same version of Quire on all nodes ({error})"
+            "the nodes share no protocol version (this one speaks {ours}): run the same version of Quire on all nodes ({error})"
         );
     }
     error.to_string()
 }
 
-/// Whether a handshake has failed because one of the two doesn't accept the other: its key, its cluster or its version.
+/// Whether a handshake failed because one side rejected the other's key, cluster or version.
 pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::VersionMismatch => return true,
@@ -158,20 +161,20 @@ pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
     (first..=first + 0xff).contains(&u64::from(code))
 }
 
-/// The version that a name stands for.
-fn number_of(name: &[u8]) -> u8 {
+/// The protocol version of an ALPN name.
+fn version_of(name: &[u8]) -> u8 {
     name.last().map_or(0, |digit| digit.wrapping_sub(b'0'))
 }
 
 /// The version that both ends of a connection speak.
 pub(crate) fn version(connection: &quinn::Connection) -> u8 {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).map_or(0, |name| number_of(&name))
+    data.and_then(|data| data.protocol).map_or(0, |name| version_of(&name))
 }
 
-/// Whether a connection's peer takes packed appends.
-pub(crate) fn takes_packed(connection: &quinn::Connection) -> bool {
-    version(connection) >= PACKED
+/// Whether a connection's peer supports packed appends.
+pub(crate) fn supports_packed(connection: &quinn::Connection) -> bool {
+    version(connection) >= PACKED_SINCE
 }
 
 /// The verified certificate of a connection's peer. Each process of a node has its own.
@@ -186,7 +189,7 @@ pub(crate) fn node_id_of(cert: &CertificateDer<'_>) -> Option<NodeId> {
     let mut ids =
         cert.valid_dns_names().filter_map(|n| n.strip_prefix("node-")?.strip_suffix(".quire")?.parse().ok());
     let id = ids.next()?;
-    // One certificate is one node.
+    // A certificate must name exactly one node.
     if ids.next().is_some() || id == 0 { None } else { Some(id) }
 }
 
@@ -200,13 +203,13 @@ mod tests {
         let tls = Tls::new(&key, 42, 4).unwrap();
         let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(number_of), [4, 3, 2, 1]);
+        assert_eq!(ALPN.map(version_of), [4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 
-    /// Each restart of a node filled the logs of the others with refusals.
+    /// Regression: each restart of a node filled the logs of the others with refusals.
     #[test]
-    fn a_peer_that_ends_is_not_one_that_is_refused() {
+    fn a_peer_shutdown_is_not_a_refusal() {
         use quinn::{ConnectionError, TransportErrorCode};
         let failed = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
         assert!(is_refusal(&failed(TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL))));

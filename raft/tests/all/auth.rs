@@ -1,4 +1,5 @@
-//! Who doesn't hold the cluster key gets nothing; who holds it speaks for itself only; garbage harms its sender only.
+//! Authentication: a peer without the cluster key gets no response, a peer with it can't impersonate another, and
+//! malformed data closes only its sender's connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,11 +14,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::common::*;
 
-/// Accepts any server: the attacker doesn't care whom he talks to.
+/// Accepts any server certificate.
 #[derive(Debug)]
-struct Anyone;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -52,48 +53,48 @@ impl ServerCertVerifier for Anyone {
     }
 }
 
-/// What a client shows.
-enum Shows {
+/// The certificate that a client presents.
+enum Credential {
     Nothing,
-    /// A certificate that it signed itself.
+    /// A self-signed certificate.
     Own(&'static str),
-    /// One for these names, of a CA, valid from and to (years).
+    /// A certificate from this CA, for these names, valid between these years.
     Issued(Ca, Vec<&'static str>, (i32, i32)),
-    /// As above, but followed by a leaf of the cluster's that it holds no key of.
+    /// A node's real certificate, without its private key.
     Borrowed(Vec<u8>),
 }
 
 enum Ca {
     /// As `raft/src/key.rs` derives it from this key.
     Cluster([u8; 32]),
-    /// Of the cluster's name, with a key of its own.
-    Namesake,
-    /// A leaf of the cluster's that signs further ones.
+    /// A CA with the cluster's name and a different key.
+    SameName,
+    /// A cluster leaf certificate that is used as a CA.
     Leaf,
 }
 
-const EVER: (i32, i32) = (1975, 4096);
+const ALWAYS_VALID: (i32, i32) = (1975, 4096);
 
-fn issued(name: &'static str) -> Shows {
-    Shows::Issued(Ca::Cluster(KEY), vec![name, "cluster.quire"], EVER)
+fn issued(name: &'static str) -> Credential {
+    Credential::Issued(Ca::Cluster(KEY), vec![name, "cluster.quire"], ALWAYS_VALID)
 }
 
-fn client(shows: Shows, alpn: &str) -> quinn::Endpoint {
+fn client(credential: Credential, alpn: &str) -> quinn::Endpoint {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone));
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
     let leaf_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let named = |names: &[&str]| {
         rcgen::CertificateParams::new(names.iter().map(|name| name.to_string()).collect::<Vec<_>>()).unwrap()
     };
-    let chain = match shows {
-        Shows::Nothing => Vec::new(),
-        Shows::Own(name) => vec![named(&[name]).self_signed(&leaf_key).unwrap().der().clone()],
-        Shows::Borrowed(leaf) => vec![leaf.into()],
-        Shows::Issued(issuer, names, (from, to)) => {
+    let chain = match credential {
+        Credential::Nothing => Vec::new(),
+        Credential::Own(name) => vec![named(&[name]).self_signed(&leaf_key).unwrap().der().clone()],
+        Credential::Borrowed(leaf) => vec![leaf.into()],
+        Credential::Issued(issuer, names, (from, to)) => {
             let mut params = named(&names);
             (params.not_before, params.not_after) =
                 (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(to, 1, 1));
@@ -105,7 +106,7 @@ fn client(shows: Shows, alpn: &str) -> quinn::Endpoint {
                     let (ca, ca_key) = ca(key);
                     vec![sign(&params, ca, ca_key)]
                 }
-                Ca::Namesake => {
+                Ca::SameName => {
                     let own = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
                     vec![sign(&params, ca(KEY).0, own)]
                 }
@@ -177,7 +178,7 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
     let (mut tx, mut rx) = connection.open_bi().await.map_err(|e| e.to_string())?;
     tx.write_all(bytes).await.map_err(|e| e.to_string())?;
     let _ = tx.finish();
-    match tokio::time::timeout(LONG, rx.read_to_end(1 << 20)).await {
+    match tokio::time::timeout(TEST_TIMEOUT, rx.read_to_end(1 << 20)).await {
         Ok(Ok(answer)) if !answer.is_empty() => Ok(answer),
         Ok(_) => Err(connection.closed().await.to_string()),
         Err(e) => Err(e.to_string()),
@@ -206,32 +207,44 @@ async fn only_holders_of_the_key_get_an_answer() {
         let answer = send(endpoint, node.addr, &good).await.unwrap();
         assert_eq!(&answer[12..], b"gnip", "the test speaks the protocol");
     }
-    // Its certificate goes over the wire in the clear to whoever it calls; without the key it is worth nothing.
+    // Any peer can obtain a node's certificate, but it is useless without the private key.
     let connection = nine.connect(node.addr, "cluster.quire").unwrap().await.unwrap();
     let theirs = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
     drop(connection);
 
-    let cluster = |names: &[&'static str], valid| Shows::Issued(Ca::Cluster(KEY), names.to_vec(), valid);
-    for (what, shows, alpn) in [
-        ("no certificate", Shows::Nothing, "quire-raft/1"),
-        ("a certificate of its own", Shows::Own("node-9.quire"), "quire-raft/1"),
+    let cluster = |names: &[&'static str], valid| Credential::Issued(Ca::Cluster(KEY), names.to_vec(), valid);
+    for (what, credential, alpn) in [
+        ("no certificate", Credential::Nothing, "quire-raft/1"),
+        ("a certificate of its own", Credential::Own("node-9.quire"), "quire-raft/1"),
         (
             "another cluster's key",
-            Shows::Issued(Ca::Cluster([1; 32]), vec!["node-9.quire", "cluster.quire"], EVER),
+            Credential::Issued(Ca::Cluster([1; 32]), vec!["node-9.quire", "cluster.quire"], ALWAYS_VALID),
             "quire-raft/1",
         ),
-        ("a CA of the same name", Shows::Issued(Ca::Namesake, vec!["node-9.quire"], EVER), "quire-raft/1"),
-        ("a leaf that signs", Shows::Issued(Ca::Leaf, vec!["node-9.quire"], EVER), "quire-raft/1"),
+        (
+            "a CA of the same name",
+            Credential::Issued(Ca::SameName, vec!["node-9.quire"], ALWAYS_VALID),
+            "quire-raft/1",
+        ),
+        (
+            "a leaf that signs",
+            Credential::Issued(Ca::Leaf, vec!["node-9.quire"], ALWAYS_VALID),
+            "quire-raft/1",
+        ),
         ("an expired certificate", cluster(&["node-9.quire"], (1975, 2001)), "quire-raft/1"),
         ("one that isn't valid yet", cluster(&["node-9.quire"], (4000, 4096)), "quire-raft/1"),
-        ("one that names no node", cluster(&["example.org"], EVER), "quire-raft/1"),
-        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], EVER), "quire-raft/1"),
-        ("one that names node 0", cluster(&["node-0.quire"], EVER), "quire-raft/1"),
-        ("the node's own certificate, without its key", Shows::Borrowed(theirs[0].to_vec()), "quire-raft/1"),
+        ("one that names no node", cluster(&["example.org"], ALWAYS_VALID), "quire-raft/1"),
+        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], ALWAYS_VALID), "quire-raft/1"),
+        ("one that names node 0", cluster(&["node-0.quire"], ALWAYS_VALID), "quire-raft/1"),
+        (
+            "the node's own certificate, without its key",
+            Credential::Borrowed(theirs[0].to_vec()),
+            "quire-raft/1",
+        ),
         ("another protocol version", issued("node-9.quire"), "quire-raft/5"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
-        let answer = send(&client(shows, alpn), node.addr, &good).await;
+        let answer = send(&client(credential, alpn), node.addr, &good).await;
         assert!(answer.is_err(), "{what}: {answer:?}");
     }
     // The right CA, but another node's name in the stream: nothing of it is read.
@@ -243,11 +256,12 @@ async fn only_holders_of_the_key_get_an_answer() {
         "only those two requests came through to a handler"
     );
 
-    // A node with another key is no peer either way.
-    let mut other = config(2, &tmp.path().join("other"), free());
+    // A node with another key is refused too.
+    let mut other = config(2, &tmp.path().join("other"), any_port());
     other.key = ClusterKey::from_bytes([1; 32]);
     let other = start_with(other, Arc::default()).await.unwrap();
-    let refused = other.raft.request_addr(&node.addr.to_string(), Bytes::from_static(b"hi"), LONG).await;
+    let refused =
+        other.raft.request_addr(&node.addr.to_string(), Bytes::from_static(b"hi"), TEST_TIMEOUT).await;
     assert!(matches!(refused, Err(RequestError::Unreachable(_) | RequestError::Lost(_))), "{refused:?}");
     other.raft.shutdown().await;
     node.raft.shutdown().await;

@@ -38,7 +38,7 @@ async fn propose_fail_over_and_catch_up() {
     assert_eq!(nodes[0].machine.commands().len(), 320);
 
     let l = leader(&nodes).await;
-    // A follower says where to go, and hasn't appended anything.
+    // A follower names the leader, and appends nothing.
     let f = (l + 1) % 3;
     match nodes[f].raft.propose(Bytes::from_static(b"x")).await {
         Err(ProposeError::NotLeader { leader: Some((id, peer)) }) => {
@@ -47,12 +47,15 @@ async fn propose_fail_over_and_catch_up() {
         }
         other => panic!("{other:?}"),
     }
-    let read = nodes[l].raft.read_barrier(LONG).await.unwrap();
+    let read = nodes[l].raft.read_barrier(TEST_TIMEOUT).await.unwrap();
     assert!(read >= last);
-    assert!(matches!(nodes[f].raft.read_barrier(LONG).await, Err(RaftError::NotLeader { leader: Some(_) })));
+    assert!(matches!(
+        nodes[f].raft.read_barrier(TEST_TIMEOUT).await,
+        Err(RaftError::NotLeader { leader: Some(_) })
+    ));
     nodes[l].raft.ping().await.unwrap();
 
-    // The leader goes; the others go on.
+    // Stop the leader; the others continue.
     let gone = nodes.remove(l);
     let t = Instant::now();
     gone.raft.shutdown().await;
@@ -86,7 +89,7 @@ async fn grow_transfer_shrink() {
     let one = Node::start_steady(1, tmp.path()).await;
     one.raft.initialize(BTreeMap::from([(1, one.peer())])).await.unwrap();
     for i in 0..10u8 {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while let Err(e) = one.raft.propose(vec![i].into()).await {
             assert!(matches!(e, ProposeError::NotLeader { .. }) && Instant::now() < deadline, "{e}");
             tokio::task::yield_now().await;
@@ -95,12 +98,15 @@ async fn grow_transfer_shrink() {
     let mut nodes = vec![one];
     for id in 2..=3 {
         let n = Node::start_steady(id, tmp.path()).await;
-        // As a joining node does: it knows an address only.
-        let answer =
-            n.raft.request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), LONG).await.unwrap();
+        // Use only the address, as a joining node does.
+        let answer = n
+            .raft
+            .request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), TEST_TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(&answer[8..], b"nioj");
         assert_eq!(answer[..8], id.to_le_bytes());
-        nodes[0].raft.add_learner(id, n.peer(), LONG).await.unwrap();
+        nodes[0].raft.add_learner(id, n.peer(), TEST_TIMEOUT).await.unwrap();
         nodes[0].raft.promote(id).await.unwrap();
         nodes.push(n);
     }
@@ -109,12 +115,15 @@ async fn grow_transfer_shrink() {
     assert_eq!(status.peers.len(), 3);
     assert!(status.quorum_acked.is_some());
     assert!(matches!(nodes[0].raft.promote(9).await, Err(RaftError::Refused(_))));
-    assert!(matches!(nodes[0].raft.request(9, Bytes::new(), LONG).await, Err(RequestError::Unreachable(_))));
+    assert!(matches!(
+        nodes[0].raft.request(9, Bytes::new(), TEST_TIMEOUT).await,
+        Err(RequestError::Unreachable(_))
+    ));
 
-    let answer = nodes[0].raft.request(3, Bytes::from_static(b"abc"), LONG).await.unwrap();
+    let answer = nodes[0].raft.request(3, Bytes::from_static(b"abc"), TEST_TIMEOUT).await.unwrap();
     assert_eq!(&answer[8..], b"cba");
     let big = Bytes::from(vec![5; 9 << 20]);
-    assert_eq!(nodes[0].raft.request(3, big.clone(), LONG).await.unwrap().len(), big.len() + 8);
+    assert_eq!(nodes[0].raft.request(3, big.clone(), TEST_TIMEOUT).await.unwrap().len(), big.len() + 8);
 
     nodes[0].raft.transfer_leader(2).await.unwrap();
     until("node 2 leads", || nodes[1].raft.status().state == ServerState::Leader).await;
@@ -142,7 +151,7 @@ async fn purge_survives_restart() {
         n.raft.purge(last - 5).await.unwrap();
         until("purged", || n.raft.status().purged_index == Some(last - 5)).await;
         let log = n.dir.join("log");
-        // A file may go while they are looked at.
+        // A file may be deleted during the listing.
         let segments = || quire_raft::inspect::segments(log.parent().unwrap());
         until("segments freed", || segments().is_ok_and(|found| found.len() <= 2)).await;
     }
@@ -158,17 +167,17 @@ async fn purge_survives_restart() {
         n.raft.shutdown().await;
     }
     // A state machine that lost what was purged is refused.
-    let lost = start_with(config(nodes[0].id, &nodes[0].dir, free()), Default::default()).await;
+    let lost = start_with(config(nodes[0].id, &nodes[0].dir, any_port()), Default::default()).await;
     assert!(matches!(lost.err(), Some(StartError::StateMachine(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_locks_and_lonely_leaders() {
+async fn limits_locks_and_lost_quorum() {
     let tmp = tempfile::tempdir().unwrap();
     let nodes = steady_cluster(tmp.path()).await;
     let l = leader(&nodes).await;
 
-    let again = start_with(config(nodes[l].id, &nodes[l].dir, free()), Default::default()).await;
+    let again = start_with(config(nodes[l].id, &nodes[l].dir, any_port()), Default::default()).await;
     assert!(matches!(again.err(), Some(StartError::Log(LogError::Locked { .. }))));
     let too_large = nodes[l].raft.propose(Bytes::from(vec![0; (64 << 20) + 1])).await;
     assert!(matches!(too_large, Err(ProposeError::TooLarge { .. })));
@@ -178,9 +187,9 @@ async fn limits_locks_and_lonely_leaders() {
     for n in [a, b] {
         nodes[n].raft.shutdown().await;
     }
-    let foreign = start_with(config(77, &nodes[a].dir, free()), Default::default()).await.err().unwrap();
+    let foreign = start_with(config(77, &nodes[a].dir, any_port()), Default::default()).await.err().unwrap();
     assert!(matches!(&foreign, StartError::Log(LogError::Foreign { offset: 32, .. })), "{foreign}");
-    let mut other = config(nodes[a].id, &nodes[a].dir, free());
+    let mut other = config(nodes[a].id, &nodes[a].dir, any_port());
     other.key = ClusterKey::from_bytes([1; 32]);
     let foreign = start_with(other, Default::default()).await.err().unwrap();
     assert!(matches!(&foreign, StartError::Log(LogError::Foreign { offset: 16, .. })), "{foreign}");
@@ -213,7 +222,7 @@ async fn jumbo_commands() {
     f.raft.shutdown().await;
     let f = f.restart().await;
     let mut watch = f.raft.watch();
-    tokio::time::timeout(LONG, watch.wait_for(|s| s.applied_index >= Some(last.index)))
+    tokio::time::timeout(TEST_TIMEOUT, watch.wait_for(|s| s.applied_index >= Some(last.index)))
         .await
         .unwrap()
         .unwrap();
@@ -223,8 +232,8 @@ async fn jumbo_commands() {
     }
 }
 
-/// What a member lacks was purged: it gets a snapshot, at the second attempt, and goes on from there. So does a new
-/// member, and both come back after a restart.
+/// A member that needs purged entries gets a snapshot, at the second attempt, and continues from there. So does a new
+/// member, and both survive a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_need_purged_entries_get_a_snapshot() {
     let tmp = tempfile::tempdir().unwrap();
@@ -251,7 +260,7 @@ async fn members_that_need_purged_entries_get_a_snapshot() {
     let new = Node::start(4, tmp.path()).await;
     nodes.push(back);
     let l = leader(&nodes).await;
-    nodes[l].raft.add_learner(4, new.peer(), LONG).await.unwrap();
+    nodes[l].raft.add_learner(4, new.peer(), TEST_TIMEOUT).await.unwrap();
     nodes.push(new);
     converge(&nodes, after).await;
     for n in &nodes {
@@ -287,7 +296,7 @@ async fn write_and_purge(leader: &Node) -> u64 {
 /// How many snapshots a new member needs, if the leader commits and purges while it gets the first one.
 async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
     let tmp = tempfile::tempdir().unwrap();
-    let mut config = config(1, &tmp.path().join("1"), free());
+    let mut config = config(1, &tmp.path().join("1"), any_port());
     config.limits.after_snapshot_bytes = after_snapshot_bytes;
     let first = start_with(config, Arc::default()).await.unwrap();
     first.raft.initialize(BTreeMap::from([(1, first.peer())])).await.unwrap();
@@ -302,7 +311,7 @@ async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
         drop(slow);
         last
     };
-    let (added, last) = tokio::join!(first.raft.add_learner(2, new.peer(), LONG), meanwhile);
+    let (added, last) = tokio::join!(first.raft.add_learner(2, new.peer(), TEST_TIMEOUT), meanwhile);
     added.unwrap();
     converge(&nodes, last).await;
     let snapshots = new.machine.fetches.load(Ordering::Relaxed);
@@ -315,8 +324,8 @@ async fn snapshots_beside_purges(after_snapshot_bytes: u64) -> u64 {
     snapshots
 }
 
-/// The leader purged the entries after a snapshot while a member was getting it. So the member needed another one, and
-/// beside a busy writer it might never have caught up.
+/// The leader purged the entries after a snapshot while a member was receiving it. So the member needed another one,
+/// and under heavy writes it might never have caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_after_a_snapshot_is_kept_for_its_receiver() {
     assert_eq!(snapshots_beside_purges(16 << 20).await, 1);
@@ -346,7 +355,7 @@ async fn bulk_streams_go_both_ways() {
     }
 }
 
-/// One of the two is spare, and the other one has completed each majority so far.
+/// One follower is spare, and the other has completed every majority so far.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_of_commits_goes_on_without_either_follower() {
     for away in [1, 2] {

@@ -1,4 +1,4 @@
-//! Members that move, a lead that is handed over, and the recovery of a cluster without a quorum.
+//! Address changes, leadership transfer, and the recovery of a cluster without a quorum.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::common::*;
 /// Stops a node and starts it on another port.
 async fn move_away(node: &Node) -> Node {
     node.raft.shutdown().await;
-    let moved = start_with(node.config(free()), Arc::default()).await.unwrap();
+    let moved = start_with(node.config(any_port()), Arc::default()).await.unwrap();
     assert_ne!(moved.addr, node.addr);
     moved
 }
@@ -29,7 +29,7 @@ async fn a_voter_that_moved_is_followed() {
     let f = (l + 1) % 3;
     for _ in 0..2 {
         nodes[f] = move_away(&nodes[f]).await;
-        nodes[l].raft.add_learner(nodes[f].id, nodes[f].peer(), LONG).await.unwrap();
+        nodes[l].raft.add_learner(nodes[f].id, nodes[f].peer(), TEST_TIMEOUT).await.unwrap();
         let now = nodes[l].raft.status();
         assert_eq!(now.peers[&nodes[f].id], nodes[f].peer());
         assert_eq!(now.voters.len(), 3, "still a voter: {now:?}");
@@ -53,17 +53,17 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
     let l = leader(&nodes).await;
     let f = 1 - l;
-    // So that it can't be elected itself, which would do as well.
+    // Keep the moved node from being elected, which would also restore the quorum.
     nodes[f].raft.shutdown().await;
-    let moved = start_with(config(nodes[f].id, &nodes[f].dir, free()), Arc::default()).await.unwrap();
+    let moved = start_with(config(nodes[f].id, &nodes[f].dir, any_port()), Arc::default()).await.unwrap();
     moved.raft.stand_for_election(false);
     nodes[f] = moved;
     let (id, peer) = (nodes[f].id, nodes[f].peer());
     nodes[l].raft.peer_moved(id, &peer.raft_addr);
-    // As the member does that moved: again, for as long as there is no quorum. (That the membership can't be changed
-    // in a leader's first moments is no refusal either.)
-    let deadline = std::time::Instant::now() + LONG;
-    while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), LONG).await {
+    // Retry while there is no quorum, as a moved member does. A new leader that can't change the membership yet must
+    // not report a refusal either.
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
+    while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), TEST_TIMEOUT).await {
         assert!(matches!(e, RaftError::NoQuorum(_) | RaftError::TimedOut(_)), "{e}");
         assert!(std::time::Instant::now() < deadline, "{e}");
     }
@@ -76,19 +76,20 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     }
 }
 
-/// A leader that has begun to hand over accepts no proposals, ever: it must not begin with a voter that is gone,
-/// and must not be stuck when one goes in that moment.
+/// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and must
+/// not get stuck if the voter dies during the transfer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handing_over_to_nobody() {
+async fn leadership_transfer_to_a_dead_voter() {
     let tmp = tempfile::tempdir().unwrap();
     let nodes = cluster(tmp.path()).await;
     let l = leader(&nodes).await;
     let (gone, other) = ((l + 1) % 3, (l + 2) % 3);
     assert!(matches!(nodes[l].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
     assert!(matches!(nodes[gone].raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
-    until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.answers(nodes[n].id))).await;
+    until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.is_responsive(nodes[n].id))).await;
 
-    // It answered a moment ago, so this begins, and fails. (Rarely it is seen in time, or takes over first.)
+    // The voter has just responded, so the transfer begins and then fails. (Rarely, its death is detected first, or it
+    // takes over in time.)
     let (_, handed) =
         tokio::join!(nodes[gone].raft.shutdown(), nodes[l].raft.hand_over(Some(nodes[gone].id)));
     println!("{handed:?}");
@@ -105,8 +106,8 @@ async fn handing_over_to_nobody() {
     let two = [nodes[l].raft.clone(), nodes[other].raft.clone()];
     propose(&two, Bytes::from_static(b"goes on")).await;
 
-    // Once it is known not to answer, nothing begins.
-    until("it is missed", || !nodes[other].raft.answers(nodes[gone].id)).await;
+    // Once the voter is known to be unresponsive, the transfer is refused.
+    until("it is missed", || !nodes[other].raft.is_responsive(nodes[gone].id)).await;
     let refused = || async { nodes[other].raft.hand_over(Some(nodes[gone].id)).await };
     let term = nodes[other].raft.status().term;
     assert!(matches!(refused().await, Err(RaftError::Refused(_))));
@@ -168,7 +169,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
 
     let recovery = open(1, &nodes[0].dir).await.unwrap();
     let plan = recovery.plan().clone();
-    assert_eq!(plan.given_up().map(|(id, _)| id).collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(plan.abandoned().map(|(id, _)| id).collect::<Vec<_>>(), [2, 3]);
     assert_eq!(plan.voters.len(), 3);
     assert!(
         plan.last.index >= last && plan.committed >= Some(last) && plan.term > plan.last.term,
@@ -188,10 +189,10 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     assert_eq!(one.raft.status().voters.iter().copied().collect::<Vec<_>>(), [1]);
     propose(std::slice::from_ref(&one.raft), Bytes::from_static(b"alone")).await;
     assert_eq!(one.machine.commands().len(), 21);
-    assert!(one.raft.is_given_up(2) && one.raft.is_given_up(3) && !one.raft.is_given_up(1));
+    assert!(one.raft.is_abandoned(2) && one.raft.is_abandoned(3) && !one.raft.is_abandoned(1));
 
-    // The others were not gone. They have a majority of the old cluster, to which this node belongs; their leader
-    // reaches it, in ever higher terms.
+    // The other nodes come back. They have a majority of the old cluster, which includes this node, so their leader
+    // contacts it with ever higher terms.
     let term = one.raft.status().term;
     let l = loop {
         nodes[1] = nodes[1].restart().await;
@@ -205,10 +206,10 @@ async fn a_cluster_is_recovered_from_one_survivor() {
             n.raft.shutdown().await;
         }
     };
-    // A whole exchange with it has been tried when the old leader has an answer to a request that it sent after.
+    // Once a later request has its response, the old leader has also tried to replicate to this node.
     for _ in 0..20 {
         propose(&rafts(&nodes[1..]), Bytes::from_static(b"elsewhere")).await;
-        nodes[l].raft.request(1, Bytes::from_static(b"x"), LONG).await.unwrap();
+        nodes[l].raft.request(1, Bytes::from_static(b"x"), TEST_TIMEOUT).await.unwrap();
     }
     let now = one.raft.status();
     assert_eq!((now.term, now.state), (term, ServerState::Leader), "undisturbed");
@@ -219,7 +220,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     let mut new = vec![one];
     for id in [4, 5] {
         let n = Node::start(id, tmp.path()).await;
-        new[0].raft.add_learner(id, n.peer(), LONG).await.unwrap();
+        new[0].raft.add_learner(id, n.peer(), TEST_TIMEOUT).await.unwrap();
         new[0].raft.promote(id).await.unwrap();
         new.push(n);
     }
@@ -227,7 +228,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     converge(&new, last).await;
     new[0].raft.shutdown().await;
     new[0] = new[0].restart().await;
-    assert!(new[0].raft.is_given_up(2), "for good");
+    assert!(new[0].raft.is_abandoned(2), "for good");
     leader(&new).await;
     for n in nodes[1..].iter().chain(&new) {
         n.raft.shutdown().await;
@@ -235,15 +236,15 @@ async fn a_cluster_is_recovered_from_one_survivor() {
 
     // A crash after the file was written and before the entry was: as if nothing had been done.
     std::fs::copy(nodes[0].dir.join("recovered"), before.join("recovered")).unwrap();
-    let as_before = start_with(config(1, &before, free()), Arc::default()).await.unwrap();
-    assert!(!as_before.raft.is_given_up(2));
+    let as_before = start_with(config(1, &before, any_port()), Arc::default()).await.unwrap();
+    assert!(!as_before.raft.is_abandoned(2));
     assert_eq!(as_before.raft.status().voters.len(), 3);
     let heard = as_before.raft.leader_heard().await;
     assert!(heard.is_none_or(|d| d < Duration::from_secs(60)), "{heard:?}");
     as_before.raft.shutdown().await;
 }
 
-/// The joint configuration stayed for good, so that three voters couldn't lose one.
+/// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_removal_is_ended() {
     let tmp = tempfile::tempdir().unwrap();

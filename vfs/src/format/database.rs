@@ -1,4 +1,4 @@
-//! The first page of a database file (SQLite file format §1.3), as far as Quire reads or makes it.
+//! The first page of a database file (SQLite file format §1.3), as far as Quire reads or creates it.
 
 use super::{FormatError, PageSize, be32};
 
@@ -32,7 +32,8 @@ impl DatabaseHeader {
             return Err(err(0, "this is not a SQLite database (or it is encrypted)".into()));
         }
         let raw = u16::from_be_bytes([bytes[16], bytes[17]]);
-        let page_size = PageSize::from_u16(raw).ok_or_else(|| err(16, format!("{raw} is no page size")))?;
+        let page_size =
+            PageSize::from_u16(raw).ok_or_else(|| err(16, format!("{raw} is not a valid page size")))?;
         Ok(DatabaseHeader {
             page_size,
             wal_mode: bytes[18] == 2 && bytes[19] == 2,
@@ -42,7 +43,7 @@ impl DatabaseHeader {
     }
 }
 
-/// The one page of an empty database in WAL mode, equal on every node: what SQLite writes for
+/// The only page of an empty WAL-mode database, identical on every node: what SQLite writes for
 /// `PRAGMA page_size=N; PRAGMA journal_mode=WAL;` on a new file, with version numbers fixed.
 pub fn empty_database(page_size: PageSize) -> Vec<u8> {
     let mut page = vec![0; page_size.bytes()];
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_empty_database_is_sqlites() {
+    fn the_empty_database_matches_sqlite() {
         for bytes in [512u32, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
             let size = PageSize::new(bytes).unwrap();
             let dir = tempfile::tempdir().unwrap();

@@ -1,14 +1,14 @@
-//! Decides for one open database: which locks go to the gate, which writes are captured, and when the transaction
-//! commits. Safe code; the trampolines in [`super::file`] only translate.
+//! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
+//! transaction commits. Safe code; the trampolines in [`super::file`] only translate.
 
+use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::Caller;
 use super::ffi::*;
-use super::habits::{Opening, habits};
 use super::host::HostFile;
 use super::pages::{Failure, Pages};
-use super::patience::{Attempt, Patience};
 use super::reads::{ReadLevel, Reads};
 use super::report;
+use super::write_intent::{Fingerprint, predictor};
 use super::writers::{Reserving, Writing};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
@@ -24,21 +24,20 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
-/// A WAL counts as long when it has this many times its limit.
-const LONG_WAL: u64 = 4;
-/// The longest that a transaction waits for its turn to write before it reads.
-const BEFORE_READING: Duration = Duration::from_secs(2);
-/// How long a transaction that has already read waits for its turn to write. SQLite calls no busy handler for
-/// it.
-const AFTER_READING: Duration = Duration::from_millis(100);
+/// A WAL counts as long when it reaches this multiple of its limit.
+const LONG_WAL_FACTOR: u64 = 4;
+/// How long a transaction waits for a reservation before it reads without one.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
+const UPGRADE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What to do with a call.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Pass it to the host's file.
     Forward,
-    /// Answer it with this result code.
-    Answer(c_int),
+    /// Return this result code to SQLite.
+    Return(c_int),
 }
 
 /// One open database file: the state that its main file and its WAL share.
@@ -47,63 +46,64 @@ pub struct Connection {
     gate: Box<dyn Gate>,
     /// The first region of the wal-index, once SQLite has mapped it.
     region0: Option<&'static Region>,
-    /// All regions that it has mapped.
+    /// All mapped regions.
     regions: Vec<Guarded>,
     /// Reader slots that this connection has locked.
     read_locks: u8,
     /// The wal-index header when the read lock was taken: the snapshot that SQLite reads.
     snapshot: [u32; 12],
-    /// How fresh reads have to be.
+    /// The connection's read consistency state.
     reads: Reads,
-    /// The next read transaction is prepared, and SQLite looks at the header again before it begins.
-    may_read: bool,
-    /// The first statement of the open transaction, if that was a read after `BEGIN`.
-    opening: Option<Opening>,
-    /// The transaction's turn to write, if it asks for that before it reads.
-    waits: Option<Waits>,
-    /// The wal-index header when it began to wait, which SQLite has read before.
-    header_before_turn: Option<[u32; 12]>,
-    /// Whether it has that turn.
-    reserved: Option<Reserved>,
+    /// Freshness is already confirmed for the next read transaction, which SQLite retries because the header has
+    /// changed.
+    is_read_confirmed: bool,
+    /// The fingerprint of the open transaction's first statement, if that was a read after `BEGIN`.
+    fingerprint: Option<Fingerprint>,
+    /// The reservation that the transaction is waiting for.
+    pending: Option<PendingReservation>,
+    /// The wal-index header when that wait began. SQLite has already read it.
+    header_before_reservation: Option<[u32; 12]>,
+    /// The reservation that the transaction holds.
+    reservation: Option<Reservation>,
     writer: Option<Writer>,
     /// When a transaction last waited for a checkpoint.
-    awaited: Option<Instant>,
-    /// Frames in the WAL when the last transaction began, if it writes; kept until it ends.
-    wrote_after: Option<u64>,
-    /// The WAL is to become shorter before the next transaction.
-    room: Option<Room>,
-    /// When a wait for room in the WAL last failed.
-    waited_in_vain: Option<Instant>,
-    /// Computes how long a writer waits for its turn.
-    patience: Patience,
+    last_checkpoint_wait: Option<Instant>,
+    /// The WAL's length in frames when the current write transaction began.
+    frames_before_write: Option<u64>,
+    /// Set while the next transaction must wait for the WAL to be checkpointed.
+    backpressure: Option<Backpressure>,
+    /// When such a wait last timed out.
+    backpressure_timed_out_at: Option<Instant>,
+    /// Computes how long a writer waits at the gate.
+    busy_timeout: BusyTimeout,
     /// Whether this process can only read the files; that is logged once.
-    only_reads: bool,
-    /// The last refusal, so that a busy handler's retries don't fill the log.
-    refused: String,
-    /// The last refusal.
+    is_read_only: bool,
+    /// The last refusal that was logged, so that a busy handler's retries don't flood the log.
+    last_logged: String,
+    /// The last error, for `PRAGMA quire_error`.
     error: RefCell<String>,
-    /// Whether it is the node's checkpointer's.
+    /// Paces the writes of the node's checkpointer.
     pace: Pace,
 }
 
-/// Since when the node is to copy a WAL that had so many frames.
+/// A wait for the node to checkpoint the WAL: when it began, and the WAL's length then.
 #[derive(Clone, Copy)]
-struct Room {
+struct Backpressure {
     since: Instant,
     frames: u64,
 }
 
-/// A transaction that wants its turn before it reads.
-struct Waits {
-    opening: Opening,
+/// A transaction that is waiting for a reservation before its first read.
+struct PendingReservation {
+    fingerprint: Fingerprint,
     began: Instant,
-    /// The busy handler has ended the wait.
-    is_over: bool,
+    /// The busy handler has given up.
+    is_cancelled: bool,
     reserving: Reserving,
 }
 
-/// Its turn is reserved: nobody else writes for a moment.
-struct Reserved {
+/// A granted reservation, which briefly blocks other writers.
+struct Reservation {
     grant: Grant,
     _reserving: Reserving,
 }
@@ -114,14 +114,13 @@ struct Writer {
     /// Keeps the handle from writing another replicated database meanwhile.
     _writing: Option<Writing>,
     capture: Capture,
-    /// Whether the snapshot was old when the grant came. SQLite then returns BUSY_SNAPSHOT, and may try
-    /// again.
+    /// Whether the snapshot was stale when the grant came. SQLite then returns BUSY_SNAPSHOT, and may retry.
     stale: bool,
     pace: Pace,
 }
 
 impl Connection {
-    /// A connection with its gate.
+    /// Creates a connection that writes through `gate`.
     pub fn new(api: Api, gate: Box<dyn Gate>, reads: Reads) -> Connection {
         Connection {
             api,
@@ -131,19 +130,19 @@ impl Connection {
             read_locks: 0,
             snapshot: [0; 12],
             reads,
-            may_read: false,
-            opening: None,
-            waits: None,
-            header_before_turn: None,
-            reserved: None,
+            is_read_confirmed: false,
+            fingerprint: None,
+            pending: None,
+            header_before_reservation: None,
+            reservation: None,
             writer: None,
-            awaited: None,
-            wrote_after: None,
-            room: None,
-            waited_in_vain: None,
-            patience: Patience::new(),
-            only_reads: false,
-            refused: String::new(),
+            last_checkpoint_wait: None,
+            frames_before_write: None,
+            backpressure: None,
+            backpressure_timed_out_at: None,
+            busy_timeout: BusyTimeout::new(),
+            is_read_only: false,
+            last_logged: String::new(),
             error: RefCell::default(),
             pace: Pace::default(),
         }
@@ -155,7 +154,7 @@ impl Connection {
         log(&self.api, code, message);
     }
 
-    fn refuse(&self, code: c_int, what: &str) {
+    fn log_refusal(&self, code: c_int, what: &str) {
         self.log(code, &format!("{}: refused {what}", self.gate.info().name));
     }
 
@@ -164,46 +163,45 @@ impl Connection {
         self.error.borrow().clone()
     }
 
-    /// Whether another database has taken the place of the one that was opened.
+    /// Whether the opened database has been replaced by another with the same name.
     pub fn is_replaced(&self) -> bool {
         self.gate.is_replaced()
     }
 
-    /// Takes the first region of the wal-index, which SQLite has mapped, only for reading if `is_read_only`.
-    pub fn mapped(&mut self, region0: &'static Region, is_read_only: bool) {
+    /// Records the first region of the wal-index, which SQLite has just mapped.
+    pub fn attach_index(&mut self, region0: &'static Region, is_read_only: bool) {
         self.region0 = Some(region0);
         if is_read_only {
-            self.only_reads();
+            self.set_read_only();
         }
     }
 
-    /// Notes that this process can read the files but not write them. SQLite refuses writes with
-    /// `SQLITE_READONLY`; the log has the reason.
-    pub fn only_reads(&mut self) {
-        if !std::mem::replace(&mut self.only_reads, true) {
+    /// Records that this process can read the files but not write them. SQLite refuses writes with `SQLITE_READONLY`;
+    /// the log has the reason.
+    pub fn set_read_only(&mut self) {
+        if !std::mem::replace(&mut self.is_read_only, true) {
             let name = &self.gate.info().name;
             let text = format!(
-                "{name} can be read here, and not written: its directory is mounted read-only, or this user may not write \
+                "{name} is read-only here: its directory is mounted read-only, or this user may not write \
                  its files"
             );
             self.log(SQLITE_READONLY, &text);
         }
     }
 
-    /// Takes a region of the wal-index that SQLite has mapped.
+    /// Guards a newly mapped region of the wal-index against truncation.
     pub fn guard(&mut self, region: NonNull<Region>) {
         self.regions.push(Guarded::new(region));
     }
 
-    /// Forgets the regions, as SQLite unmaps them.
-    pub fn unmapped(&mut self) {
+    /// Forgets the regions before SQLite unmaps them.
+    pub fn detach_index(&mut self) {
         self.abandon();
         self.region0 = None;
         self.regions.clear();
     }
 
-    /// Whether reads may return wrong pages, as somebody has emptied the wal-index, which says where pages
-    /// are.
+    /// Whether the wal-index was truncated, so that reads may return the wrong pages.
     pub fn has_lost_index(&self) -> bool {
         let is_cleared = self.read_locks != 0 && self.region0.is_some_and(wal_index::is_cleared);
         is_cleared || (guard::any_lost() && self.regions.iter().any(Guarded::is_lost))
@@ -214,16 +212,16 @@ impl Connection {
         !self.has_lost_index() && !self.region0.is_some_and(wal_index::is_retired)
     }
 
-    /// Whether a reader may take its slot without [`Connection::shm_lock`].
-    pub fn lets_read(&self) -> bool {
+    /// Whether a reader may take its slot without going through [`Connection::shm_lock`].
+    pub fn allows_direct_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
-            && self.room.is_none()
+            && self.backpressure.is_none()
             && !self.is_checkpoint_due()
     }
 
-    /// Fails if the database continues with other files than those that this connection has open.
-    fn still_current(&mut self) -> Result<(), c_int> {
+    /// Fails if the database has moved to new files since this connection opened it.
+    fn check_current(&mut self) -> Result<(), c_int> {
         if self.is_current() {
             return Ok(());
         }
@@ -231,9 +229,9 @@ impl Connection {
             "the files of {} were emptied, removed or replaced under this connection; close it and open it again",
             self.gate.info().name
         );
-        if self.refused != text {
+        if self.last_logged != text {
             self.log(SQLITE_IOERR_SHMLOCK, &text);
-            self.refused = text;
+            self.last_logged = text;
         }
         Err(SQLITE_IOERR_SHMLOCK)
     }
@@ -248,7 +246,7 @@ impl Connection {
         self.gate.lock_file()
     }
 
-    /// Has the next transaction lock the gate through another open file. There must be none at present.
+    /// Closes the gate file, so that the next transaction reopens it. No transaction may be active.
     pub fn close_gate_lock(&mut self) {
         self.gate.close_lock_file();
     }
@@ -258,18 +256,18 @@ impl Connection {
         self.gate.is_checkpointer()
     }
 
-    /// `xShmLock`. The gate grants WRITE, and only the node gets CKPT and RECOVER. The readers' slots are
-    /// real locks. `handle` is the address of the `sqlite3` that asks, or 0.
+    /// `xShmLock`. The gate grants WRITE, and only the node gets CKPT and RECOVER. The readers' slots are real locks.
+    /// `handle` is the address of the `sqlite3` that is calling, or 0.
     pub fn shm_lock(&mut self, offset: c_int, n: c_int, flags: c_int, handle: usize) -> Verdict {
         if flags & SQLITE_SHM_LOCK != 0
-            && let Err(code) = self.still_current()
+            && let Err(code) = self.check_current()
         {
-            return Verdict::Answer(code);
+            return Verdict::Return(code);
         }
         if flags & SQLITE_SHM_EXCLUSIVE == 0 {
             let locking = flags & SQLITE_SHM_LOCK != 0;
             if locking && offset > WAL_READ_LOCK0 && self.await_checkpoint() {
-                return Verdict::Answer(SQLITE_BUSY);
+                return Verdict::Return(SQLITE_BUSY);
             }
             if locking && offset >= WAL_READ_LOCK0 && self.read_locks == 0 {
                 return self.begin_read();
@@ -281,25 +279,25 @@ impl Connection {
         if covers(WAL_WRITE_LOCK) {
             if !locking {
                 self.release();
-                return Verdict::Answer(SQLITE_OK);
+                return Verdict::Return(SQLITE_OK);
             }
-            return Verdict::Answer(self.acquire(handle));
+            return Verdict::Return(self.acquire(handle));
         }
         if covers(WAL_CKPT_LOCK) || covers(WAL_RECOVER_LOCK) {
             // The node's holder has the real lock.
             let granted = !locking || self.gate.is_checkpointer();
-            return Verdict::Answer(if granted { SQLITE_OK } else { SQLITE_BUSY });
+            return Verdict::Return(if granted { SQLITE_OK } else { SQLITE_BUSY });
         }
         Verdict::Forward
     }
 
-    /// The host's answer to a lock call that was forwarded.
-    pub fn shm_locked(&mut self, offset: c_int, flags: c_int, code: c_int) {
+    /// Records the host's result for a forwarded lock call.
+    pub fn record_shm_lock(&mut self, offset: c_int, flags: c_int, code: c_int) {
         if flags & SQLITE_SHM_SHARED == 0 || offset < WAL_READ_LOCK0 {
             return;
         }
         if code != SQLITE_OK {
-            self.may_read &= code == SQLITE_BUSY;
+            self.is_read_confirmed &= code == SQLITE_BUSY;
             return;
         }
         let bit = 1u8 << (offset - WAL_READ_LOCK0);
@@ -313,29 +311,29 @@ impl Connection {
         } else {
             self.read_locks &= !bit;
             if self.read_locks == 0 {
-                if !self.may_read {
-                    self.end_reserved();
+                if !self.is_read_confirmed {
+                    self.release_reservation();
                 }
-                if let Some(before) = self.wrote_after.take() {
-                    self.make_room(before);
+                if let Some(before) = self.frames_before_write.take() {
+                    self.apply_backpressure(before);
                 }
             }
         }
     }
 
-    /// Called before a read transaction begins: waits until this node's copy is fresh enough for it.
+    /// Called before a read transaction begins: waits until the local replica is fresh enough for it.
     ///
-    /// SQLite reads the header before this call, and again once it has the lock (`walTryBeginRead`). If the
-    /// header has changed, it releases the lock and tries again, at most 100 times. While others write, a
-    /// question to the node takes longer than the time between two commits. So this asks only once for all
-    /// attempts of one transaction.
+    /// SQLite reads the header before this call, and again once it has the lock (`walTryBeginRead`). If the header has
+    /// changed, it releases the lock and tries again, at most 100 times. While others write, a request to the node
+    /// takes longer than the time between two commits. So this contacts the node only once for all attempts of one
+    /// transaction.
     fn begin_read(&mut self) -> Verdict {
-        // A writer that restarts the WAL takes another slot within COMMIT (`walRestartLog`), for the same
+        // A writer that restarts the WAL takes another reader slot during COMMIT (`walRestartLog`), for the same
         // snapshot.
-        if self.writer.is_some() || std::mem::take(&mut self.may_read) {
+        if self.writer.is_some() || std::mem::take(&mut self.is_read_confirmed) {
             return Verdict::Forward;
         }
-        let waited = self.header_before_turn.take();
+        let waited = self.header_before_reservation.take();
         if waited.is_none() && self.reads.level() == ReadLevel::Local {
             return Verdict::Forward;
         }
@@ -343,111 +341,114 @@ impl Connection {
         let before = waited.or_else(|| header(self.region0));
         let deadline = Instant::now() + self.gate.info().commit_deadline;
         for goal in self.reads.goals(Instant::now()) {
-            if let Err(refusal) = self.reach(goal, deadline) {
+            if let Err(refusal) = self.wait_for_goal(goal, deadline) {
                 let (name, level) = (&self.gate.info().name, self.reads.level());
-                let text = format!("no read of {name} with reads={level}: {refusal}");
+                let text = format!("can't read {name} with reads={level}: {refusal}");
                 self.log(SQLITE_IOERR_SHMLOCK, &text);
-                return Verdict::Answer(SQLITE_IOERR_SHMLOCK);
+                return Verdict::Return(SQLITE_IOERR_SHMLOCK);
             }
         }
-        self.may_read = header(self.region0) != before;
+        self.is_read_confirmed = header(self.region0) != before;
         Verdict::Forward
     }
 
-    /// Called before SQLite takes a reader's lock. A transaction that will probably write gets its turn
-    /// first. It waits by its busy handler, as `BEGIN IMMEDIATE` does, but for a shorter time, and then goes
-    /// on without the turn. True: the caller must call the busy handler, then [`Connection::waited`], and
-    /// this again.
-    pub fn takes_turn(&mut self, caller: &Caller<'_>) -> bool {
-        if self.writer.is_some() || self.may_read || self.read_locks != 0 {
+    /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
+    /// waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then reads without one. If
+    /// this returns true, the caller must call the busy handler, pass the result to
+    /// [`Connection::record_busy_handler_result`], and call this again.
+    pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
+        if self.writer.is_some() || self.is_read_confirmed || self.read_locks != 0 {
             return false;
         }
-        let waits = self.waits.take().or_else(|| {
-            self.header_before_turn = None;
-            self.opening = caller.opening();
-            let is_ready = self.reserved.is_some() || self.only_reads;
-            let opening = self.opening.filter(|opening| !is_ready && habits().writes(*opening))?;
+        let pending = self.pending.take().or_else(|| {
+            self.header_before_reservation = None;
+            self.fingerprint = caller.first_read_fingerprint();
+            let is_ready = self.reservation.is_some() || self.is_read_only;
+            let fingerprint = self
+                .fingerprint
+                .filter(|fingerprint| !is_ready && predictor().predicts_write(*fingerprint))?;
             let reserving = Reserving::begin(caller.address(), &self.gate.info().name)?;
-            self.header_before_turn = self.region0.map(wal_index::raw_header);
-            Some(Waits { opening, began: Instant::now(), is_over: false, reserving })
+            self.header_before_reservation = self.region0.map(wal_index::raw_header);
+            Some(PendingReservation { fingerprint, began: Instant::now(), is_cancelled: false, reserving })
         });
-        self.waits = waits.and_then(|waits| self.reserve(waits));
-        self.waits.is_some()
+        self.pending = pending.and_then(|pending| self.reserve(pending));
+        self.pending.is_some()
     }
 
-    /// Tries to reserve a turn. Returns the request if it still has to wait.
-    fn reserve(&mut self, waits: Waits) -> Option<Waits> {
-        if !waits.is_over
-            && let Some(attempt) = self.patience.attempt(Instant::now())
+    /// Tries to get the reservation. Returns the request if it has to keep waiting.
+    fn reserve(&mut self, pending: PendingReservation) -> Option<PendingReservation> {
+        if !pending.is_cancelled
+            && let Some(attempt) = self.busy_timeout.begin_attempt(Instant::now())
         {
             match self.gate.reserve(attempt.wait) {
                 None => return None,
                 Some(Ok(grant)) => {
-                    self.patience.had_turn();
-                    self.reserved = Some(Reserved { grant, _reserving: waits.reserving });
+                    self.busy_timeout.record_grant();
+                    self.reservation = Some(Reservation { grant, _reserving: pending.reserving });
                     return None;
                 }
                 Some(Err(refusal)) if refusal.code == RefusalCode::Busy => {
-                    std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
-                    if waits.began.elapsed() < BEFORE_READING {
-                        return Some(waits);
+                    std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
+                    if pending.began.elapsed() < RESERVATION_TIMEOUT {
+                        return Some(pending);
                     }
                 }
-                Some(Err(_)) => {} // It can read without its node.
+                Some(Err(_)) => {} // Reads don't need the node.
             }
-        } else if !waits.is_over {
-            return Some(waits);
+        } else if !pending.is_cancelled {
+            return Some(pending);
         }
-        habits().was_kept_waiting(waits.opening);
+        predictor().record_reservation_timeout(pending.fingerprint);
         None
     }
 
-    /// Takes the busy handler's answer: whether to go on waiting.
-    pub fn waited(&mut self, goes_on: bool) {
-        if let Some(waits) = &mut self.waits {
-            waits.is_over = !goes_on;
+    /// Records whether the busy handler wants to keep waiting.
+    pub fn record_busy_handler_result(&mut self, keep_waiting: bool) {
+        if let Some(pending) = &mut self.pending {
+            pending.is_cancelled = !keep_waiting;
         }
     }
 
-    /// Ends the reserved turn of a transaction that has ended, or continues without it.
-    fn end_reserved(&mut self) {
-        if let Some(Reserved { grant, .. }) = self.reserved.take() {
+    /// Releases a reservation that was not used for a write.
+    fn release_reservation(&mut self) {
+        if let Some(Reservation { grant, .. }) = self.reservation.take() {
             self.gate.release(grant, false);
-            if let Some(opening) = self.opening {
-                habits().was_in_vain(opening);
+            if let Some(fingerprint) = self.fingerprint {
+                predictor().record_unused_reservation(fingerprint);
             }
         }
     }
 
-    /// Waits until the node's copy has reached a goal.
-    fn reach(&mut self, goal: ReadGoal, deadline: Instant) -> Result<u64, Refusal> {
-        let asked = Instant::now();
-        let (index, age) = self.gate.read(goal, deadline.saturating_duration_since(asked))?;
-        self.reads.reached(goal, asked, index, age);
+    /// Waits until the local replica has reached `goal`.
+    fn wait_for_goal(&mut self, goal: ReadGoal, deadline: Instant) -> Result<u64, Refusal> {
+        let requested_at = Instant::now();
+        let (index, age) = self.gate.read(goal, deadline.saturating_duration_since(requested_at))?;
+        self.reads.record_confirmation(goal, requested_at, index, age);
         Ok(index)
     }
 
-    /// How fresh reads have to be.
+    /// The connection's read consistency state.
     pub fn reads(&mut self) -> &mut Reads {
-        self.may_read = false;
+        self.is_read_confirmed = false;
         &mut self.reads
     }
 
     /// The state of the node and this database.
-    pub fn status(&mut self) -> Result<NodeStatus, String> {
-        self.gate.status().map_err(|refusal| refusal.message)
+    pub fn status(&mut self) -> Result<NodeStatus, Refusal> {
+        self.gate.status()
     }
 
     /// Waits until this node has everything that was committed before the call. Returns its position.
-    pub fn barrier(&mut self) -> Result<u64, String> {
+    pub fn barrier(&mut self) -> Result<u64, Refusal> {
         if self.writer.is_some() {
-            return Err("quire_barrier inside a write transaction: end the transaction first".into());
+            let why = "quire_barrier inside a write transaction: end the transaction first";
+            return Err(Refusal::new(RefusalCode::Invalid, why));
         }
         let deadline = Instant::now() + self.gate.info().commit_deadline;
-        self.reach(ReadGoal::Newest, deadline).map_err(|refusal| refusal.message)
+        self.wait_for_goal(ReadGoal::Newest, deadline)
     }
 
-    /// Frames in the WAL, and how many of them are yet to be copied.
+    /// Frames in the WAL, and how many of them are not yet checkpointed.
     fn frames(&self) -> Option<(u64, u64)> {
         let region0 = self.region0?;
         let last = wal_index::read_header(region0)?.max_frame.0;
@@ -456,27 +457,29 @@ impl Connection {
 
     /// Whether a transaction that begins now must wait for a checkpoint ([`Connection::await_checkpoint`]).
     fn is_checkpoint_due(&self) -> bool {
-        const EVERY: Duration = Duration::from_millis(500);
+        const CHECKPOINT_WAIT_INTERVAL: Duration = Duration::from_millis(500);
         let info = self.gate.info();
         let size = u64::from(info.page_size.get());
-        let is_due =
-            |(all, left): (u64, u64)| all * size >= info.wal_limit && left * size <= info.wal_limit / 4;
-        self.frames().is_some_and(is_due) && self.awaited.is_none_or(|at| at.elapsed() >= EVERY)
+        let is_due = |(all, remaining): (u64, u64)| {
+            all * size >= info.wal_limit && remaining * size <= info.wal_limit / 4
+        };
+        self.frames().is_some_and(is_due)
+            && self.last_checkpoint_wait.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
-    /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer
-    /// that began when all of it was in the database file, so an unbroken sequence of writers would let it
-    /// grow forever. If the WAL is too long, and the node's checkpoint has nearly copied it, this waits for
-    /// the rest. True if all is copied: SQLite then gets BUSY for its reader slot, reads the header again
-    /// (`walTryBeginRead`), and begins at the database file.
+    /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer that began
+    /// when all of it was in the database file, so an unbroken sequence of writers would let it grow forever. If the
+    /// WAL is too long, and the node's checkpoint has nearly copied it, this waits for the rest. Returns true if the
+    /// checkpoint completed: SQLite then gets BUSY for its reader slot, reads the header again (`walTryBeginRead`), and
+    /// begins at the database file.
     fn await_checkpoint(&mut self) -> bool {
-        const PATIENCE: Duration = Duration::from_millis(50);
+        const CHECKPOINT_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
         if !self.is_checkpoint_due() {
             return false;
         }
-        let began = *self.awaited.insert(Instant::now());
-        while began.elapsed() < PATIENCE {
-            if self.frames().is_some_and(|(_, left)| left == 0) {
+        let began = *self.last_checkpoint_wait.insert(Instant::now());
+        while began.elapsed() < CHECKPOINT_WAIT_TIMEOUT {
+            if self.frames().is_some_and(|(_, remaining)| remaining == 0) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -485,87 +488,89 @@ impl Connection {
     }
 
     /// Called when a transaction that began with `before` frames in the WAL has ended, and holds no lock. If
-    /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the
-    /// database file, and it grows far beyond its limit. Then this one waits until the node has copied the
-    /// WAL. In plain SQLite, the writer would copy it itself, within COMMIT.
-    fn make_room(&mut self, before: u64) {
-        const ENDS: Duration = Duration::from_secs(10);
-        self.want_room(before);
-        while self.lacks_room(ENDS) {
+    /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the database file,
+    /// and it grows far beyond its limit. So this one waits for the node's checkpoint. In plain SQLite, the writer
+    /// would copy it itself, within COMMIT.
+    fn apply_backpressure(&mut self, before: u64) {
+        const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
+        self.request_backpressure(before);
+        while self.has_backpressure(BACKPRESSURE_TIMEOUT) {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// The transaction that is about to end needn't wait for room: the next one asks [`Connection::lacks_room`].
-    pub fn leave_room_to_next(&mut self) {
-        if let Some(before) = self.wrote_after.take() {
-            self.want_room(before);
+    /// Skips the checkpoint wait at the end of this transaction. The next one must poll
+    /// [`Connection::has_backpressure`] instead.
+    pub fn defer_backpressure(&mut self) {
+        if let Some(before) = self.frames_before_write.take() {
+            self.request_backpressure(before);
         }
     }
 
-    fn want_room(&mut self, before: u64) {
-        /// A reader of an old state may keep the checkpoint from ending.
-        const IN_VAIN: Duration = Duration::from_secs(30);
+    fn request_backpressure(&mut self, before: u64) {
+        /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
+        const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
-        // A single large transaction needn't wait: the next one finds it copied, or waits then.
+        // A single large transaction needn't wait: the next one finds the WAL checkpointed, or waits then.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
-            && self.is_long()
-            && self.waited_in_vain.is_none_or(|at| at.elapsed() >= IN_VAIN);
+            && self.is_wal_long()
+            && self.backpressure_timed_out_at.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
         let frames = self.frames().map_or(0, |(all, _)| all);
-        self.room = is_wanted.then(|| Room { since: Instant::now(), frames });
+        self.backpressure = is_wanted.then(|| Backpressure { since: Instant::now(), frames });
     }
 
-    /// Whether the WAL is far beyond its limit, and much of it is yet to be copied.
-    fn is_long(&self) -> bool {
+    /// Whether the WAL is far beyond its limit, and much of it is not yet checkpointed.
+    fn is_wal_long(&self) -> bool {
         let (size, limit) = (u64::from(self.gate.info().page_size.get()), self.gate.info().wal_limit);
-        self.frames().is_some_and(|(all, left)| {
-            all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL)
-                && left.saturating_mul(size) > limit / 4
+        self.frames().is_some_and(|(all, remaining)| {
+            all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL_FACTOR)
+                && remaining.saturating_mul(size) > limit / 4
         })
     }
 
-    /// Whether the node is still to copy the WAL, and may take that long.
-    pub fn lacks_room(&mut self, patience: Duration) -> bool {
-        /// The node begins once the transaction is published and a running checkpoint has ended.
-        const BEGINS: Duration = Duration::from_secs(2);
-        let Some(Room { since, frames }) = self.room else { return false };
-        if !self.is_long() {
-            self.room = None;
+    /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
+    /// finish.
+    pub fn has_backpressure(&mut self, timeout: Duration) -> bool {
+        /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
+        const CHECKPOINT_START_TIMEOUT: Duration = Duration::from_secs(2);
+        let Some(Backpressure { since, frames }) = self.backpressure else { return false };
+        if !self.is_wal_long() {
+            self.backpressure = None;
             return false;
         }
-        let is_at_it =
+        let is_checkpointing =
             self.region0.is_some_and(|region0| u64::from(wal_index::attempted(region0).0) >= frames);
-        if since.elapsed() < if is_at_it { patience } else { BEGINS } {
+        if since.elapsed() < if is_checkpointing { timeout } else { CHECKPOINT_START_TIMEOUT } {
             return true;
         }
-        self.room = None;
-        self.waited_in_vain = Some(Instant::now());
+        self.backpressure = None;
+        self.backpressure_timed_out_at = Some(Instant::now());
         false
     }
 
     fn acquire(&mut self, handle: usize) -> c_int {
-        // Without a read lock, this is no writer, but a reader that found a torn header and wants to read it
-        // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it try again.
+        // Without a read lock, the caller is not a writer but a reader that found a torn header and wants to read it
+        // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
         if self.read_locks == 0 || self.is_checkpointer() || self.writer.is_some() {
-            self.may_read = false;
+            self.is_read_confirmed = false;
             return SQLITE_BUSY;
         }
-        if self.only_reads {
-            return SQLITE_READONLY; // SQLite doesn't ask then; what follows writes to the mapping.
+        if self.is_read_only {
+            return SQLITE_READONLY; // The code below writes to the mapping, which is read-only.
         }
-        if let Some(opening) = self.opening.filter(|_| self.is_stale()) {
-            let reserved = self.reserved.take();
-            if let Some(Reserved { grant, .. }) = reserved {
+        if let Some(fingerprint) = self.fingerprint.filter(|_| self.is_stale()) {
+            let reservation = self.reservation.take();
+            if let Some(Reservation { grant, .. }) = reservation {
                 self.gate.release(grant, false);
             }
-            return self.is_late(opening, reserved);
+            return self.fail_stale_snapshot(fingerprint, reservation);
         }
         let name = &self.gate.info().name;
         let writing = match Writing::begin(handle, name) {
             Ok(writing) => writing,
-            Err(other) => {
+            Err(conflict) => {
                 let text = format!(
-                    "no write to {name}: this transaction writes to {other}, and can't write to two replicated \
+                    "no write to {name}: {conflict}, and can't write to two replicated \
                      databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
                      mode=ro, or use BEGIN"
                 );
@@ -573,18 +578,18 @@ impl Connection {
                 return SQLITE_READONLY;
             }
         };
-        // SQLite calls no busy handler for a transaction that has read, so there are no pauses to count.
-        let attempt = match self.opening {
-            Some(_) => Attempt::only(Instant::now(), AFTER_READING),
-            None => match self.patience.attempt(Instant::now()) {
+        // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
+        let attempt = match self.fingerprint {
+            Some(_) => Attempt::single(Instant::now(), UPGRADE_TIMEOUT),
+            None => match self.busy_timeout.begin_attempt(Instant::now()) {
                 Some(attempt) => attempt,
                 None => return SQLITE_BUSY,
             },
         };
-        let reserved = self.reserved.take();
+        let reservation = self.reservation.take();
         let grant = match self.gate.acquire(attempt.wait) {
             Ok(grant) => {
-                self.refused.clear();
+                self.last_logged.clear();
                 self.error.take();
                 grant
             }
@@ -598,18 +603,18 @@ impl Connection {
                     RefusalCode::Invalid | RefusalCode::NotFound => SQLITE_IOERR_WRITE,
                 };
                 let text = format!("no write to {}: {refusal}", self.gate.info().name);
-                if !refusal.is_ordinary() && self.refused != refusal.message {
+                if !refusal.is_ordinary() && self.last_logged != refusal.message {
                     self.log(code, &text);
-                    self.refused = refusal.message;
+                    self.last_logged = refusal.message;
                 } else {
                     self.error.replace(text);
                 }
-                match self.opening {
-                    Some(opening) if code == SQLITE_BUSY && self.is_stale() => {
-                        return self.is_late(opening, reserved);
+                match self.fingerprint {
+                    Some(fingerprint) if code == SQLITE_BUSY && self.is_stale() => {
+                        return self.fail_stale_snapshot(fingerprint, reservation);
                     }
                     None if code == SQLITE_BUSY => {
-                        std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
+                        std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
                     }
                     _ => {}
                 }
@@ -618,29 +623,29 @@ impl Connection {
         };
         let Some((region0, header)) = self.region0.and_then(|r| Some((r, wal_index::read_header(r)?))) else {
             self.gate.release(grant, false);
-            std::thread::sleep(self.patience.in_vain(attempt, Instant::now()));
+            std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
             return SQLITE_BUSY;
         };
-        self.patience.had_turn();
-        // The node repairs this when a writer dies, unless it was down at that time.
+        self.busy_timeout.record_grant();
+        // The node repairs this when a writer dies, but it may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, header.max_frame, header.salts);
         let stale = wal_index::raw_header(region0) != self.snapshot;
-        if let Some(opening) = self.opening {
+        if let Some(fingerprint) = self.fingerprint {
             if stale {
                 self.gate.release(grant, false);
-                return self.is_late(opening, reserved);
+                return self.fail_stale_snapshot(fingerprint, reservation);
             }
-            match reserved {
-                Some(Reserved { grant: Grant { token, .. }, .. }) if token == grant.token => {
-                    habits().wrote(opening);
+            match reservation {
+                Some(Reservation { grant: Grant { token, .. }, .. }) if token == grant.token => {
+                    predictor().record_write(fingerprint);
                 }
-                Some(_) => habits().was_too_slow(opening),
+                Some(_) => predictor().record_expired_reservation(fingerprint),
                 None => {}
             }
         }
-        self.wrote_after = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
+        self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
     }
@@ -650,16 +655,16 @@ impl Connection {
         self.region0.is_some_and(|region0| wal_index::raw_header(region0) != self.snapshot)
     }
 
-    /// Notes that a transaction which began by reading wants to write on an old snapshot. The next one with
-    /// the same first statement gets its turn first. `reserved` is the turn that this one had.
-    fn is_late(&self, opening: Opening, reserved: Option<Reserved>) -> c_int {
-        match reserved {
-            Some(_) => habits().was_too_slow(opening),
-            None => habits().clashed(opening),
+    /// Fails a transaction that read first and now wants to write on a stale snapshot, and updates the predictor.
+    /// `reservation` is the reservation that the transaction had, if any.
+    fn fail_stale_snapshot(&self, fingerprint: Fingerprint, reservation: Option<Reservation>) -> c_int {
+        match reservation {
+            Some(_) => predictor().record_expired_reservation(fingerprint),
+            None => predictor().record_conflict(fingerprint),
         }
         let name = &self.gate.info().name;
         self.error.replace(format!(
-            "no write to {name}: another transaction has committed since this one began to read; repeat it, and begin it with \
+            "no write to {name}: another transaction has committed since this one began to read; retry it with \
              BEGIN IMMEDIATE"
         ));
         SQLITE_BUSY_SNAPSHOT
@@ -670,15 +675,15 @@ impl Connection {
         if let Some(writer) = self.writer.take() {
             let linger = writer.stale && writer.capture.is_empty();
             if linger {
-                self.patience.was_late(Instant::now());
+                self.busy_timeout.record_stale_grant(Instant::now());
             }
             self.gate.release(writer.grant, linger);
         }
     }
 
-    /// Gives the lock back, as the file is closed or unmapped within a transaction.
+    /// Releases the grant and any reservation when the file is closed or unmapped inside a transaction.
     pub fn abandon(&mut self) {
-        self.end_reserved();
+        self.release_reservation();
         if let Some(writer) = self.writer.take() {
             self.gate.release(writer.grant, false);
         }
@@ -686,43 +691,49 @@ impl Connection {
 
     /// `xWrite` on the WAL. The second half of a commit frame blocks until the outcome is known.
     pub fn wal_write(&mut self, wal: HostFile, data: &[u8], offset: u64) -> c_int {
-        match self.wal_note(offset, data.len(), data) {
-            Ok(action) => self.wal_act(wal, action, data, offset),
+        match self.capture_write(offset, data.len(), data) {
+            Ok(action) => self.perform_wal_write(wal, action, data, offset),
             Err(code) => code,
         }
     }
 
-    /// Passes a write to the WAL to [`Capture::note`].
-    fn wal_note(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, c_int> {
-        let noted = match &mut self.writer {
-            Some(writer) => {
-                writer.capture.note(offset, len, head).map_err(|error| format!("a write to the WAL: {error}"))
-            }
+    /// Passes a write to the WAL to [`Capture::record_write`].
+    fn capture_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, c_int> {
+        let captured = match &mut self.writer {
+            Some(writer) => writer
+                .capture
+                .record_write(offset, len, head)
+                .map_err(|error| format!("a write to the WAL: {error}")),
             None => Err("a write to the WAL without the node's grant".to_owned()),
         };
-        noted.map_err(|why| {
-            self.refuse(SQLITE_IOERR_WRITE, &why);
+        captured.map_err(|why| {
+            self.log_refusal(SQLITE_IOERR_WRITE, &why);
             SQLITE_IOERR_WRITE
         })
     }
 
-    /// The same for a SQLite that can write the WAL itself. `None` if it may do so; otherwise the caller
-    /// passes the action to [`Connection::wal_act`].
-    pub fn wal_passes(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Option<Action>, c_int> {
-        let action = self.wal_note(offset, len, head)?;
+    /// Classifies a WAL write of a SQLite in another process. Returns `None` if that process may do the write itself;
+    /// otherwise the caller passes the action to [`Connection::perform_wal_write`].
+    pub fn classify_wal_write(
+        &mut self,
+        offset: u64,
+        len: usize,
+        head: &[u8],
+    ) -> Result<Option<Action>, c_int> {
+        let action = self.capture_write(offset, len, head)?;
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
         match pace.filter(|pace| action == Action::Forward && offset != 0 && !pace.is_due(len)) {
-            Some(pace) => pace.wrote(len, || Ok(())).map(|()| None),
+            Some(pace) => pace.record_write(len, || Ok(())).map(|()| None),
             None => Ok(Some(action)),
         }
     }
 
     /// Carries out the action for a write to the WAL.
-    pub fn wal_act(&mut self, wal: HostFile, action: Action, data: &[u8], offset: u64) -> c_int {
+    pub fn perform_wal_write(&mut self, wal: HostFile, action: Action, data: &[u8], offset: u64) -> c_int {
         match action {
             Action::Forward => {
                 let pace = self.writer.as_mut().map_or(&mut self.pace, |writer| &mut writer.pace);
-                match paced(pace, wal, data, offset) {
+                match write_paced(pace, wal, data, offset) {
                     // The header of a restarted WAL is synced, so that the first new frames never follow an
                     // old header after a power cut.
                     SQLITE_OK if offset == 0 => wal.sync(SQLITE_SYNC_NORMAL),
@@ -739,20 +750,20 @@ impl Connection {
         }
     }
 
-    /// `xTruncate` on the WAL: SQLite cuts it to `journal_size_limit` after a commit that has restarted it.
+    /// `xTruncate` on the WAL: SQLite truncates it to `journal_size_limit` after a commit that has restarted it.
     pub fn wal_truncate(&self) -> Verdict {
         if self.writer.is_some() || self.is_checkpointer() {
             return Verdict::Forward;
         }
-        self.refuse(SQLITE_IOERR_TRUNCATE, "to truncate the WAL without the node's grant");
-        Verdict::Answer(SQLITE_IOERR_TRUNCATE)
+        self.log_refusal(SQLITE_IOERR_TRUNCATE, "to truncate the WAL without the node's grant");
+        Verdict::Return(SQLITE_IOERR_TRUNCATE)
     }
 
     /// `xWrite` on the main file.
     pub fn main_write(&mut self, main: HostFile, data: &[u8], offset: u64) -> c_int {
         match self.main_change() {
-            Verdict::Forward => paced(&mut self.pace, main, data, offset),
-            Verdict::Answer(code) => code,
+            Verdict::Forward => write_paced(&mut self.pace, main, data, offset),
+            Verdict::Return(code) => code,
         }
     }
 
@@ -761,11 +772,11 @@ impl Connection {
         if self.is_checkpointer() {
             return Verdict::Forward;
         }
-        self.refuse(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
-        Verdict::Answer(SQLITE_IOERR_WRITE)
+        self.log_refusal(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
+        Verdict::Return(SQLITE_IOERR_WRITE)
     }
 
-    fn not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
+    fn log_not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
         self.log(*code, &format!("commit to {name} not proposed: {why}"));
         *code
     }
@@ -777,18 +788,18 @@ impl Connection {
         let name = info.name.clone();
         let mut id = TxnId::default();
         let pages = getrandom::fill(&mut id.0)
-            .map_err(|error| (SQLITE_IOERR, format!("no random bytes: {error}")))
+            .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
             .and_then(|()| Pages::gather(id, info, writer.grant.pages, commit));
         let pages = match pages {
             Ok(pages) => pages,
-            Err(failure) => return self.not_proposed(&name, &failure),
+            Err(failure) => return self.log_not_proposed(&name, &failure),
         };
         // A transaction that doesn't fit into one message is sent in parts before the commit.
         let parts = pages.parts();
         for n in 0..parts {
             let message = match pages.encode(n, |out, offset| wal.read(out, offset)) {
                 Ok(message) => message,
-                Err(failure) => return self.not_proposed(&name, &failure),
+                Err(failure) => return self.log_not_proposed(&name, &failure),
             };
             if let Err(why) = self.gate.part(&writer.grant, message) {
                 self.log(
@@ -801,13 +812,13 @@ impl Connection {
         }
         let message = match pages.encode(parts, |out, offset| wal.read(out, offset)) {
             Ok(message) => message,
-            Err(failure) => return self.not_proposed(&name, &failure),
+            Err(failure) => return self.log_not_proposed(&name, &failure),
         };
         let target = WalTarget { salts: commit.salts, frame: commit.frame };
         match self.gate.commit(&writer.grant, id, target, message) {
             Outcome::Committed(index) => {
                 fault::point("commit.decided");
-                self.reads.committed(index);
+                self.reads.record_commit(index);
                 let code = match writer.capture.take_held() {
                     Some((offset, header)) => wal.write(&header, offset),
                     None => SQLITE_IOERR_WRITE,
@@ -823,7 +834,7 @@ impl Connection {
                 let base = writer.grant.base;
                 let text = format!(
                     "outcome of transaction {id} on {name} unknown: {why}; `quire tx {id} --db {name} --base {base}` \
-                     tells"
+                     shows whether it committed"
                 );
                 self.log(SQLITE_IOERR_WRITE, &text);
                 SQLITE_IOERR_WRITE
@@ -832,10 +843,10 @@ impl Connection {
     }
 }
 
-/// Writes a message to the host's error log, in several lines if it is long: `sqlite3_log` cuts lines after
-/// some 200 bytes.
+/// Writes a message to the host's error log, in several lines if it is long: `sqlite3_log` truncates lines after some
+/// 200 bytes.
 pub fn log(api: &Api, code: c_int, message: &str) {
-    report::tell(message);
+    report::log(message);
     for line in lines(message) {
         if let Ok(text) = CString::new(line.replace('\0', " ")) {
             // SAFETY: `sqlite3_log` takes a format and its arguments; "%s" with one C string is complete.
@@ -844,15 +855,15 @@ pub fn log(api: &Api, code: c_int, message: &str) {
     }
 }
 
-/// Writes to a file, with pauses for others ([`crate::pace`]).
-fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
+/// Writes to a file, with pacing ([`crate::pace`]).
+fn write_paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
     match file.write(data, offset) {
         SQLITE_OK => {
             let sync = || match file.sync(SQLITE_SYNC_NORMAL) {
                 SQLITE_OK => Ok(()),
                 code => Err(code),
             };
-            pace.wrote(data.len(), sync).err().unwrap_or(SQLITE_OK)
+            pace.record_write(data.len(), sync).err().unwrap_or(SQLITE_OK)
         }
         code => code,
     }
@@ -860,19 +871,19 @@ fn paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_int {
 
 /// Splits a message between words, so that each line survives SQLite's buffer (`renderLogMsg`).
 fn lines(message: &str) -> Vec<String> {
-    const ROOM: usize = 190;
-    let (mut lines, mut rest, mut lead) = (Vec::new(), message, "quire: ");
-    while rest.len() > ROOM {
-        let mut end = ROOM;
+    const MAX_LINE_BYTES: usize = 190;
+    let (mut lines, mut rest, mut prefix) = (Vec::new(), message, "quire: ");
+    while rest.len() > MAX_LINE_BYTES {
+        let mut end = MAX_LINE_BYTES;
         while !rest.is_char_boundary(end) {
             end -= 1;
         }
         let end = rest[..end].rfind(' ').filter(|at| *at > 0).unwrap_or(end);
         let (line, more) = rest.split_at(end);
-        lines.push(format!("{lead}{line}"));
-        (rest, lead) = (more.strip_prefix(' ').unwrap_or(more), "quire: ... ");
+        lines.push(format!("{prefix}{line}"));
+        (rest, prefix) = (more.strip_prefix(' ').unwrap_or(more), "quire: ... ");
     }
-    lines.push(format!("{lead}{rest}"));
+    lines.push(format!("{prefix}{rest}"));
     lines
 }
 
@@ -886,10 +897,10 @@ mod tests {
         let long = "word ".repeat(100);
         let split = lines(long.trim_end());
         assert!(split.len() == 3 && split.iter().all(|line| line.len() <= 201), "{split:?}");
-        let whole: Vec<_> =
+        let words: Vec<_> =
             split.iter().map(|line| line.trim_start_matches("quire: ").trim_start_matches("... ")).collect();
-        assert_eq!(whole.join(" "), long.trim_end());
-        // Without a place to split at, and through letters of several bytes.
+        assert_eq!(words.join(" "), long.trim_end());
+        // No spaces to split at, and multi-byte characters.
         let split = lines(&"ä".repeat(300));
         assert_eq!(split.iter().map(|line| line.matches('ä').count()).sum::<usize>(), 300);
     }

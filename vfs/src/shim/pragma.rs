@@ -1,44 +1,69 @@
-//! Answers some pragmas of replicated databases instead of SQLite (`SQLITE_FCNTL_PRAGMA`): Quire's own, and
-//! those that would end replication. Many apps run the latter on each connection, so they get the answer that
-//! SQLite gives when it keeps the mode.
+//! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, and those that would break
+//! replication. Many apps run the latter on each connection, so they get the result that SQLite returns when it can't
+//! change the mode.
 //!
-//! SQLite runs such a pragma when the statement is prepared. It prepares it anew for each run, so hosts may
-//! keep statements.
+//! SQLite runs such a pragma when the statement is prepared, and prepares it again for each execution, so hosts may
+//! cache the statement.
 
 use super::connection::Connection;
-use super::reads::{ReadLevel, parse_token};
+use super::reads::{ParseError, ReadLevel, parse_token};
+use crate::gate::proto::Refusal;
 
-const OURS: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
+const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
                     quire_reads[=LEVEL], quire_session[=TOKEN]";
 
 /// What to do with a pragma.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// It is SQLite's.
+pub enum PragmaResult {
+    /// Let SQLite handle it.
     Pass,
     /// One row with this text.
     Row(String),
-    /// Fail with this message.
-    Error(String),
+    /// Fail with this error.
+    Error(PragmaError),
 }
 
-/// Answers a pragma.
-pub fn answer(connection: &mut Connection, name: &str, value: Option<&str>) -> Answer {
+/// Why one of Quire's pragmas failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PragmaError {
+    /// The value is invalid.
+    #[error(transparent)]
+    Value(#[from] ParseError),
+    /// The node refused the request, or is unreachable.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The cluster has no leader, as far as the node knows.
+    #[error("no leader is known to this node; try again")]
+    NoLeader,
+    /// This read-only pragma was given a value.
+    #[error("{0} takes no value")]
+    UnexpectedValue(String),
+    /// No pragma has this name.
+    #[error("{0} is not a Quire pragma; use one of {PRAGMA_NAMES}")]
+    Unknown(String),
+}
+
+/// Handles a pragma.
+pub fn handle(connection: &mut Connection, name: &str, value: Option<&str>) -> PragmaResult {
     let value = value.map(|v| v.trim_matches(|c: char| c == '\'' || c == '"' || c.is_whitespace()));
-    if let Some(mode) = kept(name, value) {
-        return Answer::Row(mode.to_owned());
+    if let Some(mode) = forced_mode(name, value) {
+        return PragmaResult::Row(mode.to_owned());
     }
     let name = name.to_ascii_lowercase();
     if !name.starts_with("quire_") {
-        return Answer::Pass;
+        return PragmaResult::Pass;
     }
-    match ours(connection, &name, value) {
-        Ok(text) => Answer::Row(text),
-        Err(why) => Answer::Error(why),
+    match run_quire_pragma(connection, &name, value) {
+        Ok(text) => PragmaResult::Row(text),
+        Err(why) => PragmaResult::Error(why),
     }
 }
 
-fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<String, String> {
+fn run_quire_pragma(
+    connection: &mut Connection,
+    name: &str,
+    value: Option<&str>,
+) -> Result<String, PragmaError> {
     match (name, value) {
         ("quire_reads", None) => Ok(connection.reads().level().to_string()),
         ("quire_reads", Some(level)) => {
@@ -60,7 +85,7 @@ fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<
         }
         ("quire_leader", None) => match connection.status()?.leader {
             Some((id, address)) => Ok(format!("{id} {address}")),
-            None => Err("this node knows of no leader at present; try again".into()),
+            None => Err(PragmaError::NoLeader),
         },
         ("quire_error", None) => Ok(connection.error()),
         ("quire_barrier", None) => Ok(connection.barrier()?.to_string()),
@@ -68,13 +93,14 @@ fn ours(connection: &mut Connection, name: &str, value: Option<&str>) -> Result<
             "quire_status" | "quire_checksum" | "quire_index" | "quire_leader" | "quire_barrier"
             | "quire_error",
             Some(_),
-        ) => Err(format!("{name} takes no value")),
-        _ => Err(format!("{name} is no pragma of Quire's; there are {OURS}")),
+        ) => Err(PragmaError::UnexpectedValue(name.to_owned())),
+        _ => Err(PragmaError::Unknown(name.to_owned())),
     }
 }
 
-/// The fixed answer to a pragma: replication needs the WAL, and the node shares the file.
-fn kept(name: &str, value: Option<&str>) -> Option<&'static str> {
+/// The fixed result of a pragma that tries to change a required mode: replication needs the WAL, and the node shares
+/// the file.
+fn forced_mode(name: &str, value: Option<&str>) -> Option<&'static str> {
     let value = value?;
     if name.eq_ignore_ascii_case("journal_mode") && !value.eq_ignore_ascii_case("wal") {
         return Some("wal");
@@ -97,7 +123,7 @@ mod tests {
             ("locking_mode", Some("normal"), None),
             ("synchronous", Some("off"), None),
         ] {
-            assert_eq!(kept(name, value), expected, "{name}={value:?}");
+            assert_eq!(forced_mode(name, value), expected, "{name}={value:?}");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Decides how fresh a read has to be, and what to ask the node for before a read transaction begins.
+//! Decides how fresh a read has to be, and what the node must confirm before a read transaction begins.
 //!
 //! | level | a read transaction sees |
 //! |---|---|
-//! | `local` | a committed state of this node's copy; nothing is asked |
+//! | `local` | a committed state of the local replica, without contacting the node |
 //! | `session` | at least what the session's token names, and what this connection has committed |
 //! | `bounded:T` | everything that was committed longer ago than T |
 //! | `linearizable` | everything that was committed before it began |
 //!
-//! A confirmation stays valid, as a copy never goes back. So a token is confirmed once, and `bounded` asks
-//! again only when the last confirmation has become too old. `linearizable` asks each time. Sans-io:
-//! [`Reads`] says what to ask, and is told the answer and the time.
+//! A confirmation stays valid, as a replica never goes backwards. So a token is confirmed once, `bounded` is
+//! reconfirmed only when the last confirmation is too old, and `linearizable` every time. Sans-io: [`Reads`] returns
+//! the goals to confirm, and the caller passes in the results and the time.
 
 use crate::gate::proto::ReadGoal;
 use std::fmt;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// How fresh a read has to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadLevel {
-    /// As fresh as this node's copy is.
+    /// Whatever the local replica has.
     #[default]
     Local,
     /// Everything that the session has seen elsewhere.
@@ -30,10 +30,23 @@ pub enum ReadLevel {
     Linearizable,
 }
 
-impl FromStr for ReadLevel {
-    type Err = String;
+/// An invalid value for `reads` or `session`, in a URI or a pragma.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The text is not a [`ReadLevel`].
+    #[error(
+        "{0:?} is not a valid read level: use local, session, linearizable or bounded:TIME (bounded:500ms, bounded:2s)"
+    )]
+    Level(String),
+    /// The text is not a session token.
+    #[error("{0:?} is not a valid session token: use the number that PRAGMA quire_index returned")]
+    Token(String),
+}
 
-    fn from_str(text: &str) -> Result<ReadLevel, String> {
+impl FromStr for ReadLevel {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<ReadLevel, ParseError> {
         let lower = text.trim().to_ascii_lowercase();
         let bound = || {
             let time = lower.strip_prefix("bounded:")?.trim();
@@ -48,12 +61,7 @@ impl FromStr for ReadLevel {
             "local" => Ok(ReadLevel::Local),
             "session" => Ok(ReadLevel::Session),
             "linearizable" => Ok(ReadLevel::Linearizable),
-            _ => bound().ok_or_else(|| {
-                format!(
-                    "{text:?} is no read level: there are local, session, linearizable, and bounded:TIME \
-                     (bounded:500ms, bounded:2s)"
-                )
-            }),
+            _ => bound().ok_or_else(|| ParseError::Level(text.to_owned())),
         }
     }
 }
@@ -69,26 +77,25 @@ impl fmt::Display for ReadLevel {
     }
 }
 
-/// A session's token, as `PRAGMA quire_index` gives it.
-pub fn parse_token(text: &str) -> Result<u64, String> {
-    let token = text.trim().parse();
-    token.map_err(|_| format!("{text:?} is no token: it is the number that PRAGMA quire_index returned"))
+/// Parses a session token, as returned by `PRAGMA quire_index`.
+pub fn parse_token(text: &str) -> Result<u64, ParseError> {
+    text.trim().parse().map_err(|_| ParseError::Token(text.to_owned()))
 }
 
 /// How fresh one connection's reads must be, and what the node has confirmed.
 #[derive(Debug, Default)]
 pub struct Reads {
     level: ReadLevel,
-    /// The newest position that the session has been told of.
+    /// The highest log index that the session has seen.
     token: u64,
-    /// Entries up to here are in this node's copy.
-    seen: u64,
+    /// The local replica is known to have applied the log up to this index.
+    confirmed: u64,
     /// When the last confirmation becomes too old for the bound.
     fresh_until: Option<Instant>,
 }
 
 impl Reads {
-    /// Reads of a level, with the session's token from elsewhere.
+    /// Starts at `level`, with a session token from another connection (0 for none).
     pub fn new(level: ReadLevel, token: u64) -> Reads {
         let mut reads = Reads { level, ..Reads::default() };
         reads.join_session(token);
@@ -106,12 +113,12 @@ impl Reads {
         self.fresh_until = None;
     }
 
-    /// The newest position that the session has been told of, or has written.
+    /// The highest log index that the session has seen or written.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Takes over a session's token, and raises the level to `session` if it is lower.
+    /// Adopts a session's token, and raises the level to `session` if it is lower.
     pub fn join_session(&mut self, token: u64) {
         self.token = self.token.max(token);
         if token > 0 && self.level == ReadLevel::Local {
@@ -119,19 +126,19 @@ impl Reads {
         }
     }
 
-    /// Notes a commit of this connection, which this node's copy has at once.
-    pub fn committed(&mut self, index: u64) {
+    /// Records a commit of this connection, which the local replica has immediately.
+    pub fn record_commit(&mut self, index: u64) {
         self.token = self.token.max(index);
-        self.seen = self.seen.max(index);
+        self.confirmed = self.confirmed.max(index);
     }
 
-    /// What to ask of the node before a read transaction begins.
+    /// The goals that the node must confirm before a read transaction begins.
     pub fn goals(&self, now: Instant) -> impl Iterator<Item = ReadGoal> + use<> {
-        let token = (self.token > self.seen).then_some(ReadGoal::Index(self.token));
+        let token = (self.token > self.confirmed).then_some(ReadGoal::Index(self.token));
         let goals = match self.level {
             ReadLevel::Local => [None, None],
             ReadLevel::Session => [token, None],
-            // A token only names committed entries.
+            // `Newest` implies the token, which only names committed entries.
             ReadLevel::Linearizable => [Some(ReadGoal::Newest), None],
             ReadLevel::Bounded(bound) => {
                 let is_fresh = self.fresh_until.is_some_and(|until| now < until);
@@ -141,13 +148,13 @@ impl Reads {
         goals.into_iter().flatten()
     }
 
-    /// The node has reached a goal that was asked for at `asked`: everything up to `index`, and all that was
-    /// committed `age` before its answer.
-    pub fn reached(&mut self, goal: ReadGoal, asked: Instant, index: u64, age: Duration) {
-        self.seen = self.seen.max(index);
-        // Counts from the question, which came before the answer, so the age is never underestimated.
+    /// Records the confirmation of a goal that was requested at `requested_at`: the replica has everything up to
+    /// `index`, and everything that was committed `age` before the response.
+    pub fn record_confirmation(&mut self, goal: ReadGoal, requested_at: Instant, index: u64, age: Duration) {
+        self.confirmed = self.confirmed.max(index);
+        // Measure from the request, not the response, so that the age is never underestimated.
         if let (ReadGoal::Age(_), ReadLevel::Bounded(bound)) = (goal, self.level) {
-            self.fresh_until = bound.checked_sub(age).map(|left| asked + left);
+            self.fresh_until = bound.checked_sub(age).map(|left| requested_at + left);
         }
     }
 }
@@ -161,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_and_shown() {
+    fn levels_parse_and_display() {
         for (text, shown) in [
             ("local", "local"),
             (" Session", "session"),
@@ -181,25 +188,25 @@ mod tests {
             "bounded:-1s",
             "bounded:4294968s",
         ] {
-            let why = text.parse::<ReadLevel>().unwrap_err();
+            let why = text.parse::<ReadLevel>().unwrap_err().to_string();
             assert!(why.contains("bounded:500ms"), "{why}");
         }
     }
 
     #[test]
-    fn a_token_is_asked_for_once_and_own_commits_never() {
+    fn a_token_is_confirmed_once_and_own_commits_need_no_confirmation() {
         let now = Instant::now();
         let mut reads = Reads::new(ReadLevel::Local, 0);
-        reads.committed(5);
+        reads.record_commit(5);
         assert_eq!(goals(&reads, now), []);
         reads.join_session(9);
         assert_eq!(reads.level(), ReadLevel::Session);
         assert_eq!(goals(&reads, now), [ReadGoal::Index(9)]);
-        reads.reached(ReadGoal::Index(9), now, 12, Duration::ZERO);
+        reads.record_confirmation(ReadGoal::Index(9), now, 12, Duration::ZERO);
         assert_eq!(goals(&reads, now), []);
         reads.join_session(11);
         assert_eq!((goals(&reads, now), reads.token()), (vec![], 11));
-        reads.committed(20);
+        reads.record_commit(20);
         assert_eq!((goals(&reads, now), reads.token()), (vec![], 20));
         reads.join_session(21);
         reads.set_level(ReadLevel::Local);
@@ -207,25 +214,25 @@ mod tests {
     }
 
     #[test]
-    fn linearizable_asks_each_time_and_bounded_when_the_last_answer_is_too_old() {
+    fn linearizable_always_confirms_and_bounded_only_after_expiry() {
         let now = Instant::now();
         let ms = Duration::from_millis;
         let mut reads = Reads::new(ReadLevel::Linearizable, 7);
         for _ in 0..2 {
             assert_eq!(goals(&reads, now), [ReadGoal::Newest]);
-            reads.reached(ReadGoal::Newest, now, 3, Duration::ZERO);
+            reads.record_confirmation(ReadGoal::Newest, now, 3, Duration::ZERO);
         }
         reads.set_level(ReadLevel::Bounded(ms(500)));
         assert_eq!(goals(&reads, now), [ReadGoal::Index(7), ReadGoal::Age(500)]);
-        reads.reached(ReadGoal::Index(7), now, 7, Duration::ZERO);
-        reads.reached(ReadGoal::Age(500), now, 7, ms(200));
+        reads.record_confirmation(ReadGoal::Index(7), now, 7, Duration::ZERO);
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(200));
         assert_eq!(goals(&reads, now + ms(299)), []);
         assert_eq!(goals(&reads, now + ms(300)), [ReadGoal::Age(500)]);
-        // An answer that is too old is as good as none.
-        reads.reached(ReadGoal::Age(500), now, 7, ms(501));
+        // A confirmation that is already too old doesn't count.
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(501));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(500)]);
-        // Another bound counts anew.
-        reads.reached(ReadGoal::Age(500), now, 7, ms(0));
+        // Changing the bound discards the confirmation.
+        reads.record_confirmation(ReadGoal::Age(500), now, 7, ms(0));
         reads.set_level(ReadLevel::Bounded(ms(5)));
         assert_eq!(goals(&reads, now), [ReadGoal::Age(5)]);
     }

@@ -1,11 +1,12 @@
 //! Reports why an open or a statement failed, for apps whose driver hides SQLite's error log (Python, PHP, Node.js).
 //!
-//! `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment gets a line for each reason, and `SELECT
-//! quire_error()`, on a connection that has loaded the extension, returns the newest one.
+//! `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment gets a line for each error, and
+//! `SELECT quire_error()`, on a connection that has loaded the extension, returns the newest one.
 //!
-//! Nothing here may stop an app or wait: a line that can't be written at once is lost. So there is no lock, which a
-//! `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
-//! writes `MOST_LINES` in each `WINDOW`; a file that has `MOST_BYTES` is renamed to `FILE.1`.
+//! Nothing here may block or kill the app: a line that can't be written at once is dropped. So there is no lock, which
+//! a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
+//! writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is renamed to
+//! `FILE.1`.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -23,73 +24,72 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The environment variable.
 pub const VARIABLE: &str = "QUIRE_VFS_LOG";
-/// The longest line: a pipe takes this many bytes whole or not at all (`PIPE_BUF`).
-const MOST_LINE: usize = 4096;
-const MOST_LINES: u64 = 100;
-const WINDOW: Duration = Duration::from_secs(10);
-const MOST_BYTES: u64 = 16 << 20;
+/// The longest line that a pipe writes atomically (`PIPE_BUF`).
+const MAX_LINE_BYTES: usize = 4096;
+const MAX_LINES_PER_WINDOW: u64 = 100;
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
 enum Target {
-    Nowhere,
+    Disabled,
     Stderr,
     File(PathBuf),
 }
 
 static TARGET: OnceLock<Target> = OnceLock::new();
-static NEWEST: Mutex<String> = Mutex::new(String::new());
+static LAST_MESSAGE: Mutex<String> = Mutex::new(String::new());
 
-/// Starts reports, as an app has loaded the extension. A node doesn't report here.
+/// Enables reporting. Called when an app loads the extension; a node doesn't use this log.
 pub fn begin() {
-    // SAFETY: asks for a number. A program with rights of its own must not write where its caller says.
+    // SAFETY: `getauxval` has no preconditions. (A setuid program must not write to a path that its caller chooses.)
     let is_trusted = unsafe { libc::getauxval(libc::AT_SECURE) } == 0;
     begin_with(std::env::var_os(VARIABLE).filter(|_| is_trusted));
 }
 
-/// The same with the variable's value.
+/// Like [`begin`], with an explicit value for the variable.
 pub fn begin_with(value: Option<OsString>) {
     TARGET.get_or_init(|| target(value));
 }
 
 fn target(value: Option<OsString>) -> Target {
     match value {
-        None => Target::Nowhere,
-        Some(value) if value.is_empty() => Target::Nowhere,
+        None => Target::Disabled,
+        Some(value) if value.is_empty() => Target::Disabled,
         Some(value) if value == "stderr" => Target::Stderr,
         // Absolute, as the app may change its directory.
-        Some(value) => std::path::absolute(value).map_or(Target::Nowhere, Target::File),
+        Some(value) => std::path::absolute(value).map_or(Target::Disabled, Target::File),
     }
 }
 
-/// The reason why a file that has replaced the link to a replicated database isn't opened.
+/// The error for a file that has replaced the link to a replicated database.
 pub fn replaced_link(path: &Path) -> String {
     format!(
-        "{} doesn't lead to its replicated database any more, and what the program writes there would be on this machine \
-         alone: it was kept from opening that file. Stop it, and start this command again, which imports the file or says \
-         what to do",
+        "{} is no longer a link to its replicated database, so the program was kept from opening it: its writes would \
+         not be replicated. Stop the program and run this command again, which imports the file or says what to do",
         path.display()
     )
 }
 
-/// Reports a reason.
-pub fn tell(message: &str) {
+/// Logs a message, and keeps it for `quire_error()`.
+pub fn log(message: &str) {
     let Some(target) = TARGET.get() else { return };
-    if let Ok(mut newest) = NEWEST.try_lock() {
+    if let Ok(mut newest) = LAST_MESSAGE.try_lock() {
         message.clone_into(&mut newest);
     }
-    if matches!(target, Target::Nowhere) {
+    if matches!(target, Target::Disabled) {
         return;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let Some(left_out) = PACE.next(now) else { return };
+    let Some(suppressed) = RATE_LIMITER.admit(now) else { return };
     let pid = std::process::id();
     let mut text = String::new();
-    if left_out > 0 {
-        text = line(now, pid, &format!("{left_out} lines before this were left out"));
+    if suppressed > 0 {
+        text = line(now, pid, &format!("{suppressed} earlier lines were suppressed"));
     }
     text += &line(now, pid, message);
     match target {
-        Target::Nowhere => {}
+        Target::Disabled => {}
         Target::Stderr => write(std::io::stderr().as_fd(), &text),
         Target::File(path) => {
             if let Some(file) = open(path) {
@@ -99,31 +99,33 @@ pub fn tell(message: &str) {
     }
 }
 
-/// The newest reason in this process, or nothing.
+/// The last message of this process, or an empty string.
 pub fn newest() -> String {
-    NEWEST.try_lock().map(|newest| newest.clone()).unwrap_or_default()
+    LAST_MESSAGE.try_lock().map(|newest| newest.clone()).unwrap_or_default()
 }
 
-/// Counts recent lines.
-struct Pace {
+/// Limits the number of lines per time window.
+struct RateLimiter {
     window: AtomicU64,
     lines: AtomicU64,
 }
 
-static PACE: Pace = Pace { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
+static RATE_LIMITER: RateLimiter = RateLimiter { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
 
-impl Pace {
-    /// Whether another line may be written, and how many were left out in the last window.
-    fn next(&self, now: Duration) -> Option<u64> {
-        let window = now.as_secs() / WINDOW.as_secs();
+impl RateLimiter {
+    /// Returns `None` if the line must be dropped. Otherwise returns the number of lines dropped in the previous
+    /// window, once.
+    fn admit(&self, now: Duration) -> Option<u64> {
+        let window = now.as_secs() / RATE_LIMIT_WINDOW.as_secs();
         let is_new = self.window.swap(window, Ordering::Relaxed) != window;
         let before = if is_new { self.lines.swap(0, Ordering::Relaxed) } else { 0 };
-        let is_free = self.lines.fetch_add(1, Ordering::Relaxed) < MOST_LINES;
-        is_free.then_some(before.saturating_sub(MOST_LINES))
+        let is_allowed = self.lines.fetch_add(1, Ordering::Relaxed) < MAX_LINES_PER_WINDOW;
+        is_allowed.then_some(before.saturating_sub(MAX_LINES_PER_WINDOW))
     }
 }
 
-/// `2026-01-31T23:59:59.123Z quire[PID]: MESSAGE`, in which a message can begin no line of its own.
+/// Formats `2026-01-31T23:59:59.123Z quire[PID]: MESSAGE`. Control characters are escaped, so a message can't forge a
+/// line.
 fn line(now: Duration, pid: u32, message: &str) -> String {
     let (year, month, day) = date(now.as_secs() / 86_400);
     let second = now.as_secs() % 86_400;
@@ -133,7 +135,7 @@ fn line(now: Duration, pid: u32, message: &str) -> String {
         now.subsec_millis()
     );
     for c in message.chars() {
-        if line.len() > MOST_LINE / 2 - 16 {
+        if line.len() > MAX_LINE_BYTES / 2 - 16 {
             line.push('…');
             break;
         }
@@ -158,7 +160,8 @@ fn date(days: u64) -> (u64, u64, u64) {
     (400 * era + year + u64::from(month <= 2), month, day)
 }
 
-/// The file, new if the one before is full. It is opened for each line, so that others may rename or remove it.
+/// Opens the log file, and rotates it if it is full. It is reopened for each line, so that other programs may rename or
+/// remove it.
 fn open(path: &Path) -> Option<File> {
     let open = || {
         let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
@@ -166,7 +169,7 @@ fn open(path: &Path) -> Option<File> {
     };
     let file = open()?;
     let metadata = file.metadata().ok()?;
-    if !metadata.is_file() || metadata.len() < MOST_BYTES {
+    if !metadata.is_file() || metadata.len() < MAX_FILE_BYTES {
         return Some(file);
     }
     // One of several processes renames it; the others use the old one meanwhile.
@@ -183,7 +186,7 @@ fn open(path: &Path) -> Option<File> {
     open()
 }
 
-/// Writes if that needs no wait, and never raises SIGPIPE.
+/// Writes unless that would block, and never raises SIGPIPE.
 fn write(fd: BorrowedFd<'_>, text: &str) {
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
     if send(fd.as_raw_fd(), text.as_bytes(), flags) != Err(Errno::ENOTSOCK) {
@@ -199,11 +202,11 @@ fn write(fd: BorrowedFd<'_>, text: &str) {
     }
 }
 
-/// Runs `write` without SIGPIPE, also if a pipe's reader has ended.
+/// Runs `body` with SIGPIPE suppressed, in case a pipe's reader has exited.
 fn without_sigpipe(body: impl FnOnce()) {
     let empty = || {
         let mut set = MaybeUninit::<libc::sigset_t>::uninit();
-        // SAFETY: `sigemptyset` fills in the set for which there is room.
+        // SAFETY: `sigemptyset` initializes the set.
         unsafe {
             libc::sigemptyset(set.as_mut_ptr());
             set.assume_init()
@@ -222,8 +225,8 @@ fn without_sigpipe(body: impl FnOnce()) {
     // SAFETY: as above.
     unsafe {
         if libc::sigismember(&pending, libc::SIGPIPE) == 0 {
-            let at_once = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-            libc::sigtimedwait(&sigpipe, std::ptr::null_mut(), &at_once);
+            let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+            libc::sigtimedwait(&sigpipe, std::ptr::null_mut(), &no_wait);
         }
         libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut());
     }
@@ -235,23 +238,23 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn lines_have_time_and_process_and_stay_one() {
+    fn lines_have_timestamp_and_pid_and_escape_newlines() {
         let at = |seconds| line(Duration::from_secs(seconds), 7, "a\nb\u{1b}[2J é");
         assert_eq!(at(0), "1970-01-01T00:00:00.000Z quire[7]: a\\nb\\u{1b}[2J é\n");
         assert!(at(951_782_400).starts_with("2000-02-29T00:00:00"), "{}", at(951_782_400));
         assert!(at(1_798_761_599).starts_with("2026-12-31T23:59:59"), "{}", at(1_798_761_599));
         assert!(at(4_107_542_400).starts_with("2100-03-01T00:00:00"), "{}", at(4_107_542_400));
         let long = line(Duration::ZERO, 1, &"\u{202e}\n".repeat(5000));
-        assert!(2 * long.len() <= MOST_LINE && long.ends_with("…\n"), "{}", long.len());
+        assert!(2 * long.len() <= MAX_LINE_BYTES && long.ends_with("…\n"), "{}", long.len());
     }
 
     #[test]
-    fn an_app_that_fails_all_the_time_writes_so_many_lines() {
-        let pace = Pace { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
-        let now = 1000 * WINDOW;
-        assert_eq!((0..1000).filter(|_| pace.next(now).is_some()).count() as u64, MOST_LINES);
-        assert_eq!(pace.next(now + WINDOW), Some(1000 - MOST_LINES));
-        assert_eq!(pace.next(now + WINDOW), Some(0));
+    fn lines_are_rate_limited() {
+        let limiter = RateLimiter { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
+        let now = 1000 * RATE_LIMIT_WINDOW;
+        assert_eq!((0..1000).filter(|_| limiter.admit(now).is_some()).count() as u64, MAX_LINES_PER_WINDOW);
+        assert_eq!(limiter.admit(now + RATE_LIMIT_WINDOW), Some(1000 - MAX_LINES_PER_WINDOW));
+        assert_eq!(limiter.admit(now + RATE_LIMIT_WINDOW), Some(0));
     }
 
     #[test]
@@ -261,17 +264,17 @@ mod tests {
         write(open(&path).unwrap().as_fd(), "one\n");
         write(open(&path).unwrap().as_fd(), "two\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\n");
-        File::options().write(true).open(&path).unwrap().set_len(MOST_BYTES).unwrap();
+        File::options().write(true).open(&path).unwrap().set_len(MAX_FILE_BYTES).unwrap();
         write(open(&path).unwrap().as_fd(), "three\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "three\n");
-        assert_eq!(dir.path().join("quire.log.1").metadata().unwrap().len(), MOST_BYTES);
+        assert_eq!(dir.path().join("quire.log.1").metadata().unwrap().len(), MAX_FILE_BYTES);
     }
 
     /// Standard error may be a pipe that nobody reads, or whose reader has ended.
     #[test]
-    fn a_pipe_stops_nobody() {
+    fn a_full_or_closed_pipe_never_blocks() {
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let line = "x".repeat(MOST_LINE);
+        let line = "x".repeat(MAX_LINE_BYTES);
         for _ in 0..100 {
             write(writer.as_fd(), &line);
         }

@@ -4,14 +4,14 @@ use super::connection::{self, Connection};
 use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
-use super::reads::{ReadLevel, Reads, parse_token};
-use super::{past, patience, report};
+use super::reads::{ParseError, ReadLevel, Reads, parse_token};
+use super::{busy_timeout, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
-use crate::gate::client::{SocketGate, claim};
+use crate::gate::client::{ClientError, SocketGate, claim};
+use crate::gate::historical::HistoricalGate;
 use crate::gate::lock::mark;
-use crate::gate::past::PastGate;
 use crate::gate::proto::Hello;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr, c_char, c_double, c_int, c_void};
@@ -21,14 +21,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// The node's socket in that directory.
+/// The name of the node's socket in the database directory.
 pub const SOCKET: &str = "quire.sock";
 /// The extension of a database file.
 pub const EXTENSION: &str = "db";
-/// The environment's variable in which `quire run` lists the links to an app's databases, separated by colons.
+/// The environment variable in which `quire run` lists the links to an app's databases, separated by colons.
 pub const LINKS_VARIABLE: &str = "QUIRE_LINKS";
 
-/// What an app asks for when it opens a main database file.
+/// The options with which an app opens a main database file.
 #[derive(Debug, Default)]
 pub struct OpenRequest {
     /// The file.
@@ -45,20 +45,80 @@ pub struct OpenRequest {
     pub reads: ReadLevel,
     /// URI parameter `session`, or 0.
     pub session: u64,
-    /// URI parameter `at`: the database as it was at this moment.
+    /// URI parameter `at`: the point in time to read.
     pub at: Option<String>,
 }
 
-/// Finds the gate for a database that is opened; the error is a line for the log.
-pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, String> + Send + Sync>;
+/// Creates the gate for a database that is being opened.
+pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, OpenError> + Send + Sync>;
 
-/// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. The first versions of this library read
-/// `host` in the struct of whichever copy came first, so that its place must stay.
+/// Why a replicated database can't be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The file is not called `NAME.db`.
+    #[error(
+        "{} is not a valid database name, which must be NAME.{EXTENSION}: open {}",
+        .0.display(),
+        .0.with_extension(EXTENSION).file_name().unwrap_or_default().display()
+    )]
+    InvalidName(PathBuf),
+    /// The database's directory can't be accessed.
+    #[error("{}", access_error_message(path, error))]
+    Access {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        error: std::io::Error,
+    },
+    /// The node is unreachable, or refused the open.
+    #[error(transparent)]
+    Node(#[from] ClientError),
+    /// No node listens in this directory, and none ever has.
+    #[error("{hint} ({error})")]
+    WrongDirectory {
+        /// The failure to connect.
+        error: ClientError,
+        /// Where to open the database instead.
+        hint: String,
+    },
+    /// No node listens on the socket that the app named, and none has ever used the directory.
+    #[error("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")]
+    WrongSocket {
+        /// The failure to connect.
+        error: ClientError,
+        /// Where to open the database instead.
+        hint: String,
+    },
+    /// The node can't serve this point in time.
+    #[error("as it was at {at}: {error}")]
+    PointInTime {
+        /// The URI parameter `at`.
+        at: String,
+        /// The node's refusal, or the failure to reach it.
+        error: ClientError,
+    },
+}
+
+/// Why a file name and its URI parameters are rejected before the node is contacted.
+#[derive(Debug, thiserror::Error)]
+enum UriError {
+    #[error("{}", report::replaced_link(.0))]
+    ReplacedLink(PathBuf),
+    #[error("{}: the URI parameter {} would bypass the WAL; remove it", path.display(), key.to_string_lossy())]
+    Forbidden { path: PathBuf, key: &'static CStr },
+    #[error("page_size={0}: must be a power of two from 512 to 65536")]
+    PageSize(String),
+    #[error("{}: {key}: {error}", path.display())]
+    Value { path: PathBuf, key: &'static str, error: ParseError },
+}
+
+/// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. Early versions of this library
+/// read `host` from the struct of whichever copy was loaded first, so its offset must not change.
 pub struct QuireVfs {
     api: Api,
     host: *mut sqlite3_vfs,
     opener: Arc<Opener>,
-    /// Whether it is the process's default VFS: then only paths in a node's directory are ours.
+    /// Whether it is the process's default VFS: then it only handles paths in a node's directory.
     is_default: bool,
     /// Open main files by SQLite's pointer to their name, so that a WAL finds its database.
     open: Mutex<HashMap<usize, Arc<Mutex<Connection>>>>,
@@ -73,7 +133,7 @@ pub enum RegisterError {
     /// The VFS to wrap can't do WAL mode.
     #[error("this SQLite's default VFS is of version {0}; shared memory needs 2")]
     TooOld(c_int),
-    /// SQLite said no.
+    /// `sqlite3_vfs_register` failed.
     #[error("sqlite3_vfs_register failed with code {0}")]
     Refused(c_int),
 }
@@ -85,8 +145,8 @@ pub enum RegisterError {
 /// `api` must hold functions of one SQLite library, initialised and loaded until the process ends.
 pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(), RegisterError> {
     // SAFETY: the caller vouches for `api`; names are C strings that live forever.
-    let is_there = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
-    let (has_ours, has_default) = (is_there(c"quire"), is_there(c"quire-default") || !make_default);
+    let is_registered = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
+    let (has_ours, has_default) = (is_registered(c"quire"), is_registered(c"quire-default") || !make_default);
     if has_ours && has_default {
         return Ok(());
     }
@@ -154,7 +214,7 @@ unsafe fn register_one(
     }
 }
 
-/// The opener of an app: the node's socket, from the URI parameter `node`, the environment variable
+/// The opener that apps use. It finds the node's socket through the URI parameter `node`, the environment variable
 /// `QUIRE_SOCKET`, or the database's directory.
 pub fn socket_opener() -> Opener {
     Box::new(|request| {
@@ -172,10 +232,11 @@ fn links() -> Option<&'static [PathBuf]> {
     LINKS.get_or_init(|| Some(std::env::split_paths(&std::env::var_os(LINKS_VARIABLE)?).collect())).as_deref()
 }
 
-/// Opens the gate of a database for a process, which may be another one, and for its claim.
-pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, String> {
+/// Opens a database's gate on behalf of the process `pid`, which need not be this one, under its claim.
+pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, OpenError> {
     let (directory, name) = locate(&request.path)?;
-    let metadata = std::fs::metadata(&directory).map_err(|error| unseen(&directory, &error))?;
+    let metadata = std::fs::metadata(&directory)
+        .map_err(|error| OpenError::Access { path: directory.clone(), error })?;
     let named = named_socket(request);
     let is_named = named.is_some();
     let socket = named.unwrap_or_else(|| directory.join(SOCKET));
@@ -187,14 +248,11 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         directory: (metadata.dev(), metadata.ino()),
         name,
     };
-    let gate = SocketGate::open_patiently(socket, request.path.clone(), hello, claim).map_err(|error| {
-        let elsewhere = elsewhere(&request.path, &directory).filter(|_| error.is_unconnected());
-        match elsewhere {
-            Some(hint) if is_named => {
-                format!("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")
-            }
-            Some(hint) => format!("{hint} ({error})"),
-            None => error.to_string(),
+    let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
+        match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
+            Some(hint) if is_named => OpenError::WrongSocket { error, hint },
+            Some(hint) => OpenError::WrongDirectory { error, hint },
+            None => OpenError::Node(error),
         }
     })?;
     Ok(Box::new(gate))
@@ -206,27 +264,28 @@ fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
     request.node.clone().or_else(variable)
 }
 
-/// Opens a past state of a database, which may have been dropped since.
-fn open_past(request: &OpenRequest, at: &str) -> Result<PastGate, String> {
+/// Opens a database as of a point in time. The database may have been dropped since.
+fn open_historical(request: &OpenRequest, at: &str) -> Result<HistoricalGate, OpenError> {
     let (directory, name) = locate(&request.path)?;
     let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
-    PastGate::open(socket, name, at).map_err(|error| format!("as it was at {at}: {error}"))
+    HistoricalGate::open(socket, name, at)
+        .map_err(|error| OpenError::PointInTime { at: at.to_owned(), error })
 }
 
-/// Why a directory or a file in it can't be read, and the remedy.
-fn unseen(path: &Path, error: &std::io::Error) -> String {
+/// Explains why a directory or a file can't be read, with the remedy.
+fn access_error_message(path: &Path, error: &std::io::Error) -> String {
     let path = path.display();
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => format!(
-            "this user may not look at {path}: {error}; if it belongs to a node, run the app as the node's user, or as a \
+            "this user may not access {path}: {error}; if it belongs to a node, run the app as the node's user, or as a \
              member of the group that its --socket-group names"
         ),
-        _ => format!("can't look at {path}: {error}; a node's databases are in db/ of its --data-dir"),
+        _ => format!("can't access {path}: {error}; a node's databases are in db/ of its --data-dir"),
     }
 }
 
 /// Explains where the database has to be opened, if no node has ever used this directory.
-fn elsewhere(path: &Path, directory: &Path) -> Option<String> {
+fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
     if directory.join(MARKER).exists() {
         return None;
     }
@@ -237,7 +296,7 @@ fn elsewhere(path: &Path, directory: &Path) -> Option<String> {
             format!("this node's databases are in {}: open {}", inner.display(), inner.join(name).display())
         }
         false => format!(
-            "{} is no node's directory: open DIR/db/{}, where DIR is a node's --data-dir",
+            "{} is not a node's database directory: open DIR/db/{}, where DIR is a node's --data-dir",
             directory.display(),
             name.display()
         ),
@@ -245,12 +304,8 @@ fn elsewhere(path: &Path, directory: &Path) -> Option<String> {
 }
 
 /// Splits a database path into its directory and the database's name.
-pub fn locate(path: &Path) -> Result<(PathBuf, String), String> {
-    let refused = || {
-        let name = path.with_extension(EXTENSION);
-        let name = name.file_name().unwrap_or_default().display();
-        format!("{} is no database of a node, which are called NAME.{EXTENSION}: open {name}", path.display())
-    };
+pub fn locate(path: &Path) -> Result<(PathBuf, String), OpenError> {
+    let refused = || OpenError::InvalidName(path.to_owned());
     let name = path.file_stem().and_then(OsStr::to_str).ok_or_else(refused)?;
     if path.extension() != Some(OsStr::new(EXTENSION)) {
         return Err(refused());
@@ -277,11 +332,11 @@ impl QuireVfs {
         self.open_files().remove(&(name as usize));
     }
 
-    /// The options in the URI of a main file, if it is ours.
+    /// Parses the URI parameters of a main file. Returns `None` if the file is not replicated.
     ///
     /// # Safety
     /// `name` must be a file name that SQLite passed to `xOpen`.
-    unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, String> {
+    unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, UriError> {
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
         let (path, node, page_size, reads, session, at, forbidden) = unsafe {
             let parameter = |key: &CStr| {
@@ -298,33 +353,27 @@ impl QuireVfs {
             (path, node, parameter(c"page_size"), text(c"reads"), text(c"session"), at, forbidden)
         };
         if self.is_default && !is_replicated(&path) {
-            // SQLite has followed the link, if that is still there.
+            // If the link were still there, SQLite would have resolved it to the database's real path.
             let is_replaced =
                 flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
-            return if is_replaced { Err(report::replaced_link(&path)) } else { Ok(None) };
+            return if is_replaced { Err(UriError::ReplacedLink(path)) } else { Ok(None) };
         }
         if let Some(key) = forbidden {
-            return Err(format!(
-                "{}: the URI parameter {} would read past the WAL; leave it out",
-                path.display(),
-                key.to_string_lossy()
-            ));
+            return Err(UriError::Forbidden { path, key });
         }
-        let page_size =
-            match page_size {
-                None => None,
-                Some(text) => {
-                    let text = text.to_string_lossy();
-                    let size = text.parse().ok().and_then(PageSize::new);
-                    Some(size.ok_or_else(|| {
-                        format!("page_size={text}: must be a power of two from 512 to 65536")
-                    })?)
-                }
-            };
+        let page_size = match page_size {
+            None => None,
+            Some(text) => {
+                let text = text.to_string_lossy();
+                let size = text.parse().ok().and_then(PageSize::new);
+                Some(size.ok_or_else(|| UriError::PageSize(text.into_owned()))?)
+            }
+        };
+        let invalid = |key, error| UriError::Value { path: path.clone(), key, error };
         let reads = reads.map_or(Ok(ReadLevel::Local), |text| text.parse());
-        let reads = reads.map_err(|why| format!("{}: reads: {why}", path.display()))?;
+        let reads = reads.map_err(|error| invalid("reads", error))?;
         let session = session.map_or(Ok(0), |text| parse_token(&text));
-        let session = session.map_err(|why| format!("{}: session: {why}", path.display()))?;
+        let session = session.map_err(|error| invalid("session", error))?;
         let create = flags & SQLITE_OPEN_CREATE != 0;
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
         Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at }))
@@ -348,7 +397,7 @@ impl QuireVfs {
         }
     }
 
-    /// Opens with the host's VFS, in place.
+    /// Opens a file with the host's VFS, directly in `file`.
     unsafe fn host_open(
         &self,
         name: *const c_char,
@@ -365,7 +414,7 @@ impl QuireVfs {
         }
     }
 
-    /// Opens one of our files: first the host's file, then ours in front of it.
+    /// Opens a replicated file: first the host's file, then the wrapper.
     unsafe fn open_ours(
         &self,
         kind: Kind,
@@ -375,7 +424,7 @@ impl QuireVfs {
         flags: c_int,
         out: *mut c_int,
     ) -> c_int {
-        // SAFETY: SQLite allocated `szOsFile` bytes at `file`, which has room for both objects.
+        // SAFETY: SQLite allocated `szOsFile` bytes at `file`, which is enough for both objects.
         unsafe {
             let host = file::host_object(file);
             (*host).methods = std::ptr::null();
@@ -395,8 +444,8 @@ impl QuireVfs {
     }
 }
 
-/// Whether another database has taken the place of the one whose WAL SQLite is about to open; the log is told.
-fn refuses_replaced(connection: &Connection, database: *const c_char) -> bool {
+/// Checks whether the database whose WAL SQLite is about to open has been replaced, and logs it if so.
+fn log_if_replaced(connection: &Connection, database: *const c_char) -> bool {
     let is_replaced = connection.is_replaced();
     if is_replaced {
         // SAFETY: the name of an open database, which SQLite keeps until it is closed.
@@ -414,7 +463,7 @@ fn is_replicated(path: &Path) -> bool {
         && path.parent().is_some_and(|directory| directory.join(MARKER).exists())
 }
 
-/// Our object behind a VFS pointer.
+/// The [`QuireVfs`] behind a VFS pointer.
 ///
 /// # Safety
 /// `vfs` must be one that [`register_one`] made.
@@ -440,10 +489,8 @@ unsafe extern "C" fn x_open(
                 let database = (vfs.api.filename_database)(name);
                 let connection = vfs.open_files().get(&(database as usize)).cloned();
                 if let Some(connection) = connection {
-                    // SQLite opens the WAL by name, at the first read. Another database may have that name by
-                    // now.
-                    if refuses_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database)
-                    {
+                    // SQLite opens the WAL by name, at the first read. Another database may have taken that name since.
+                    if log_if_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database) {
                         return SQLITE_CANTOPEN;
                     }
                     return vfs.open_ours(Kind::Wal, connection, name, file, flags, out);
@@ -459,19 +506,19 @@ unsafe extern "C" fn x_open(
                     return vfs.host_open(name, file, flags, out);
                 }
                 Err(why) => {
-                    connection::log(&vfs.api, SQLITE_CANTOPEN, &why);
+                    connection::log(&vfs.api, SQLITE_CANTOPEN, &why.to_string());
                     return SQLITE_CANTOPEN;
                 }
             };
-            let failed = |why: String| {
+            let failed = |why: OpenError| {
                 let text = format!("can't open {}: {why}", request.path.display());
                 connection::log(&vfs.api, SQLITE_CANTOPEN, &text);
                 SQLITE_CANTOPEN
             };
             if let Some(at) = &request.at {
-                return match open_past(&request, at) {
-                    Ok(past) => {
-                        past::install(file, past, vfs);
+                return match open_historical(&request, at) {
+                    Ok(historical) => {
+                        historical::install(file, historical, vfs);
                         if !out.is_null() {
                             *out = SQLITE_OPEN_READONLY | SQLITE_OPEN_MAIN_DB;
                         }
@@ -492,12 +539,12 @@ unsafe extern "C" fn x_open(
             if code != SQLITE_OK
                 && let Err(error) = std::fs::File::open(&request.path)
             {
-                connection::log(&vfs.api, code, &unseen(&request.path, &error));
+                connection::log(&vfs.api, code, &access_error_message(&request.path, &error));
             }
             if code == SQLITE_OK {
-                // The host's VFS falls back to reading where it may not write.
+                // The host's VFS falls back to read-only if it lacks write permission.
                 if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
-                    connection.lock().unwrap_or_else(PoisonError::into_inner).only_reads();
+                    connection.lock().unwrap_or_else(PoisonError::into_inner).set_read_only();
                 }
                 vfs.open_files().insert(name as usize, connection);
             }
@@ -561,14 +608,14 @@ forward! {
     x_next_system_call => next_system_call(name: *const c_char) -> *const c_char = std::ptr::null();
 }
 
-/// Here SQLite first notices that it may not read a path (`unixFullPathname`).
+/// This is where SQLite first hits a permission error on a path (`unixFullPathname`), so the cause is logged here.
 unsafe extern "C" fn x_full_pathname(
     vfs: *mut sqlite3_vfs,
     name: *const c_char,
     len: c_int,
     out: *mut c_char,
 ) -> c_int {
-    // SAFETY: SQLite passes a registered VFS, a C string and `len` bytes of room, which go to the host's method as they are.
+    // SAFETY: SQLite passes a registered VFS, a C string and a buffer of `len` bytes, which are forwarded unchanged.
     unsafe {
         let ours = ours(vfs);
         let code =
@@ -577,7 +624,7 @@ unsafe extern "C" fn x_full_pathname(
             file::guard(SQLITE_OK, || {
                 let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
                 if let Err(error) = std::fs::symlink_metadata(path) {
-                    connection::log(&ours.api, SQLITE_CANTOPEN, &unseen(path, &error));
+                    connection::log(&ours.api, SQLITE_CANTOPEN, &access_error_message(path, &error));
                 }
                 SQLITE_OK
             });
@@ -586,10 +633,10 @@ unsafe extern "C" fn x_full_pathname(
     }
 }
 
-/// The gate waits for a pause of the busy handler instead; see [`patience`].
+/// The busy handler's sleeps are spent waiting at the gate instead; see [`busy_timeout`].
 unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_int {
     let time = Duration::from_micros(microseconds.max(0) as u64);
-    if file::guard(0, || c_int::from(patience::pauses(time))) != 0 {
+    if file::guard(0, || c_int::from(busy_timeout::defer_sleep(time))) != 0 {
         return microseconds;
     }
     // SAFETY: SQLite passes a registered VFS; the host's method takes the same argument.
@@ -599,7 +646,7 @@ unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_in
     }
 }
 
-/// The path of a file in a directory, as a C string.
+/// Converts a path to a C string.
 pub(crate) fn c_path(path: &Path) -> Option<CString> {
     CString::new(path.as_os_str().as_bytes()).ok()
 }

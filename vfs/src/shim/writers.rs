@@ -4,39 +4,46 @@
 //! doesn't report a crash in between. Here the second may be refused after the first is on all nodes. So a handle may
 //! write to one replicated database at a time; the second is read-only to it until the transaction ends.
 //!
-//! A transaction that has only read so far may reserve its turn to write ([`super::habits`]). It waits for that turn.
-//! So it must hold nothing that another transaction waits for, and must not wait for its own thread.
+//! A transaction may wait for a reservation before it reads ([`super::write_intent`]). To avoid deadlock, it must not
+//! hold anything that another transaction waits for, and must not wait for its own thread.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 
-/// The database that a handle writes, and its thread.
-type Turns = BTreeMap<usize, (String, ThreadId)>;
+/// Maps a handle to the database that it holds, and to its thread.
+type Holders = BTreeMap<usize, (String, ThreadId)>;
 
-static WRITING: Mutex<Turns> = Mutex::new(BTreeMap::new());
-static RESERVED: Mutex<Turns> = Mutex::new(BTreeMap::new());
+static WRITING: Mutex<Holders> = Mutex::new(BTreeMap::new());
+static RESERVED: Mutex<Holders> = Mutex::new(BTreeMap::new());
 
-fn lock(turns: &'static Mutex<Turns>) -> MutexGuard<'static, Turns> {
-    turns.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(holders: &'static Mutex<Holders>) -> MutexGuard<'static, Holders> {
+    holders.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A handle's right to write, until this is dropped.
 #[derive(Debug)]
 pub(super) struct Writing(usize);
 
+/// The handle is already writing to another replicated database.
+#[derive(Debug, thiserror::Error)]
+#[error("this transaction writes to {database}")]
+pub(super) struct AlreadyWriting {
+    database: String,
+}
+
 impl Writing {
-    /// Registers a handle, by its address, that is about to write. The error names the database that it
-    /// writes already. `None` where the host doesn't tell the handle.
-    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, String> {
+    /// Registers a handle, by its address, that is about to write. Fails if it is already writing to a database.
+    /// Returns `None` if the host doesn't provide the handle.
+    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, AlreadyWriting> {
         if handle == 0 {
             return Ok(None);
         }
         match lock(&WRITING).entry(handle) {
-            Entry::Occupied(other) => Err(other.get().0.clone()),
-            Entry::Vacant(place) => {
-                place.insert((database.to_owned(), std::thread::current().id()));
+            Entry::Occupied(other) => Err(AlreadyWriting { database: other.get().0.clone() }),
+            Entry::Vacant(entry) => {
+                entry.insert((database.to_owned(), std::thread::current().id()));
                 Ok(Some(Writing(handle)))
             }
         }
@@ -49,23 +56,23 @@ impl Drop for Writing {
     }
 }
 
-/// A handle's reserved turn, or its wait for one.
+/// A handle that holds a reservation, or is waiting for one.
 #[derive(Debug)]
 pub(super) struct Reserving(usize);
 
 impl Reserving {
-    /// Registers a handle that is about to wait for its turn, and goes on without it after a while. `None`:
-    /// it must not wait.
+    /// Registers a handle that is about to wait for a reservation. Returns `None` if waiting could deadlock.
     pub(super) fn begin(handle: usize, database: &str) -> Option<Reserving> {
         let thread = std::thread::current().id();
-        let is_in_the_way = |turns: &Turns| {
-            turns.contains_key(&handle) || turns.values().any(|(name, of)| name == database && *of == thread)
+        let would_deadlock = |holders: &Holders| {
+            holders.contains_key(&handle)
+                || holders.values().any(|(name, owner)| name == database && *owner == thread)
         };
-        if is_in_the_way(&lock(&WRITING)) {
+        if would_deadlock(&lock(&WRITING)) {
             return None;
         }
         let mut reserved = lock(&RESERVED);
-        if is_in_the_way(&reserved) {
+        if would_deadlock(&reserved) {
             return None;
         }
         reserved.insert(handle, (database.to_owned(), thread));
@@ -86,7 +93,7 @@ mod tests {
     #[test]
     fn a_handle_writes_to_one_database_at_a_time() {
         let first = Writing::begin(0x1000, "a").unwrap();
-        assert_eq!(Writing::begin(0x1000, "b").unwrap_err(), "a");
+        assert_eq!(Writing::begin(0x1000, "b").unwrap_err().database, "a");
         let other = Writing::begin(0x2000, "b").unwrap();
         assert!(first.is_some() && other.is_some());
         drop(first);
@@ -95,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_turn_who_has_another_or_whose_thread_has_it() {
+    fn a_reservation_that_could_deadlock_is_refused() {
         let elsewhere =
             |handle, name| std::thread::scope(|s| s.spawn(|| Reserving::begin(handle, name)).join());
         let first = Reserving::begin(0x5000, "c").unwrap();

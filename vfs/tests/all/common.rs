@@ -1,5 +1,5 @@
-//! What the integration tests share: an applier in miniature over [`Holder`], the transactions that stock
-//! SQLite wrote into a WAL, and stock SQLites to judge the result.
+//! What the integration tests share: a minimal applier over [`Holder`], the transactions that stock SQLite wrote into a
+//! WAL, and stock SQLites to check the result.
 //!
 //! The tests never open a database file or a `-shm` by `std::fs` while this process holds one: closing any
 //! descriptor would drop all of its POSIX locks. They copy such files with `cp`. WAL files carry no locks.
@@ -68,18 +68,22 @@ pub(crate) fn api() -> Api {
 
 type MakeGate = Box<dyn Fn(DatabaseInfo) -> Box<dyn Gate> + Send>;
 
-/// What stands for the node, by database.
+/// The fake gate of each database.
 static GATES: Mutex<BTreeMap<PathBuf, MakeGate>> = Mutex::new(BTreeMap::new());
 
-fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, String> {
+fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, vfs::OpenError> {
     let (_, name) = vfs::locate(&request.path)?;
-    let path = request.path.canonicalize().map_err(|error| error.to_string())?;
+    let path = request
+        .path
+        .canonicalize()
+        .map_err(|error| vfs::OpenError::Access { path: request.path.clone(), error })?;
     let gates = GATES.lock().unwrap();
-    let make = gates.get(&path).ok_or_else(|| format!("{}: no test answers for it", path.display()))?;
+    let error = std::io::Error::other("no test has set a gate for it");
+    let make = gates.get(&path).ok_or(vfs::OpenError::Access { path, error })?;
     Ok(make(database_info(name)))
 }
 
-/// Has a gate of this kind answer whoever opens the database through the VFS, which is registered for that.
+/// Registers the VFS, and makes opens of this database use the given gate.
 pub(crate) fn answer<G: Gate + 'static>(path: &Path, gate: impl Fn(DatabaseInfo) -> G + Send + 'static) {
     let mut gates = GATES.lock().unwrap();
     gates.insert(path.canonicalize().unwrap(), Box::new(move |info| Box::new(gate(info))));
@@ -190,7 +194,7 @@ pub(crate) struct Replica {
     pub(crate) holder: Holder,
     wal: File,
     page_size: PageSize,
-    /// How often the WAL was started anew.
+    /// The number of WAL restarts.
     pub(crate) restarts: u32,
 }
 
@@ -215,9 +219,9 @@ impl Replica {
         wal_index::recover_header(self.holder.region(0).unwrap()).unwrap()
     }
 
-    /// Brings the index to order after a writer's death, and returns the published header. The index itself tells whether a
-    /// restart was cut short: the next to come may be another than the one who saw that.
-    pub(crate) fn tidy(&self) -> IndexHeader {
+    /// Repairs the index after a writer's crash, and returns the published header. An interrupted restart is detected
+    /// from the index alone, as any process may be the next writer.
+    pub(crate) fn repair_index(&self) -> IndexHeader {
         wal_index::finish_restart(self.holder.region(0).unwrap(), self.header())
     }
 
@@ -249,7 +253,7 @@ impl Replica {
 
     /// Writes the first `count` frames of a transaction and enters them into the index.
     fn write(&mut self, txn: &Txn, count: usize) -> IndexHeader {
-        let base = self.tidy();
+        let base = self.repair_index();
         let fresh = if base.salts == Salts::default() { Salts(random()) } else { base.salts };
         let (mut appender, wal_header) = Appender::new(base, self.page_size, fresh, 0);
         if let Some(bytes) = wal_header {
@@ -275,13 +279,13 @@ impl Replica {
         appender.finish(txn.db_size)
     }
 
-    /// Starts the WAL anew if that is possible now.
+    /// Restarts the WAL if that is possible now.
     pub(crate) fn try_restart(&mut self) -> bool {
         self.restart(true)
     }
 
     /// As [`Replica::try_restart`] by a writer that dies once the header is published.
-    pub(crate) fn restart_cut_short(&mut self) -> bool {
+    pub(crate) fn interrupt_restart(&mut self) -> bool {
         self.restart(false)
     }
 
@@ -321,7 +325,7 @@ impl Replica {
     }
 }
 
-/// Whether a test's long form is asked for, as for the end-to-end tests.
+/// Whether the long variant of a test is requested, as for the end-to-end tests.
 pub(crate) fn is_long(variable: &str) -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os(variable).is_some_and(|form| form == "long")
@@ -353,15 +357,15 @@ fn tool(path: &'static str) -> Option<&'static Path> {
     None
 }
 
-/// Runs a command that must succeed and not complain; its standard output.
+/// Runs a command that must succeed with an empty stderr, and returns its stdout.
 pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && complaint.is_empty(), "{command:?}: {}\n{complaint}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stderr.is_empty(), "{command:?}: {}\n{stderr}", output.status);
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Copies a file with all locks left alone.
+/// Copies a file without dropping this process's POSIX locks.
 pub(crate) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg(from).arg(to));
 }
@@ -371,7 +375,7 @@ pub(crate) fn cli_output(cli: &Path, db: &Path, script: &[&str]) -> String {
     run(Command::new(cli).arg("-batch").arg("-bail").arg(db).args(script))
 }
 
-/// What a gate that is none says of a database: no limit is near.
+/// The info of a fake gate, with limits that tests never reach.
 fn database_info(name: String) -> DatabaseInfo {
     DatabaseInfo {
         name,

@@ -1,4 +1,4 @@
-//! Transactions, the gate's protocol, and what the database checksum is made of, against golden files.
+//! Transactions, the gate's protocol, and the inputs of the database checksum, against golden files.
 
 #[path = "../../../tests/golden/golden.rs"]
 mod files;
@@ -10,8 +10,8 @@ use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_p
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
-    ClaimState, Hello, NodeStatus, Outcome, PastState, ReadGoal, Refusal, RefusalCode, Request, Response,
-    WalTarget, Welcome, commit_buffer, finish_commit, finish_part, message_length,
+    ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Request,
+    Response, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, message_length,
 };
 
 const ID: TxnId = TxnId([0xa1; 16]);
@@ -51,7 +51,7 @@ fn golden_transactions() {
     assert!(why.contains("version 2, this build reads 1"), "{why}");
 }
 
-/// Splits a file of messages, each behind its length.
+/// Splits a file into its length-prefixed messages.
 fn messages(bytes: &[u8]) -> Vec<&[u8]> {
     let (mut rest, mut all) = (bytes, Vec::new());
     while let Some((length, tail)) = rest.split_first_chunk::<4>() {
@@ -114,7 +114,7 @@ fn golden_gate_messages() {
         Response::Outcome(Outcome::Committed(6)),
         Response::Outcome(Outcome::Refused("no".into())),
         Response::Outcome(Outcome::Unknown("who knows".into())),
-        Response::Taken { sequence: 5 },
+        Response::PartAccepted { sequence: 5 },
         Response::Reached { index: 4, age_ms: 3 },
         status(None),
         status(Some((2, "10.0.0.2:4001".into()))),
@@ -127,22 +127,24 @@ fn golden_gate_messages() {
     assert_eq!(read, responses);
 }
 
-/// Messages that came to version 3 later.
+/// Checks messages that were added to version 3 later.
 fn golden_dialogue(name: &str, requests: &[Request], responses: &[Response]) {
     let mut bytes: Vec<u8> = requests.iter().flat_map(Request::encode).collect();
     bytes.extend(responses.iter().flat_map(Response::encode));
     let kept = golden(name, &bytes);
     let all = messages(&kept);
-    let (asked, answered) = all.split_at(requests.len());
-    let asked: Vec<_> = asked.iter().map(|message| Request::decode(message).unwrap()).collect();
-    let answered: Vec<_> = answered.iter().map(|message| Response::decode(message).unwrap()).collect();
-    assert_eq!((asked.as_slice(), answered.as_slice()), (requests, responses));
+    let (decoded_requests, decoded_responses) = all.split_at(requests.len());
+    let decoded_requests: Vec<_> =
+        decoded_requests.iter().map(|message| Request::decode(message).unwrap()).collect();
+    let decoded_responses: Vec<_> =
+        decoded_responses.iter().map(|message| Response::decode(message).unwrap()).collect();
+    assert_eq!((decoded_requests.as_slice(), decoded_responses.as_slice()), (requests, responses));
 }
 
 #[test]
 fn golden_messages_of_claims() {
     let (app, address) = ("app".to_owned(), "10.0.0.2:80".to_owned());
-    let requests = [Request::Claim { app, address: address.clone() }, Request::Under { claim: 77 }];
+    let requests = [Request::Claim { app, address: address.clone() }, Request::UseClaim { claim: 77 }];
     let responses = [
         Response::Claim(ClaimState::StandsBy { node: Some(2), address }),
         Response::Claim(ClaimState::StandsBy { node: None, address: String::new() }),
@@ -159,15 +161,15 @@ fn golden_messages_of_reports() {
 }
 
 #[test]
-fn golden_messages_of_the_past() {
+fn golden_point_in_time_messages() {
     let (name, at) = ("app".to_owned(), "-10m".to_owned());
-    let requests = [Request::Past { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];
-    let state = PastState { page_size: small(), pages: 9, index: 4711, time: 1_777_630_830_000 };
-    golden_dialogue("gate-3-past", &requests, &[Response::Past(state), Response::Page(vec![5; 512])]);
+    let requests = [Request::Historical { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];
+    let state = HistoricalState { page_size: small(), pages: 9, index: 4711, time: 1_777_630_830_000 };
+    golden_dialogue("gate-3-past", &requests, &[Response::Historical(state), Response::Page(vec![5; 512])]);
 }
 
 #[test]
-fn golden_message_that_reserves_a_turn() {
+fn golden_reserve_message() {
     golden_dialogue("gate-3-reserve", &[Request::Reserve { wait_ms: 2000 }], &[]);
 }
 

@@ -1,9 +1,9 @@
-//! Every point at which the power can fail, or the process end, in a run in which everything happens.
+//! Crashes and power cuts at every point of a workload that covers all operations.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::workload::{Book, LogImage, Rng, Run, durable_votes, seed, workload};
+use super::workload::{LogImage, Model, Rng, Run, durable_votes, seed, workload};
 use super::*;
 use crate::log::simdisk::Change;
 
@@ -44,8 +44,8 @@ fn images(disk: &SimDisk, rng: &mut Rng) -> Vec<SimDisk> {
     images
 }
 
-/// A run, what it did to the disk, and what was known when.
-async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
+/// Runs the workload, and returns its disk changes and its model.
+async fn recorded(rng: &mut Rng) -> (Vec<Change>, Model) {
     let disk = SimDisk::default();
     disk.record();
     let mut run = Run::start(&disk);
@@ -55,11 +55,11 @@ async fn recorded(rng: &mut Rng) -> (Vec<Change>, Book) {
     }
     run.close().await;
     assert_eq!(disk.violations(), Vec::<String>::new());
-    (disk.recorded(), run.book)
+    (disk.recorded(), run.model)
 }
 
-/// The log opens and goes on, and what is then acknowledged is there after another power cut.
-async fn goes_on(image: &SimDisk, mut log: LogStore, found: &LogImage) {
+/// Checks that the log accepts more writes, and that they survive another power cut.
+async fn assert_usable(image: &SimDisk, mut log: LogStore, found: &LogImage) {
     let next = found.next();
     append(&mut log, vec![command(99, next, 700), command(99, next + 1, 5)]).await.unwrap();
     let vote = Vote::new_committed(99, 2);
@@ -79,8 +79,8 @@ async fn goes_on(image: &SimDisk, mut log: LogStore, found: &LogImage) {
 fn every_power_cut_leaves_what_was_acknowledged() {
     run(async {
         let mut rng = Rng::new(seed());
-        let (changes, book) = recorded(&mut rng).await;
-        // Many points leave the same image; it must do for all of them.
+        let (changes, model) = recorded(&mut rng).await;
+        // Many points leave the same image, which must satisfy all of them.
         let mut cuts: HashMap<u64, (SimDisk, Vec<usize>)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             for image in images(disk, &mut rng) {
@@ -99,9 +99,9 @@ fn every_power_cut_leaves_what_was_acknowledged() {
             let recovery = disk.recorded();
             let mut found = LogImage::default();
             for k in &known {
-                found = book.check(&mut log, &book.known[*k]).await;
+                found = model.check(&mut log, &model.known[*k]).await;
             }
-            goes_on(&disk, log, &found).await;
+            assert_usable(&disk, log, &found).await;
             if n % 12 == 0 {
                 // The power fails again while the log is being opened.
                 let mut again = Vec::new();
@@ -109,7 +109,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
                 for image in again {
                     let mut log = open_small(&image).unwrap();
                     for k in &known {
-                        book.check(&mut log, &book.known[*k]).await;
+                        model.check(&mut log, &model.known[*k]).await;
                     }
                     close(log).await;
                 }
@@ -118,17 +118,17 @@ fn every_power_cut_leaves_what_was_acknowledged() {
     });
 }
 
-/// What a log shows when it has been opened may be told to others, so it must be durable, even where the process
-/// before was killed between a write and its sync. Wherever the power fails then, in what is done next, it is there.
+/// An opened log's content may be reported to peers, so it must be durable, even if the previous process was killed
+/// between a write and its sync. It must survive a power cut at any later point.
 #[test]
-fn what_a_killed_process_left_is_durable_once_it_was_read() {
+fn opening_makes_unsynced_writes_durable() {
     run(async {
         let mut rng = Rng::new(seed());
-        let (changes, book) = recorded(&mut rng).await;
+        let (changes, model) = recorded(&mut rng).await;
         let mut kills: HashMap<(u64, u64), (SimDisk, usize)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             let names = disk.contents();
-            // Without the two the log makes them, and needs room for it.
+            // Without a vote file and a segment, opening creates them, which needs space.
             let made = names.contains_key("vote") && names.keys().any(|n| n.ends_with(".seg"));
             let (writes, names) = disk.unsynced();
             if made && writes.len() + names > 0 {
@@ -139,12 +139,12 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
         println!("{} kills", kills.len());
         assert!(kills.len() > 50);
         for (disk, noted) in kills.into_values() {
-            // The preparer must not sync names in passing.
+            // Keep the preparer from syncing the directory as a side effect.
             disk.set_full(true);
             let killed = disk.fork();
             disk.record();
             let mut log = open_small(&disk).unwrap();
-            let found = book.check(&mut log, &book.known[noted]).await;
+            let found = model.check(&mut log, &model.known[noted]).await;
             let vote = log.read_vote().await.unwrap();
             assert_eq!(durable_votes(&disk), [vote; 2]);
             disk.note(1);
@@ -154,7 +154,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             let next = found.next();
             let mut longer = found.clone();
             longer.entries.insert(next, (at(99, next), 5));
-            // There may be no room for it.
+            // The disk may be too full for it.
             if append(&mut log, vec![command(99, next, 5)]).await.is_ok() {
                 disk.note(3);
             }
@@ -162,7 +162,8 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             close(log).await;
             let mut cuts = Vec::new();
             killed.replay(&changes, |_, at, disk| {
-                // Until it is open nothing but what the process before promised holds; that is tried elsewhere, too.
+                // Until the log is open, only the previous process's guarantees hold. Other tests cover that, so only
+                // sample it.
                 if at > 0 || rng.below(8) == 0 {
                     cuts.extend(images(disk, &mut rng).into_iter().map(|image| (at, image)));
                 }
@@ -170,7 +171,7 @@ fn what_a_killed_process_left_is_durable_once_it_was_read() {
             for (at, image) in cuts {
                 let mut log = open_small(&image).unwrap();
                 if at == 0 {
-                    book.check(&mut log, &book.known[noted]).await;
+                    model.check(&mut log, &model.known[noted]).await;
                 } else {
                     let (image, now) = (LogImage::of(&mut log).await, log.read_vote().await.unwrap());
                     assert!(image == longer || at < 3 && image == found, "{at}: {image:?}\n{found:?}");

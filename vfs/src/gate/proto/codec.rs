@@ -1,7 +1,7 @@
 //! Encodes and decodes each message; the tables are in the header of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, Hello, NodeStatus, Outcome, PastState, ReadGoal, Refusal, RefusalCode,
+    COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode,
     Request, Response, VERSION, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, frame,
 };
 use crate::format::transaction::TxnId;
@@ -102,8 +102,7 @@ fn put_target(out: &mut Vec<u8>, target: &WalTarget) {
 }
 
 impl Request {
-    /// The message with its length, ready to send. A Commit is made by [`finish_commit`], a Part by
-    /// [`finish_part`].
+    /// The message with its length, ready to send. A Commit is built by [`finish_commit`], a Part by [`finish_part`].
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
@@ -151,11 +150,11 @@ impl Request {
                 put_string(&mut out, app);
                 put_string(&mut out, address);
             }
-            Request::Under { claim } => {
+            Request::UseClaim { claim } => {
                 out.extend_from_slice(&[10, 0, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&claim.to_le_bytes());
             }
-            Request::Past { wait_ms, name, at } => {
+            Request::Historical { wait_ms, name, at } => {
                 out.extend_from_slice(&[11, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
                 put_string(&mut out, name);
@@ -191,7 +190,9 @@ impl Request {
                 let pid = r.u32()?;
                 let page_size = match r.u32()? {
                     0 => None,
-                    n => Some(PageSize::new(n).ok_or_else(|| r.err(format!("{n} is no page size")))?),
+                    n => {
+                        Some(PageSize::new(n).ok_or_else(|| r.err(format!("{n} is not a valid page size")))?)
+                    }
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
@@ -232,7 +233,7 @@ impl Request {
                     (0, _) => ReadGoal::Index(argument),
                     (1, Ok(0)) => ReadGoal::Newest,
                     (2, Ok(ms)) => ReadGoal::Age(ms),
-                    _ => return Err(r.err(format!("no goal of a reader: {tag}, {argument}"))),
+                    _ => return Err(r.err(format!("invalid read goal: {tag}, {argument}"))),
                 };
                 Request::Read { goal, wait_ms }
             }
@@ -240,11 +241,11 @@ impl Request {
             9 => Request::Claim { app: r.string()?, address: r.string()? },
             10 => {
                 r.zeros(7)?;
-                Request::Under { claim: r.u64()? }
+                Request::UseClaim { claim: r.u64()? }
             }
             11 => {
                 r.zeros(3)?;
-                Request::Past { wait_ms: r.u32()?, name: r.string()?, at: r.string()? }
+                Request::Historical { wait_ms: r.u32()?, name: r.string()?, at: r.string()? }
             }
             12 => {
                 r.zeros(3)?;
@@ -263,7 +264,7 @@ impl Request {
 }
 
 impl Response {
-    /// The message with its length, ready to send.
+    /// Encodes the message with its length prefix.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
@@ -297,7 +298,7 @@ impl Response {
                 out.extend_from_slice(&index.to_le_bytes());
                 put_string(&mut out, message);
             }
-            Response::Taken { sequence } => {
+            Response::PartAccepted { sequence } => {
                 out.extend_from_slice(&[5, 0, 0, 0]);
                 out.extend_from_slice(&sequence.to_le_bytes());
             }
@@ -325,7 +326,7 @@ impl Response {
                 out.extend_from_slice(&number.to_le_bytes());
                 put_string(&mut out, text);
             }
-            Response::Past(PastState { page_size, pages, index, time }) => {
+            Response::Historical(HistoricalState { page_size, pages, index, time }) => {
                 out.extend_from_slice(&[9, 0, 0, 0]);
                 out.extend_from_slice(&page_size.get().to_le_bytes());
                 out.extend_from_slice(&pages.to_le_bytes());
@@ -342,7 +343,7 @@ impl Response {
         frame(out)
     }
 
-    /// Reads a message without its length.
+    /// Decodes a message without its length prefix.
     pub fn decode(bytes: &[u8]) -> Result<Response, FormatError> {
         let mut r = Reader { what: "gate response", bytes, at: 0 };
         let response = match r.u8()? {
@@ -357,8 +358,8 @@ impl Response {
                 }
                 let size = r.u32()?;
                 let page_size =
-                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is no page size")))?;
-                // In the order of the message.
+                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is not a valid page size")))?;
+                // Fields are read in wire order.
                 Response::Welcome(Welcome {
                     page_size,
                     node_id: r.u64()?,
@@ -393,7 +394,7 @@ impl Response {
             }
             5 => {
                 r.zeros(3)?;
-                Response::Taken { sequence: r.u32()? }
+                Response::PartAccepted { sequence: r.u32()? }
             }
             6 => {
                 r.zeros(3)?;
@@ -415,15 +416,20 @@ impl Response {
                     0 => ClaimState::StandsBy { node: Some(number).filter(|&id| id != 0), address: text },
                     1 => ClaimState::Holds(number),
                     2 => ClaimState::Lost(text),
-                    n => return Err(r.err(format!("unknown state of a claim {n}"))),
+                    n => return Err(r.err(format!("unknown claim state {n}"))),
                 })
             }
             9 => {
                 r.zeros(3)?;
                 let size = r.u32()?;
                 let page_size =
-                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is no page size")))?;
-                Response::Past(PastState { page_size, pages: r.u32()?, index: r.u64()?, time: r.u64()? })
+                    PageSize::new(size).ok_or_else(|| r.err(format!("{size} is not a valid page size")))?;
+                Response::Historical(HistoricalState {
+                    page_size,
+                    pages: r.u32()?,
+                    index: r.u64()?,
+                    time: r.u64()?,
+                })
             }
             10 => {
                 r.zeros(3)?;

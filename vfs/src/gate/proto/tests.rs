@@ -33,8 +33,8 @@ fn request() -> impl Strategy<Value = Request> {
         (goal(), any::<u32>()).prop_map(|(goal, wait_ms)| Request::Read { goal, wait_ms }),
         Just(Request::Status),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),
-        any::<u64>().prop_map(|claim| Request::Under { claim }),
-        (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Past {
+        any::<u64>().prop_map(|claim| Request::UseClaim { claim }),
+        (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Historical {
             wait_ms,
             name,
             at
@@ -60,7 +60,7 @@ fn response() -> impl Strategy<Value = Response> {
                 })
             }
         ),
-        any::<u32>().prop_map(|sequence| Response::Taken { sequence }),
+        any::<u32>().prop_map(|sequence| Response::PartAccepted { sequence }),
         (0usize..7, ".{0,80}").prop_map(|(c, m)| Response::Refused(Refusal::new(RefusalCode::ALL[c], m))),
         (any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(token, base, pages)| Response::Granted {
             token,
@@ -81,7 +81,7 @@ fn response() -> impl Strategy<Value = Response> {
         any::<u64>().prop_map(|claim| Response::Claim(ClaimState::Holds(claim))),
         ".{0,80}".prop_map(|why| Response::Claim(ClaimState::Lost(why))),
         any::<(u32, u64, u64)>().prop_map(|(pages, index, time)| {
-            Response::Past(PastState { page_size: PageSize::DEFAULT, pages, index, time })
+            Response::Historical(HistoricalState { page_size: PageSize::DEFAULT, pages, index, time })
         }),
         proptest::collection::vec(any::<u8>(), 1..600).prop_map(Response::Page),
         ".{0,80}".prop_map(Response::Summary),
@@ -102,20 +102,20 @@ proptest! {
     }
 
     #[test]
-    fn cut_messages_are_refused(request in request(), cut in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_refused(request in request(), cut in any::<proptest::sample::Index>()) {
         let message = request.encode();
         let body = body(&message);
         prop_assert!(Request::decode(&body[..cut.index(body.len())]).is_err());
     }
 
     #[test]
-    fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Request::decode(&bytes);
         let _ = Response::decode(&bytes);
     }
 }
 
-/// The greeting is where versions meet: neither side may take the other's for something else.
+/// Each side must detect the other's version in the handshake.
 #[test]
 fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
     let hello = Hello {
@@ -140,7 +140,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
     }
     let why = Request::decode(body(&hello)).unwrap_err().to_string();
     assert!(why.contains("gate protocol 1, this node 3: use the libquire_vfs"), "{why}");
-    // A node of version 1 says less in its Welcome.
+    // Version 1 has a shorter Welcome.
     let why = Response::decode(&body(&welcome)[..36]).unwrap_err().to_string();
     assert!(why.contains("gate protocol 1, this VFS 3: use the libquire_vfs"), "{why}");
 }

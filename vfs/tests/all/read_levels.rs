@@ -1,5 +1,5 @@
-//! What a connection asks of its node before it reads, and that it then finds what it asked for: with SQLite
-//! itself, and a node that appends to the WAL while it is asked.
+//! What a connection requests from its node before it reads, and that it then sees that state. Uses real SQLite, and a
+//! fake node that appends to the WAL during each request.
 
 use crate::common::{Replica, Txn, answer, new_database};
 use quire_vfs::format::transaction::TxnId;
@@ -16,8 +16,8 @@ use std::time::Duration;
 struct Node {
     replica: Replica,
     version: u32,
-    asked: Vec<ReadGoal>,
-    /// Transactions that arrive while it is asked.
+    requests: Vec<ReadGoal>,
+    /// The number of transactions that arrive during each request.
     arriving: u32,
     refuses: bool,
 }
@@ -45,7 +45,7 @@ impl Gate for FakeGate {
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
         assert!(wait > Duration::from_secs(1));
         let mut node = self.1.lock().unwrap();
-        node.asked.push(goal);
+        node.requests.push(goal);
         if node.refuses {
             return Err(Refusal::new(RefusalCode::Unavailable, "there is no leader"));
         }
@@ -64,7 +64,7 @@ impl Gate for FakeGate {
         Ok(Grant { token: 1, base: 1, pages: 1 })
     }
 
-    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), String> {
+    fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), Refusal> {
         unreachable!()
     }
 
@@ -81,7 +81,7 @@ fn open(path: &Path, parameters: &str) -> Connection {
     let db = db.unwrap();
     // The schema is read once, in a transaction of its own.
     db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
-    node().asked.clear();
+    node().requests.clear();
     db
 }
 
@@ -97,35 +97,35 @@ fn pragma(db: &Connection, pragma: &str) -> Result<String, String> {
     db.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get(0)).map_err(|error| error.to_string())
 }
 
-fn asked() -> Vec<ReadGoal> {
-    std::mem::take(&mut node().asked)
+fn requests() -> Vec<ReadGoal> {
+    std::mem::take(&mut node().requests)
 }
 
 #[test]
-fn each_level_asks_what_it_needs_and_finds_it() {
+fn each_level_requests_and_sees_the_right_state() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let replica = Replica::open(&path, PageSize::DEFAULT);
-    let node_state = Node { replica, version: 0, asked: vec![], arriving: 0, refuses: false };
+    let node_state = Node { replica, version: 0, requests: vec![], arriving: 0, refuses: false };
     NODE.set(Arc::new(Mutex::new(node_state))).ok().unwrap();
     node().append();
     answer(&path, |info| FakeGate(info, NODE.get().unwrap().clone()));
 
     let local = open(&path, "");
     assert_eq!((read(&local), pragma(&local, "quire_reads").unwrap()), (1, "local".into()));
-    assert_eq!(asked(), []);
+    assert_eq!(requests(), []);
 
-    // Whatever arrives during the question is found, and no question is asked twice.
+    // The read sees whatever arrives during the request, and sends only one request.
     let db = open(&path, "&reads=linearizable");
     for arriving in [0, 1, 3] {
         for round in 0..150 {
             node().arriving = arriving;
             if round % 50 == 7 {
-                // All in the database file: another of SQLite's ways to begin.
+                // With everything checkpointed, SQLite begins the read in slot 0.
                 node().replica.checkpoint();
             }
             let found = read(&db);
-            assert_eq!((asked(), found), (vec![ReadGoal::Newest], node().version), "{arriving}, {round}");
+            assert_eq!((requests(), found), (vec![ReadGoal::Newest], node().version), "{arriving}, {round}");
         }
     }
     node().arriving = 1;
@@ -133,7 +133,7 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     let first = read(&db);
     assert_eq!([read(&db), read(&db)], [first; 2]);
     db.execute_batch("COMMIT").unwrap();
-    assert_eq!(asked(), [ReadGoal::Newest]);
+    assert_eq!(requests(), [ReadGoal::Newest]);
     node().arriving = 0;
 
     // A refusal ends the statement, and nothing else.
@@ -143,42 +143,45 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     assert_eq!(pragma(&db, "quire_barrier"), Err("there is no leader".into()));
     node().refuses = false;
     assert_eq!((read(&db), pragma(&db, "quire_barrier").unwrap()), (node().version, "1000".into()));
-    asked();
+    requests();
 
-    // A token is asked for once; bounded asks when the last answer is too old.
+    // A token is confirmed once; `bounded` is reconfirmed when the last confirmation is too old.
     let db = open(&path, "&session=900");
     assert_eq!(pragma(&db, "quire_reads").unwrap(), "session");
     read(&db);
-    assert_eq!(asked(), [], "the schema's transaction has asked");
+    assert_eq!(requests(), [], "the schema's transaction has asked");
     pragma(&db, "quire_session = 1100").unwrap();
     assert_eq!(pragma(&db, "quire_index").unwrap(), "1100");
     read(&db);
-    assert_eq!(asked(), [ReadGoal::Index(1100)]);
+    assert_eq!(requests(), [ReadGoal::Index(1100)]);
     pragma(&db, "quire_reads = 'bounded:100s'").unwrap();
     for _ in 0..3 {
         read(&db);
     }
     assert_eq!(
-        asked(),
+        requests(),
         [ReadGoal::Index(1100), ReadGoal::Age(100_000), ReadGoal::Index(1100), ReadGoal::Index(1100)]
     );
     pragma(&db, "quire_reads = local").unwrap();
     read(&db);
-    assert_eq!(asked(), []);
+    assert_eq!(requests(), []);
 
-    // Pragmas that don't make sense say what does.
+    // Errors of invalid pragmas list the valid forms.
     for (text, why) in [
-        ("quire_reads = strongest", "is no read level: there are local, session"),
-        ("quire_session = 'x'", "is no token: it is the number that PRAGMA quire_index returned"),
+        ("quire_reads = strongest", "is not a valid read level: use local, session"),
+        (
+            "quire_session = 'x'",
+            "is not a valid session token: use the number that PRAGMA quire_index returned",
+        ),
         ("quire_leader = 3", "quire_leader takes no value"),
-        ("quire_indx", "is no pragma of Quire's; there are quire_status, quire_leader, quire_index"),
+        ("quire_indx", "is not a Quire pragma; use one of quire_status, quire_leader, quire_index"),
     ] {
-        let said = pragma(&db, text).unwrap_err();
-        assert!(said.contains(why), "{text}: {said}");
+        let message = pragma(&db, text).unwrap_err();
+        assert!(message.contains(why), "{text}: {message}");
     }
     assert_eq!(pragma(&db, "quire_leader").unwrap(), "2 127.0.0.1:4001");
     assert_eq!(pragma(&db, "quire_checksum").unwrap(), "c0ffee");
-    // A statement that is kept is answered anew.
+    // A cached statement returns the current value.
     let mut kept = db.prepare("PRAGMA quire_reads").unwrap();
     for level in ["local", "linearizable"] {
         pragma(&db, &format!("quire_reads = {level}")).unwrap();
@@ -187,10 +190,10 @@ fn each_level_asks_what_it_needs_and_finds_it() {
     }
     drop(kept);
 
-    // A writer that starts the WAL anew takes another reader slot in its COMMIT. That is no new read.
+    // A writer that restarts the WAL takes another reader slot in its COMMIT. That doesn't count as a new read.
     node().replica.checkpoint();
-    asked();
+    requests();
     db.execute_batch("BEGIN IMMEDIATE; PRAGMA user_version = 12345; COMMIT").unwrap();
-    assert_eq!(asked(), [ReadGoal::Newest]);
+    assert_eq!(requests(), [ReadGoal::Newest]);
     assert_eq!(read(&local), 12345);
 }

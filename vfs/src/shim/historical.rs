@@ -1,43 +1,46 @@
-//! The file of a past state of a database: `at=` in an app's URI. It can only be read, and SQLite takes it for one that
-//! never changes: it asks for no locks, and looks for no journal.
+//! The file of a database at a point in time (`at=` in the URI). It is read-only and reported as immutable, so SQLite
+//! takes no locks and doesn't check for a journal.
 
 use super::connection::log;
 use super::ffi::*;
 use super::file::{HOST_OFFSET, guard};
 use super::vfs::QuireVfs;
-use crate::gate::past::PastGate;
+use crate::gate::historical::HistoricalGate;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 /// The file, as SQLite sees it.
 #[repr(C)]
-struct PastFile {
+struct HistoricalFile {
     base: sqlite3_file,
     /// From `Box::into_raw`; dropped by `xClose`.
-    past: *mut PastGate,
+    historical: *mut HistoricalGate,
     vfs: *const QuireVfs,
 }
 
-// Bytes that SQLite allocates at least for a file of ours.
-const _: () = assert!(size_of::<PastFile>() <= HOST_OFFSET);
+// SQLite allocates at least `HOST_OFFSET` bytes for each file of this VFS.
+const _: () = assert!(size_of::<HistoricalFile>() <= HOST_OFFSET);
 
-/// Makes `file` the file of a past state.
+/// Initializes `file` as a point-in-time file.
 ///
 /// # Safety
 /// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS, `vfs` to one that lives for ever.
-pub(super) unsafe fn install(file: *mut sqlite3_file, past: PastGate, vfs: *const QuireVfs) {
-    let ours =
-        PastFile { base: sqlite3_file { methods: &METHODS }, past: Box::into_raw(Box::new(past)), vfs };
-    // SAFETY: the allocation has room for it, as the caller vouches.
-    unsafe { file.cast::<PastFile>().write(ours) };
+pub(super) unsafe fn install(file: *mut sqlite3_file, historical: HistoricalGate, vfs: *const QuireVfs) {
+    let ours = HistoricalFile {
+        base: sqlite3_file { methods: &METHODS },
+        historical: Box::into_raw(Box::new(historical)),
+        vfs,
+    };
+    // SAFETY: the caller guarantees that the allocation is large enough.
+    unsafe { file.cast::<HistoricalFile>().write(ours) };
 }
 
 /// # Safety
-/// `file` must be one of ours and open; SQLite uses one on one thread at a time.
-unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut PastGate, &QuireVfs) -> T) -> T {
+/// `file` must be one of ours and open; SQLite uses each file on one thread at a time.
+unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut HistoricalGate, &QuireVfs) -> T) -> T {
     // SAFETY: `install` left both pointers there; the first lives until `x_close`.
     unsafe {
-        let ours = &*file.cast::<PastFile>();
-        body(&mut *ours.past, &*ours.vfs)
+        let ours = &*file.cast::<HistoricalFile>();
+        body(&mut *ours.historical, &*ours.vfs)
     }
 }
 
@@ -47,10 +50,10 @@ static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     read: Some(x_read),
     write: Some(x_write),
     truncate: Some(x_truncate),
-    sync: Some(x_nothing),
+    sync: Some(x_noop),
     file_size: Some(x_file_size),
-    lock: Some(x_nothing),
-    unlock: Some(x_nothing),
+    lock: Some(x_noop),
+    unlock: Some(x_noop),
     check_reserved_lock: Some(x_check_reserved_lock),
     file_control: Some(x_file_control),
     sector_size: Some(x_sector_size),
@@ -67,9 +70,9 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite closes each file once; the pointer is the one that `install` made.
         unsafe {
-            let ours = &mut *file.cast::<PastFile>();
+            let ours = &mut *file.cast::<HistoricalFile>();
             ours.base.methods = std::ptr::null();
-            drop(Box::from_raw(ours.past));
+            drop(Box::from_raw(ours.historical));
         }
         SQLITE_OK
     })
@@ -77,15 +80,15 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
 
 unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
     guard(SQLITE_IOERR, || {
-        // SAFETY: SQLite passes an open file of ours and `len` bytes of room.
+        // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes.
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
-            with(file, |past, vfs| {
+            with(file, |historical, vfs| {
                 let offset = offset.max(0) as u64;
-                let there = past.size().saturating_sub(offset).min(out.len() as u64) as usize;
-                let (inside, beyond) = out.split_at_mut(there);
+                let available = historical.size().saturating_sub(offset).min(out.len() as u64) as usize;
+                let (inside, beyond) = out.split_at_mut(available);
                 beyond.fill(0);
-                match past.read(inside, offset) {
+                match historical.read(inside, offset) {
                     Ok(()) if beyond.is_empty() => SQLITE_OK,
                     Ok(()) => SQLITE_IOERR_SHORT_READ,
                     Err(error) => {
@@ -106,20 +109,20 @@ unsafe extern "C" fn x_truncate(_: *mut sqlite3_file, _: i64) -> c_int {
     SQLITE_READONLY
 }
 
-unsafe extern "C" fn x_nothing(_: *mut sqlite3_file, _: c_int) -> c_int {
+unsafe extern "C" fn x_noop(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
 
 unsafe extern "C" fn x_check_reserved_lock(_: *mut sqlite3_file, out: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a place for the answer.
+    // SAFETY: SQLite passes a valid out-pointer.
     unsafe { *out = 0 };
     SQLITE_OK
 }
 
 unsafe extern "C" fn x_file_size(file: *mut sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes an open file of ours and a place for the size.
+    // SAFETY: SQLite passes an open file of ours and a valid out-pointer.
     guard(SQLITE_IOERR, || unsafe {
-        *size = with(file, |past, _| past.size() as i64);
+        *size = with(file, |historical, _| historical.size() as i64);
         SQLITE_OK
     })
 }
@@ -132,26 +135,26 @@ unsafe extern "C" fn x_device_characteristics(_: *mut sqlite3_file) -> c_int {
     SQLITE_IOCAP_IMMUTABLE
 }
 
-/// `PRAGMA quire_index` returns the entry of the state; Quire's other pragmas are for the present.
+/// `PRAGMA quire_index` returns the state's log index. Quire's other pragmas apply only to a live database.
 unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
     if op != SQLITE_FCNTL_PRAGMA {
         return SQLITE_NOTFOUND;
     }
     guard(SQLITE_ERROR, || {
-        // SAFETY: the argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA); the name is a C string, and the
-        // result is to come from `sqlite3_mprintf`.
+        // SAFETY: the argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA); the name is a C
+        // string, and the result must come from `sqlite3_mprintf`.
         unsafe {
             let arg = arg.cast::<*mut c_char>();
             let name = CStr::from_ptr(*arg.add(1)).to_string_lossy().to_ascii_lowercase();
             if !name.starts_with("quire_") {
                 return SQLITE_NOTFOUND;
             }
-            with(file, |past, vfs| {
+            with(file, |historical, vfs| {
                 let (code, text) = match name.as_str() {
-                    "quire_index" => (SQLITE_OK, past.state().index.to_string()),
+                    "quire_index" => (SQLITE_OK, historical.state().index.to_string()),
                     _ => (
                         SQLITE_ERROR,
-                        format!("a past state has no {name}; quire_index says which one it is"),
+                        format!("{name} is not available on a past state; use quire_index to identify it"),
                     ),
                 };
                 let Ok(text) = CString::new(text) else { return SQLITE_ERROR };
