@@ -8,12 +8,12 @@ use super::guard::{Gone, Guard, SqlOrigin};
 use super::json::Json;
 use super::nesting::{Nesting, has_steps};
 use super::request::{Request, Statement};
+use super::results::{LocalResults, RequestFailure};
 use super::run::{self, Bounded, FOREIGN_KEY, Failure, Runner, write_error};
 use super::writer::{Job, WriteError, Writer, WriterSettings};
 use super::{MAX_RESULT, ffi};
 use crate::core::lock::lock;
 use crate::db::database::Database;
-use bytes::Bytes;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode};
@@ -37,7 +37,7 @@ struct Member {
     began: Instant,
     json: Json,
     /// The error of the whole request.
-    error: Option<String>,
+    error: Option<RequestFailure>,
     /// Statements that have ended a transaction, with their errors.
     known: Vec<(usize, String)>,
     /// Whether its results are final without a change: a request with `transaction` that has failed.
@@ -74,35 +74,27 @@ impl Member {
 
     fn answer(mut self, index: Option<u64>) {
         let json = std::mem::take(&mut self.json);
-        let results = self.document(json, index);
+        let results = self.results(json, index);
         let _ = self.job.reply.send(Ok(results));
     }
 
-    /// The whole answer.
-    fn document(&self, mut json: Json, index: Option<u64>) -> Vec<u8> {
-        if let Some(error) = &self.error {
-            // Also in the results, as some clients read only those.
-            write_error(&mut json, error);
-        }
-        run::end(&mut json, &self.job.request.output, self.error.as_deref(), self.began, index);
-        json.out
+    fn results(&self, json: Json, index: Option<u64>) -> LocalResults {
+        let (output, error) = (self.job.request.output, self.error.clone());
+        LocalResults { json, output, began: self.began, error, index }
     }
 
     /// The node to ask before a part of it is committed; the results aren't known yet.
-    fn alone(&self) -> Option<(Origin, Option<Bytes>)> {
+    fn alone(&self) -> Option<(Origin, Option<LocalResults>)> {
         self.job.origin.map(|origin| (origin, None))
     }
 
     /// The node to ask before it is committed, and the answer without the index.
-    fn asked(&self) -> Option<(Origin, Option<Bytes>)> {
+    fn asked(&self) -> Option<(Origin, Option<LocalResults>)> {
         if !self.has_started {
             return None;
         }
         let fits = self.json.out.len() <= consent::MAX_RESULTS;
-        Some((
-            self.job.origin?,
-            fits.then(|| self.document(self.json.clone(), Some(consent::INDEX_TO_COME)).into()),
-        ))
+        Some((self.job.origin?, fits.then(|| self.results(self.json.clone(), None))))
     }
 
     /// Its node no longer waits for it.
@@ -352,11 +344,15 @@ impl<'a> BatchRunner<'a> {
                 Err(error) if i == 0 => return member.fail(error),
                 // The statements before it stay committed.
                 Err(WriteError::TimedOut(why)) => {
-                    member.error = Some(format!("timeout: {why}; only what has a result was run"));
+                    let message = format!("timeout: {why}; only what has a result was run");
+                    member.error = Some(RequestFailure::Error(message));
                     break;
                 }
                 Err(error) => {
-                    member.error = Some(error.to_string());
+                    member.error = Some(match error {
+                        WriteError::Unknown(_) => RequestFailure::Unknown(error.to_string()),
+                        _ => RequestFailure::Error(error.to_string()),
+                    });
                     break;
                 }
             }
@@ -429,7 +425,7 @@ impl<'a> Asking<'a> {
     fn before(
         writer: &Writer,
         open: &'a WriteConnection,
-        requests: impl IntoIterator<Item = (Origin, Option<Bytes>)>,
+        requests: impl IntoIterator<Item = (Origin, Option<LocalResults>)>,
     ) -> Asking<'a> {
         let asking = Asking { open, without: Arc::default() };
         let requests: Vec<_> = requests.into_iter().collect();
@@ -633,7 +629,7 @@ impl WriteConnection {
         if request.transaction {
             let unresolved = ffi::unresolved_foreign_keys(&self.connection);
             if unresolved {
-                member.error = Some(FOREIGN_KEY.into());
+                member.error = Some(RequestFailure::Error(FOREIGN_KEY.into()));
             }
             self.release(unresolved)?;
         }

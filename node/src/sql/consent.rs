@@ -18,13 +18,13 @@
 
 use super::forward::{ConsentRequest, decode_consent};
 use super::request::Request;
+use super::results::{LocalResults, WriteResults};
 use super::run::is_single;
 use super::words::needs_a_connection;
 use crate::cluster::outcome::{self, Absent, TxnOutcome};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::node::Node;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use quire_raft::NodeId;
 use quire_vfs::format::transaction::TxnId;
@@ -39,8 +39,7 @@ use tokio::runtime::Handle;
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two searches in the log.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Placeholder for the index in results that are written before it is known.
-pub(super) const INDEX_TO_COME: u64 = u64::MAX;
+
 /// Longer results of a request aren't sent with the question.
 pub(super) const MAX_RESULTS: usize = 4 << 10;
 
@@ -73,7 +72,7 @@ pub struct Agreed {
     /// The transactions; there are several if the leader had to try again, or the request needs several.
     pub transactions: Vec<TxnId>,
     /// The results if the last one commits.
-    pub results: Option<Bytes>,
+    pub results: Option<WriteResults>,
 }
 
 impl Sent {
@@ -95,13 +94,23 @@ impl Sent {
     /// nobody waits for any more.
     pub fn consent(&self, leader: NodeId, question: ConsentRequest) -> Vec<u64> {
         let ConsentRequest { id, requests } = question;
+        self.record_consent(leader, id, requests, WriteResults::Remote)
+    }
+
+    fn record_consent<T>(
+        &self,
+        leader: NodeId,
+        id: TxnId,
+        requests: Vec<(u64, Option<T>)>,
+        wrap: fn(T) -> WriteResults,
+    ) -> Vec<u64> {
         let mut open = lock(&self.open);
-        let mut consent = |(number, results)| {
+        let mut consent = |(number, results): (u64, Option<T>)| {
             let Some(record) = open.get_mut(&number).filter(|record| record.leader == leader) else {
                 return Some(number);
             };
             record.agreed.transactions.push(id);
-            record.agreed.results = results;
+            record.agreed.results = results.map(wrap);
             None
         };
         requests.into_iter().filter_map(&mut consent).collect()
@@ -134,14 +143,15 @@ pub(super) fn ask(
     node: &Arc<Node>,
     (runtime, sent): (&Handle, &Sent),
     id: TxnId,
-    requests: &[(Origin, Option<Bytes>)],
+    requests: &[(Origin, Option<LocalResults>)],
 ) -> Vec<Origin> {
-    let mut by_node: BTreeMap<NodeId, Vec<(u64, Option<Bytes>)>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<(u64, Option<LocalResults>)>> = BTreeMap::new();
     for (origin, results) in requests {
         by_node.entry(origin.node).or_default().push((origin.number, results.clone()));
     }
-    let own =
-        by_node.remove(&node.id()).map(|requests| sent.consent(node.id(), ConsentRequest { id, requests }));
+    let own = by_node
+        .remove(&node.id())
+        .map(|requests| sent.record_consent(node.id(), id, requests, WriteResults::Local));
     let of = |node: NodeId| move |number| Origin { node, number };
     let mut without: Vec<_> = own.into_iter().flatten().map(of(node.id())).collect();
     if by_node.is_empty() {
@@ -150,6 +160,9 @@ pub(super) fn ask(
     let patience = node.raft_status().patience.max(PATIENCE);
     let asked = by_node.into_iter().map(async |(to, requests)| {
         let all: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
+        let encode =
+            |(number, results): (u64, Option<_>)| (number, results.map(LocalResults::encode_uncommitted));
+        let requests = requests.into_iter().map(encode).collect();
         let answer = node.raft().request(to, ConsentRequest { id, requests }.encode(), patience).await;
         let without = answer.ok().and_then(|answer| decode_consent(&answer)).unwrap_or(all);
         without.into_iter().map(of(to)).collect::<Vec<_>>()
@@ -162,7 +175,7 @@ pub(super) fn ask(
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RequestFate {
     /// It was committed at this index, with these results, if known.
-    Done(u64, Option<Bytes>),
+    Done(u64, Option<WriteResults>),
     /// A part of it was committed, at this index.
     InPart(u64),
     /// It has no effect, and never will.
@@ -226,21 +239,11 @@ fn is_one_transaction(request: &Request) -> bool {
     request.transaction || !has_own || matches!(&request.statements[..], [one] if is_single(&one.sql))
 }
 
-/// Inserts the index into results that were written before it was known, at the last placeholder.
-pub(super) fn with_index(results: Bytes, index: u64) -> Bytes {
-    let text = String::from_utf8_lossy(&results);
-    match text.rsplit_once(&INDEX_TO_COME.to_string()) {
-        Some((before, after)) if before.trim_end().ends_with("\"raft_index\":") => {
-            format!("{before}{index}{after}").into()
-        }
-        _ => results,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::sql::request::{Kind, parse_json};
+    use bytes::Bytes;
 
     fn question(id: u8, numbers: &[u64]) -> ConsentRequest {
         let requests = numbers.iter().map(|number| (*number, Some(Bytes::from(vec![id])))).collect();
@@ -257,7 +260,7 @@ mod tests {
         assert!(sent.consent(7, question(3, &numbers[1..])).is_empty());
         let agreed = |ids: &[u8]| Agreed {
             transactions: ids.iter().map(|id| TxnId([*id; 16])).collect(),
-            results: ids.last().map(|id| Bytes::from(vec![*id])),
+            results: ids.last().map(|id| WriteResults::Remote(Bytes::from(vec![*id]))),
         };
         assert_eq!(one.end(), agreed(&[1]));
         assert_eq!(sent.consent(7, question(4, &numbers)), numbers[..1], "its fate is being decided");
@@ -275,21 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn results_get_their_index() {
-        let with = |text: &str| with_index(Bytes::copy_from_slice(text.as_bytes()), 17);
-        let compact = r#"{"results":[{}],"raft_index":18446744073709551615}"#;
-        assert_eq!(with(compact), r#"{"results":[{}],"raft_index":17}"#);
-        assert_eq!(with("{\n    \"raft_index\": 18446744073709551615\n}"), "{\n    \"raft_index\": 17\n}");
-        for other in [
-            r#"{"results":[{"rows_affected":10}]}"#,
-            r#"{"results":[{"error":"18446744073709551615"}]}"#,
-            "{}",
-        ] {
-            assert_eq!(with(other), other);
-        }
-    }
 
-    #[test]
     fn what_may_be_committed_in_parts() {
         let request = |body: &str, transaction| Request {
             kind: Kind::Execute,

@@ -16,7 +16,7 @@ const ROOM: usize = 256;
 const DEPTH: usize = 8;
 
 /// A document under construction.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Json {
     /// Written bytes that weren't taken yet.
     pub out: Vec<u8>,
@@ -25,6 +25,8 @@ pub struct Json {
     open: Vec<bool>,
     /// A key was written; its value follows.
     keyed: bool,
+    /// The offset and message of the first `error` member.
+    first_error: Option<(usize, String)>,
 }
 
 /// A place in a document.
@@ -38,7 +40,13 @@ pub struct Mark {
 impl Json {
     /// An empty document.
     pub fn new(pretty: bool) -> Json {
-        Json { pretty, out: Vec::with_capacity(ROOM), open: Vec::with_capacity(DEPTH), keyed: false }
+        Json {
+            pretty,
+            out: Vec::with_capacity(ROOM),
+            open: Vec::with_capacity(DEPTH),
+            keyed: false,
+            first_error: None,
+        }
     }
 
     /// The present place, for a [`Json::reset`] if nothing is taken meanwhile.
@@ -53,6 +61,7 @@ impl Json {
     /// Removes everything after a place.
     pub fn reset(&mut self, mark: Mark) {
         self.out.truncate(mark.len);
+        self.first_error.take_if(|(offset, _)| *offset >= mark.len);
         self.open.truncate(mark.depth);
         if let Some(filled) = self.open.last_mut() {
             *filled = mark.filled;
@@ -228,6 +237,18 @@ impl Json {
             }
         }
         let _ = text.serialize(&mut serde_json::Serializer::with_formatter(&mut self.out, Bare));
+    }
+
+    /// `"error":message`
+    pub(super) fn error(&mut self, message: &str) {
+        self.first_error.get_or_insert_with(|| (self.out.len(), message.to_owned()));
+        self.key("error");
+        self.string(message);
+    }
+
+    /// The first message written by [`Json::error`] and not discarded since.
+    pub(super) fn first_error(&self) -> Option<&str> {
+        self.first_error.as_ref().map(|(_, message)| message.as_str())
     }
 
     /// `"key":seconds`

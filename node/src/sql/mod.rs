@@ -19,6 +19,7 @@
 //! | [`interactive`] | transactions over several requests |
 //! | [`queue`] | writes that nobody waits for |
 //! | [`run`] | one statement, and its result |
+//! | [`results`] | the results of a write, from this node or a remote leader |
 //! | [`splitter`] | where a statement of a text ends |
 //! | [`guard`] | what a client's SQL may do, and for how long |
 //! | `nesting` | transactions that a client's SQL begins and ends |
@@ -48,6 +49,7 @@ pub mod queue;
 mod quick;
 pub mod reader;
 pub mod request;
+pub mod results;
 pub mod run;
 pub mod service;
 pub mod splitter;

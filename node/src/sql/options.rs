@@ -62,6 +62,30 @@ pub struct Options {
     pub against: Option<Moment>,
 }
 
+impl Default for Options {
+    /// The options of a request without parameters.
+    fn default() -> Options {
+        Options {
+            output: Output::default(),
+            transaction: false,
+            queue: false,
+            wait: false,
+            timeout: TIMEOUT,
+            db_timeout: None,
+            retries: None,
+            redirect: false,
+            level: Level::Weak,
+            freshness: None,
+            freshness_strict: false,
+            linearizable_timeout: LINEARIZABLE_TIMEOUT,
+            split: false,
+            database: "main".to_owned(),
+            at: None,
+            against: None,
+        }
+    }
+}
+
 impl Options {
     /// Reads them; the error is for the client.
     pub fn new(params: &Params) -> Result<Options, String> {
@@ -131,6 +155,7 @@ mod tests {
     #[test]
     fn defaults() {
         let all = options("").unwrap();
+        assert_eq!(all, Options::default());
         assert_eq!(all.output, Output::default());
         assert!(
             !(all.transaction || all.queue || all.wait || all.redirect || all.freshness_strict || all.split)

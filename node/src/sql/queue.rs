@@ -5,15 +5,15 @@
 //! alone. Otherwise nothing was changed, and each is written by itself.
 
 use super::options::Options;
-use super::params::Params;
-use super::request::{Kind, Request, Statement};
-use super::service::{Call, Reply, Service, Serving, encode};
+use super::request::{Kind, Output, Request, Statement};
+use super::results::RequestFailure;
+use super::service::{Reply, Service, Serving, WriteOutcome};
 use super::words::{looks_back, needs_a_connection};
-use super::writer::WriteError;
+
 use crate::core::lock::lock;
 use crate::node::Node;
 use crate::node::leader;
-use serde::Deserialize;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -128,35 +128,21 @@ enum Wrote {
     Unknown(String),
 }
 
-impl From<Reply> for Wrote {
-    fn from(reply: Reply) -> Wrote {
-        #[derive(Deserialize)]
-        struct OfStatement {
-            error: Option<String>,
-        }
-        #[derive(Deserialize)]
-        struct OfRequest {
-            results: Vec<OfStatement>,
-            error: Option<String>,
-        }
-        let bytes = match reply {
-            Reply::Results(bytes) => bytes,
-            Reply::Failed { status: 408, message, .. } => return Wrote::Late(message),
-            Reply::Failed { retry: true, message, .. } => return Wrote::NotNow(message),
-            Reply::Failed { message, .. } => return Wrote::Error(message),
-            // Queued writes never have these answers.
-            Reply::Stream(..) | Reply::Redirect(_) => return Wrote::Unknown("no results".into()),
-        };
-        match serde_json::from_slice::<OfRequest>(&bytes) {
-            // A leader of protocol 1 reports an unknown outcome only by this text.
-            Ok(OfRequest { error: Some(why), .. }) if why.starts_with(WriteError::UNKNOWN) => {
-                Wrote::Unknown(why)
-            }
-            Ok(OfRequest { error: Some(why), .. }) => Wrote::Error(why),
-            Ok(OfRequest { results, .. }) => {
-                results.into_iter().find_map(|of| of.error).map_or(Wrote::Done, Wrote::Error)
-            }
-            Err(why) => Wrote::Unknown(format!("malformed results: {why}")),
+impl From<WriteOutcome> for Wrote {
+    fn from(outcome: WriteOutcome) -> Wrote {
+        match outcome {
+            WriteOutcome::Ran(results) => match results.failure() {
+                None => Wrote::Done,
+                Some(RequestFailure::Error(why)) => Wrote::Error(why),
+                Some(RequestFailure::Unknown(why)) => Wrote::Unknown(why),
+            },
+            WriteOutcome::Refused(why) => Wrote::Error(why),
+            WriteOutcome::InDoubt(why) => Wrote::Unknown(why),
+            WriteOutcome::Other(Reply::Failed { status: 408, message, .. }) => Wrote::Late(message),
+            WriteOutcome::Other(Reply::Failed { retry: true, message, .. }) => Wrote::NotNow(message),
+            WriteOutcome::Other(Reply::Failed { message, .. }) => Wrote::Error(message),
+            // Queued writes are never redirected.
+            WriteOutcome::Other(_) => Wrote::Unknown("no results".into()),
         }
     }
 }
@@ -188,20 +174,14 @@ async fn attempt(service: &Arc<Service>, node: &Arc<Node>, database: &str, reque
         [one] => (one.transaction, one.db_timeout.unwrap_or(STATEMENTS)),
         _ => (true, STATEMENTS),
     };
-    let all_or_nothing = if transaction { "&transaction" } else { "" };
     // `exact`, as the parameters are converted already.
-    let query = format!("db={database}&exact&db_timeout={}ns{all_or_nothing}", db_timeout.as_nanos());
-    let options = match Options::new(&Params::parse(&query)) {
-        Ok(options) => options,
-        Err(why) => return Wrote::Error(why),
-    };
-    let call = Call { kind: Kind::Execute, query, text: false, body: encode(&statements) };
-    let Options { output, db_timeout, .. } = options;
+    let (output, db_timeout) = (Output { exact: true, ..Output::default() }, Some(db_timeout));
+    let options =
+        Options { database: database.to_owned(), output, transaction, db_timeout, ..Options::default() };
     let request = Arc::new(Request { kind: Kind::Execute, statements, transaction, output, db_timeout });
     let deadline = Instant::now() + ATTEMPT;
-    let asked = Serving { node, call: &call, options: &options, request: &request, deadline };
-    let served = service.write(asked).await;
-    served.in_doubt.map_or_else(|| served.reply.into(), Wrote::Unknown)
+    let asked = Serving { node, call: None, options: &options, request: &request, deadline };
+    service.write(asked).await.0.into()
 }
 
 /// Writes the queue of a database.
@@ -250,6 +230,8 @@ async fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sql::results::WriteResults;
+    use crate::sql::writer::WriteError;
 
     fn request(sql: &str, transaction: bool) -> Request {
         let statements =
@@ -278,7 +260,7 @@ mod tests {
 
     #[test]
     fn what_answers_mean() {
-        let results = |text: &'static str| Wrote::from(Reply::Results(text.into()));
+        let results = |text: &'static str| Wrote::from(WriteOutcome::Ran(WriteResults::Remote(text.into())));
         assert_eq!(results(r#"{"results":[{},{"rows_affected":1}]}"#), Wrote::Done);
         let rows = r#"{"results":[{"columns":["error"],"types":["real"],"values":[[9e999]]}]}"#;
         assert_eq!(results(rows), Wrote::Done);
@@ -287,8 +269,13 @@ mod tests {
         assert_eq!(results(r#"{"results":[],"error":"refused"}"#), Wrote::Error("refused".into()));
         let unknown = WriteError::Unknown("gone".into()).to_string();
         let text = serde_json::json!({ "results": [], "error": unknown }).to_string();
-        assert_eq!(Wrote::from(Reply::Results(text.into())), Wrote::Unknown(unknown));
-        let failed = |status, retry| Wrote::from(Reply::Failed { status, message: "x".into(), retry });
+        assert_eq!(
+            Wrote::from(WriteOutcome::Ran(WriteResults::Remote(text.into()))),
+            Wrote::Unknown(unknown)
+        );
+        let failed = |status, retry| {
+            Wrote::from(WriteOutcome::Other(Reply::Failed { status, message: "x".into(), retry }))
+        };
         assert_eq!(failed(408, true), Wrote::Late("x".into()));
         assert_eq!(failed(503, true), Wrote::NotNow("x".into()));
         assert_eq!(failed(413, false), Wrote::Error("x".into()));

@@ -81,8 +81,7 @@ pub fn begin(output: &Output) -> Json {
 pub fn end(json: &mut Json, output: &Output, error: Option<&str>, began: Instant, index: Option<u64>) {
     json.end_array();
     if let Some(error) = error {
-        json.key("error");
-        json.string(error);
+        json.error(error);
     }
     if output.timings {
         json.seconds("time", began.elapsed());
@@ -95,8 +94,7 @@ pub fn end(json: &mut Json, output: &Output, error: Option<&str>, began: Instant
 
 pub fn write_error(json: &mut Json, message: &str) {
     json.begin_object();
-    json.key("error");
-    json.string(message);
+    json.error(message);
     json.end_object();
 }
 
@@ -319,8 +317,7 @@ impl Runner<'_> {
             json.end_array();
         }
         if let Some(failure) = &failure {
-            json.key("error");
-            json.string(&failure.message);
+            json.error(&failure.message);
         }
         if self.output.timings {
             json.seconds("time", began.elapsed());

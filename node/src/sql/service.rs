@@ -17,6 +17,7 @@ use super::params::Params;
 use super::queue::Queues;
 use super::reader::{ReadError, Readers, Reading, Results, Source};
 use super::request::{Kind, Param, ParseError, Request, Statement, parse_json, parse_text};
+use super::results::{LocalResults, WriteResults};
 use super::run::NOT_WHOLE;
 use super::stats::Stats;
 use super::threads::HttpThreads;
@@ -62,6 +63,16 @@ pub struct Call {
     pub body: Bytes,
 }
 
+impl Call {
+    /// Encodes a queued write for a remote leader. Its parameters are converted already, hence `exact`.
+    fn from_queued(database: &str, request: &Request) -> Call {
+        let timeout = request.db_timeout.unwrap_or_default().as_nanos();
+        let transaction = if request.transaction { "&transaction" } else { "" };
+        let query = format!("db={database}&exact&db_timeout={timeout}ns{transaction}");
+        Call { kind: request.kind, query, text: false, body: encode(&request.statements) }
+    }
+}
+
 #[derive(Debug)]
 pub enum Reply {
     /// Results, complete.
@@ -89,14 +100,6 @@ impl Reply {
         Reply::Failed { status: 503, message: message.into(), retry: true }
     }
 
-    /// A leader's answer.
-    fn of(status: u16, retry: bool, body: Bytes) -> Reply {
-        match status {
-            200 => Reply::Results(body),
-            _ => Reply::Failed { status, message: String::from_utf8_lossy(&body).into_owned(), retry },
-        }
-    }
-
     /// The error of a writing request. It is also in the results, as some clients only look for errors there.
     fn not_done(options: &Options, message: &str) -> Reply {
         let mut json = super::run::begin(&options.output);
@@ -117,19 +120,49 @@ pub struct Served {
     pub reply: Reply,
     /// The HTTP address of the node that gave it, if it was another.
     pub by: Option<String>,
-    /// The error of a request that is committed, or may be, and so must not run again.
-    pub(super) in_doubt: Option<String>,
 }
 
-impl Served {
-    fn in_doubt(options: &Options, why: String) -> Served {
-        Served { reply: Reply::not_done(options, &why), by: None, in_doubt: Some(why) }
+/// How a write request ended.
+#[derive(Debug)]
+pub(super) enum WriteOutcome {
+    /// It ran; its statements may have failed.
+    Ran(WriteResults),
+    /// Nothing was changed, and a retry would fail too.
+    Refused(String),
+    /// It is committed, or may be, and so must not run again.
+    InDoubt(String),
+    /// An HTTP error or a redirect.
+    Other(Reply),
+}
+
+impl WriteOutcome {
+    fn into_reply(self, options: &Options) -> Reply {
+        match self {
+            WriteOutcome::Ran(results) => Reply::Results(results.encode()),
+            WriteOutcome::Refused(why) | WriteOutcome::InDoubt(why) => Reply::not_done(options, &why),
+            WriteOutcome::Other(reply) => reply,
+        }
+    }
+}
+
+/// The result of one attempt to run a write on the leader.
+enum Attempt {
+    Final(WriteOutcome),
+    /// Nothing was done, so it can be retried.
+    NotLeader(String),
+    /// It may have been committed.
+    Unknown(String),
+}
+
+impl From<Reply> for Attempt {
+    fn from(reply: Reply) -> Attempt {
+        Attempt::Final(WriteOutcome::Other(reply))
     }
 }
 
 impl From<Reply> for Served {
     fn from(reply: Reply) -> Served {
-        Served { reply, by: None, in_doubt: None }
+        Served { reply, by: None }
     }
 }
 
@@ -137,7 +170,8 @@ impl From<Reply> for Served {
 #[derive(Clone, Copy)]
 pub struct Serving<'a> {
     pub node: &'a Arc<Node>,
-    pub call: &'a Call,
+    /// The request as the client sent it; `None` for queued writes.
+    pub call: Option<&'a Call>,
     pub options: &'a Options,
     pub request: &'a Arc<Request>,
     pub deadline: Instant,
@@ -301,7 +335,7 @@ impl Service {
             return Reply::not_done(&options, NOT_WHOLE).into();
         }
         let deadline = Instant::now() + options.timeout;
-        let asked = Serving { node, call: &call, options: &options, request: &request, deadline };
+        let asked = Serving { node, call: Some(&call), options: &options, request: &request, deadline };
         if let Some(moment) = options.at {
             return self.read_past(asked, moment).await.into();
         }
@@ -311,11 +345,11 @@ impl Service {
         // A write doesn't need this node's copy, only the leader's.
         let is_writers = || call.kind == Kind::Execute && node.registry().is_unusable(&options.database);
         if is_writers() {
-            return self.write(asked).await;
+            return self.serve_write(asked).await;
         }
         let database = match open(node, &options.database, deadline).await {
             Ok(database) => database,
-            Err(_) if is_writers() => return self.write(asked).await,
+            Err(_) if is_writers() => return self.serve_write(asked).await,
             Err(reply) => return reply.into(),
         };
         let may_read = match call.kind {
@@ -326,7 +360,7 @@ impl Service {
         if may_read && let Ok(reply) = self.read(asked, &database).await {
             return reply.into();
         }
-        self.write(asked).await
+        self.serve_write(asked).await
     }
 
     pub async fn begin(
@@ -373,18 +407,24 @@ impl Service {
             Err(error) => return Reply::bad(error.to_string()).into(),
         };
         let deadline = Instant::now() + timeout;
-        let asked = Serving { node, call: &call, options: &options, request: &request, deadline };
-        match self.write_here(asked, origin).await {
+        let asked = Serving { node, call: Some(&call), options: &options, request: &request, deadline };
+        let outcome = match self.write_here(asked, origin).await {
+            Attempt::Final(outcome) => outcome,
+            Attempt::NotLeader(why) => return ForwardAnswer::NotLeader(why),
+            Attempt::Unknown(why) if number.is_some() => return ForwardAnswer::Unknown(why),
             // A node that sends no number can't search the log.
-            ForwardAnswer::Unknown(why) if number.is_none() => {
-                Reply::not_done(&options, &WriteError::Unknown(why).to_string()).into()
-            }
-            answer => answer,
-        }
+            Attempt::Unknown(why) => WriteOutcome::InDoubt(WriteError::Unknown(why).to_string()),
+        };
+        outcome.into_reply(&options).into()
     }
 
-    /// Runs a request at the leader, here or elsewhere.
-    pub async fn write(&self, asked: Serving<'_>) -> Served {
+    async fn serve_write(&self, asked: Serving<'_>) -> Served {
+        let (outcome, by) = self.write(asked).await;
+        Served { reply: outcome.into_reply(asked.options), by }
+    }
+
+    /// Runs a request on the leader. Also returns the leader's HTTP address if another node responded.
+    pub(super) async fn write(&self, asked: Serving<'_>) -> (WriteOutcome, Option<String>) {
         let Serving { node, options, request, deadline, .. } = asked;
         let mut tries = 0;
         let mut numbered = true;
@@ -401,7 +441,9 @@ impl Service {
                 Some(self.write_here(asked, origin).await)
             } else {
                 match leader::elsewhere(node) {
-                    Some((_, peer)) if options.redirect => return Reply::Redirect(peer.http_addr).into(),
+                    Some((_, peer)) if options.redirect => {
+                        return (WriteOutcome::Other(Reply::Redirect(peer.http_addr)), None);
+                    }
                     Some((id, peer)) => {
                         waiting = numbered.then(|| self.place.sent.wait(id));
                         by = Some(peer.http_addr);
@@ -412,26 +454,25 @@ impl Service {
                         }
                         answer
                     }
-                    None if leader::is_given_up(node) => return Reply::unavailable(NO_LEADER).into(),
+                    None if leader::is_given_up(node) => {
+                        return (WriteOutcome::Other(Reply::unavailable(NO_LEADER)), None);
+                    }
                     None => None,
                 }
             };
             why = match (answer, waiting) {
                 (None, _) => why,
-                (Some(ForwardAnswer::Response { status, retry, body }), _) => {
-                    return Served { reply: Reply::of(status, retry, body), by, in_doubt: None };
-                }
-                (Some(ForwardAnswer::NotLeader(reason)), _) => reason,
-                (Some(ForwardAnswer::Unknown(reason)), None) => {
-                    return Served::in_doubt(options, WriteError::Unknown(reason).to_string());
+                (Some(Attempt::Final(outcome)), _) => return (outcome, by),
+                (Some(Attempt::NotLeader(reason)), _) => reason,
+                (Some(Attempt::Unknown(reason)), None) => {
+                    return (WriteOutcome::InDoubt(WriteError::Unknown(reason).to_string()), None);
                 }
                 // The answer doesn't have the outcome, so the log decides.
-                (Some(ForwardAnswer::Unknown(reason)), Some(waiting)) => {
+                (Some(Attempt::Unknown(reason)), Some(waiting)) => {
                     let said = match consent::fate(node, place, request, waiting.end(), deadline).await {
-                        RequestFate::Done(index, Some(results)) if options.output.raft_index => {
-                            return Reply::Results(consent::with_index(results, index)).into();
+                        RequestFate::Done(index, Some(results)) => {
+                            return (WriteOutcome::Ran(results.with_index(index)), None);
                         }
-                        RequestFate::Done(_, Some(results)) => return Reply::Results(results).into(),
                         RequestFate::Done(index, None) => Some(format!(
                             "it is committed at index {index}, but its results are lost: {reason}; don't try again"
                         )),
@@ -444,7 +485,7 @@ impl Service {
                         RequestFate::NotDone => None,
                     };
                     if let Some(said) = said {
-                        return Served::in_doubt(options, said);
+                        return (WriteOutcome::InDoubt(said), None);
                     }
                     debug!("a request was not done, and is tried again: {reason}");
                     reason
@@ -452,7 +493,7 @@ impl Service {
             };
             tries += 1;
             if Instant::now() + PAUSE >= deadline || options.retries.is_some_and(|max| tries > max) {
-                return Reply::unavailable(why).into();
+                return (WriteOutcome::Other(Reply::unavailable(why)), None);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -464,16 +505,17 @@ impl Service {
         asked: Serving<'_>,
         to: NodeId,
         waiting: Option<&AwaitedRequest>,
-    ) -> Option<ForwardAnswer> {
-        let Serving { node, call, deadline, .. } = asked;
+    ) -> Option<Attempt> {
+        let Serving { node, call, options, request, deadline } = asked;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let Call { kind, query, text, body } = call.clone();
+        let Call { kind, query, text, body } =
+            call.cloned().unwrap_or_else(|| Call::from_queued(&options.database, request));
         let number = waiting.map(|waiting| waiting.number);
         let message = Forward { kind, text, timeout, number, query, body }.message();
         let status = node.raft().watch();
         let term = status.borrow().term;
-        let unknown = |why: &str| ForwardAnswer::Unknown(format!("leader (node {to}): {why}"));
-        let away = |why: &str| ForwardAnswer::NotLeader(format!("leader not contactable: {why}"));
+        let unknown = |why: &str| Attempt::Unknown(format!("leader (node {to}): {why}"));
+        let away = |why: &str| Attempt::NotLeader(format!("leader not contactable: {why}"));
         let answer = tokio::select! {
             biased;
             answer = node.raft().request(to, message, timeout + GRACE) => answer,
@@ -486,13 +528,19 @@ impl Service {
             Ok(bytes) => match ForwardAnswer::decode(&bytes) {
                 Some(ForwardAnswer::NotLeader(why)) => away(&why),
                 Some(ForwardAnswer::Unknown(why)) => unknown(&why),
-                Some(answer) => answer,
+                Some(ForwardAnswer::Response { status: 200, body, .. }) => {
+                    Attempt::Final(WriteOutcome::Ran(WriteResults::Remote(body)))
+                }
+                Some(ForwardAnswer::Response { status, retry, body }) => {
+                    Reply::Failed { status, message: String::from_utf8_lossy(&body).into_owned(), retry }
+                        .into()
+                }
                 None => unknown("malformed answer"),
             },
             Err(RequestError::TooLarge { limit, .. }) => {
                 let limit = limit >> 20;
                 let why = format!("the request exceeds {limit} MiB, which is what nodes send each other");
-                ForwardAnswer::Response { status: 413, retry: false, body: why.into() }
+                Reply::Failed { status: 413, message: why, retry: false }.into()
             }
             Err(RequestError::Older) => return None,
             Err(error @ RequestError::Unreachable(_)) => away(&error.to_string()),
@@ -501,11 +549,11 @@ impl Service {
     }
 
     /// Runs a request on this node, which should lead.
-    async fn write_here(&self, asked: Serving<'_>, origin: Option<Origin>) -> ForwardAnswer {
+    async fn write_here(&self, asked: Serving<'_>, origin: Option<Origin>) -> Attempt {
         let Serving { node, options, deadline, .. } = asked;
         let request = asked.request.clone();
         if let Err(refusal) = node.leadership().leading() {
-            return ForwardAnswer::NotLeader(refusal.message);
+            return Attempt::NotLeader(refusal.message);
         }
         let database = match open(node, &options.database, deadline).await {
             Ok(database) => database,
@@ -530,16 +578,16 @@ impl Service {
             error => error,
         });
         let error = match written {
-            Ok(results) => return Reply::Results(results.into()).into(),
+            Ok(results) => return Attempt::Final(WriteOutcome::Ran(WriteResults::Local(results))),
             Err(error) => error,
         };
         let message = error.to_string();
         match error {
-            WriteError::NotLeader(why) => ForwardAnswer::NotLeader(why),
-            WriteError::Unknown(why) => ForwardAnswer::Unknown(why),
+            WriteError::NotLeader(why) => Attempt::NotLeader(why),
+            WriteError::Unknown(why) => Attempt::Unknown(why),
             WriteError::Overloaded => Reply::unavailable(message).into(),
             WriteError::TimedOut(_) => Reply::Failed { status: 408, message, retry: true }.into(),
-            WriteError::Refused(_) => Reply::not_done(options, &message).into(),
+            WriteError::Refused(_) => Attempt::Final(WriteOutcome::Refused(message)),
         }
     }
 
@@ -566,8 +614,8 @@ impl Service {
 
     async fn read_past(&self, asked: Serving<'_>, moment: Moment) -> Reply {
         const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
-        let Serving { node, call, options, .. } = asked;
-        if call.kind == Kind::Execute {
+        let Serving { node, request, options, .. } = asked;
+        if request.kind == Kind::Execute {
             return Reply::bad(READ_ONLY);
         }
         let get = |moment| self.pasts.get(node, &options.database, moment, options.timeout);
@@ -608,10 +656,10 @@ async fn answer(readers: &Arc<Readers>, asked: Serving<'_>) -> Result<Reply, Wri
 
 /// Waits for the writer's answer. A request that hasn't begun by the deadline is cancelled.
 async fn result(
-    mut answer: oneshot::Receiver<Result<Vec<u8>, WriteError>>,
+    mut answer: oneshot::Receiver<Result<LocalResults, WriteError>>,
     deadline: Instant,
     start: &Start,
-) -> Result<Vec<u8>, WriteError> {
+) -> Result<LocalResults, WriteError> {
     let said = match tokio::time::timeout_at(deadline.into(), &mut answer).await {
         Err(_) if start.take() => {
             return Err(WriteError::TimedOut(start.reason()));
@@ -659,7 +707,7 @@ fn certainly_writes(sql: &str) -> bool {
 }
 
 /// A request from statements, to be sent to another node.
-pub(super) fn encode(statements: &[Statement]) -> Bytes {
+fn encode(statements: &[Statement]) -> Bytes {
     let mut json = super::json::Json::new(false);
     json.begin_array();
     for statement in statements {
@@ -692,6 +740,23 @@ mod tests {
         let body = br#"["A",["B",1,1.5,null,"x",[0,255]],["C",{"n":true}]]"#;
         let statements = parse_json(body).unwrap();
         assert_eq!(parse_json(&encode(&statements)).unwrap(), statements);
+    }
+
+    #[test]
+    fn a_queued_write_keeps_its_options_when_forwarded() {
+        for transaction in [false, true] {
+            let queued = Request {
+                statements: parse_json(br#"[["A","x'00'"]]"#).unwrap(),
+                transaction,
+                db_timeout: Some(Duration::from_secs(30)),
+                ..Request::nothing(Kind::Execute)
+            };
+            let call = Call::from_queued("app", &queued);
+            let options = Options::new(&Params::parse(&call.query)).unwrap();
+            let received = request(&call, &options).unwrap();
+            assert_eq!((options.database.as_str(), received.transaction), ("app", transaction));
+            assert_eq!((received.statements, received.db_timeout), (queued.statements, queued.db_timeout));
+        }
     }
 
     #[test]

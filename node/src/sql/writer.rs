@@ -26,6 +26,7 @@ use super::consent::{Origin, Sent};
 use super::guard::Gone;
 use super::line::Line;
 use super::request::Request;
+use super::results::LocalResults;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::node::Node;
@@ -49,7 +50,7 @@ pub struct Job {
     pub gone: Gone,
     /// Whether it has begun to run, or never will.
     pub start: Start,
-    pub reply: oneshot::Sender<Result<Vec<u8>, WriteError>>,
+    pub reply: oneshot::Sender<Result<LocalResults, WriteError>>,
 }
 
 /// The right to decide about a request. The writer takes it before it runs the request, and the client when
