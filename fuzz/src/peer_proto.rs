@@ -54,12 +54,12 @@ pub fn run(data: &[u8]) {
             assert_eq!(statements::Forward::decode(&forward.encode()), Some(forward));
         }
         3 => {
-            let Some(answer) = statements::ForwardAnswer::decode(&bytes) else { return };
-            assert_eq!(statements::ForwardAnswer::decode(&answer.encode()), Some(answer));
+            let Some(answer) = statements::ForwardResponse::decode(&bytes) else { return };
+            assert_eq!(statements::ForwardResponse::decode(&answer.encode()), Some(answer));
         }
         7 => {
             let Some(question) = statements::ConsentRequest::decode(&bytes) else { return };
-            assert!(statements::is_question(&bytes) && !statements::is_request(&bytes));
+            assert!(statements::is_consent_request(&bytes) && !statements::is_request(&bytes));
             assert_eq!(question.encode(), bytes);
         }
         8 => {

@@ -5,7 +5,7 @@ use crate::cluster::{PeerResponse, serve};
 use crate::feed::keep::Feeds;
 use crate::feed::member;
 use crate::node::Node;
-use crate::sql::forward::{self as statements, Forward, ForwardAnswer};
+use crate::sql::forward::{self as statements, Forward, ForwardResponse};
 use crate::sql::service::Service;
 use crate::transfer;
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl RequestHandler for PeerHandler {
             if statements::is_request(&request) {
                 return answer_sql(node, sql, from, &request).await.encode();
             }
-            if statements::is_question(&request) {
+            if statements::is_consent_request(&request) {
                 // A node that is starting has no open requests of an earlier run.
                 return sql.map_or_else(Bytes::new, |sql| sql.consent(from, &request));
             }
@@ -97,8 +97,8 @@ async fn answer_sql(
     sql: Option<Arc<Service>>,
     from: NodeId,
     request: &Bytes,
-) -> ForwardAnswer {
-    let not_leader = |why: &str| ForwardAnswer::NotLeader(why.to_owned());
+) -> ForwardResponse {
+    let not_leader = |why: &str| ForwardResponse::NotLeader(why.to_owned());
     let (Some(node), Some(sql)) = (node, sql) else { return not_leader("the node is starting") };
     if !node.raft_status().peers.contains_key(&from) {
         return not_leader(&format!("node {from} is not a member of this cluster"));
@@ -107,14 +107,14 @@ async fn answer_sql(
         let body = format!(
             "node {from} sent a request that this version doesn't know; do all nodes run the same version?"
         );
-        return ForwardAnswer::Response { status: 500, retry: false, body: body.into() };
+        return ForwardResponse::Response { status: 500, retry: false, body: body.into() };
     };
     let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
     // The request is cancelled with this future.
     let _end = EndWithMe(work.abort_handle());
     work.await.unwrap_or_else(|error| {
         let body = format!("outcome unknown: the request failed by a bug: {error}").into();
-        ForwardAnswer::Response { status: 500, retry: false, body }
+        ForwardResponse::Response { status: 500, retry: false, body }
     })
 }
 

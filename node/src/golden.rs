@@ -303,13 +303,13 @@ fn golden_transfer_and_statements() {
     assert_eq!(statements::ConsentRequest::decode(&kept.into()), Some(question));
     let kept = golden("statements-1-consent", &statements::encode_consent(&[7, 8]));
     assert_eq!(statements::decode_consent(&kept), Some(vec![7, 8]));
-    let answer = statements::ForwardAnswer::Response {
+    let answer = statements::ForwardResponse::Response {
         status: 200,
         retry: false,
         body: Bytes::from_static(b"{\"results\":[]}"),
     };
     let kept = golden("statements-1-answer", &answer.encode());
-    assert_eq!(statements::ForwardAnswer::decode(&kept.into()), Some(answer));
+    assert_eq!(statements::ForwardResponse::decode(&kept.into()), Some(answer));
 }
 
 /// One message a line.

@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn the_text_is_what_prometheus_reads() {
         let stats = crate::sql::stats::Stats::default();
-        stats.committed(3, true, std::time::Duration::from_millis(2));
+        stats.record_commit(3, true, std::time::Duration::from_millis(2));
         let text = render(&[
             counter("a_total", "What it is.", 7.0),
             histogram("b", "How many.", 1.0, &stats.batch),

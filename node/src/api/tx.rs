@@ -67,7 +67,7 @@ pub(super) async fn go_on(
     };
     let text = super::sql::is_text(&parts.headers);
     let call = Call { kind, query: query.unwrap_or_default(), text, body: request };
-    let results = api.sql.go_on(&id, &call).await??;
+    let results = api.sql.run_in_transaction(&id, &call).await??;
     Ok(super::sql::respond(Reply::Results(results.into()), "", "", ""))
 }
 

@@ -145,7 +145,7 @@ impl Runner<'_> {
                 }
             }
             self.text.extend_from_slice(&piece[from..n]);
-            if splitter.hides() {
+            if splitter.may_hide_statements() {
                 let why = "a comment hides what stands behind it, as the line ends with CR alone; save the script with LF or CRLF";
                 return Err(self.error(None, why.into()));
             }

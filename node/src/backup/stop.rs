@@ -1,6 +1,6 @@
 //! Ends blocking work at its deadline, or as soon as its caller is gone.
 
-use crate::sql::guard::{Gone, Waiter};
+use crate::sql::guard::{CancelOnDrop, Cancellation};
 use rusqlite::{Connection, ErrorCode};
 use std::time::{Duration, Instant};
 
@@ -11,23 +11,23 @@ const INSTRUCTIONS: i32 = 2000;
 #[derive(Clone, Debug)]
 pub struct Stop {
     deadline: Instant,
-    gone: Gone,
+    cancellation: Cancellation,
 }
 
 impl Stop {
     /// For work that may take this long.
     pub fn after(time: Duration) -> Stop {
-        Stop { deadline: Instant::now() + time, gone: Gone::default() }
+        Stop { deadline: Instant::now() + time, cancellation: Cancellation::default() }
     }
 
     /// A guard that the caller keeps as long as it waits.
-    pub fn asker(&self) -> Waiter {
-        self.gone.waiter()
+    pub fn asker(&self) -> CancelOnDrop {
+        self.cancellation.cancel_on_drop()
     }
 
     /// Why the work has to end, if it has to.
     pub fn why(&self) -> Option<&'static str> {
-        if self.gone.is_so() {
+        if self.cancellation.is_cancelled() {
             return Some("the client is gone");
         }
         (Instant::now() >= self.deadline).then_some("it takes longer than its timeout")

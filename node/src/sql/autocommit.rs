@@ -1,42 +1,45 @@
-//! Runs an SQL text without a transaction around it, so that each of its statements is committed by itself.
+//! Classifies the outcome of SQL that runs in autocommit mode, where each statement commits separately.
 
-use super::gates::Answers;
+use super::connect::Answers;
 use super::run::Failure;
 use super::writer::WriteError;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode};
 use rusqlite::ErrorCode;
 
-/// The result.
+/// How a run in autocommit mode ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ran {
-    /// It has its result, which may be an error of its own.
+pub(super) enum AutocommitResult {
+    /// It has a result, which may be an SQL error.
     Done(Option<u64>),
-    /// Of its statements, some are committed, the last at this index, and then one failed.
-    InPart(u64, String),
+    /// Some statements committed, the last at this index, and then one failed.
+    Partial(u64, String),
     /// It had no effect; another attempt may succeed.
-    Nothing(String),
+    NoEffect(String),
     /// It has no result.
     Failed(WriteError),
 }
 
-/// Combines the results. After the first commit, the text must not run again, and the result must not say
-/// that nothing was changed.
-pub(super) fn settle(ran: Result<(), Failure>, said: Answers, is_single: bool) -> Ran {
-    let Answers { refusal, outcome, committed } = said;
+/// Combines SQLite's result with the gate's responses. After the first commit, the SQL must not be retried,
+/// and the result must not claim that nothing changed.
+pub(super) fn classify(result: Result<(), Failure>, responses: Answers, is_single: bool) -> AutocommitResult {
+    let Answers { refusal, outcome, committed } = responses;
     if let Some(Outcome::Unknown(why)) = outcome {
-        return Ran::Failed(WriteError::Unknown(why));
+        return AutocommitResult::Failed(WriteError::Unknown(why));
     }
-    let Err(failure) = ran else { return Ran::Done(committed) };
+    let Err(failure) = result else { return AutocommitResult::Done(committed) };
     match committed {
         Some(index) if is_single => {
-            return Ran::Failed(WriteError::Unknown(unshown(index, &failure.message)));
+            return AutocommitResult::Failed(WriteError::Unknown(committed_but_not_visible(
+                index,
+                &failure.message,
+            )));
         }
         Some(index) => {
             let why = match outcome {
                 Some(Outcome::Refused(why)) => why,
                 _ => refusal.map_or(failure.message, |refusal| refusal.message),
             };
-            return Ran::InPart(
+            return AutocommitResult::Partial(
                 index,
                 format!("{why}; what this text did before is committed, up to index {index}"),
             );
@@ -45,18 +48,18 @@ pub(super) fn settle(ran: Result<(), Failure>, said: Answers, is_single: bool) -
     }
     let is_busy = failure.code == Some(ErrorCode::DatabaseBusy);
     match (outcome, refusal) {
-        (Some(Outcome::Refused(why)), _) => Ran::Nothing(why),
+        (Some(Outcome::Refused(why)), _) => AutocommitResult::NoEffect(why),
         (None, Some(Refusal { code: RefusalCode::NotLeader, message })) if is_busy => {
-            Ran::Failed(WriteError::NotLeader(message))
+            AutocommitResult::Failed(WriteError::NotLeader(message))
         }
-        (None, Some(refusal)) if is_busy => Ran::Nothing(refusal.message),
-        (None, None) if is_busy => Ran::Nothing(failure.message),
-        _ => Ran::Done(None),
+        (None, Some(refusal)) if is_busy => AutocommitResult::NoEffect(refusal.message),
+        (None, None) if is_busy => AutocommitResult::NoEffect(failure.message),
+        _ => AutocommitResult::Done(None),
     }
 }
 
-/// A commit that SQLite could not publish here.
-pub(super) fn unshown(index: u64, error: &str) -> String {
+/// The error for a commit that SQLite could not publish on this node.
+pub(super) fn committed_but_not_visible(index: u64, error: &str) -> String {
     format!("it is committed at index {index}, but this node can't show it: {error}")
 }
 
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     fn busy(message: &str) -> Result<(), Failure> {
-        let mut failure = Failure::of(message);
+        let mut failure = Failure::new(message);
         failure.code = Some(ErrorCode::DatabaseBusy);
         Err(failure)
     }
@@ -75,34 +78,48 @@ mod tests {
     }
 
     #[test]
-    fn a_text_of_which_a_part_is_committed_is_neither_run_again_nor_denied() {
+    fn partially_committed_sql_is_neither_retried_nor_reported_as_unchanged() {
         let refused = || Some(Outcome::Refused("the leader has changed".into()));
-        let in_part = |said: Answers, why: &str| {
-            let Ran::InPart(7, told) = settle(busy("database is locked"), said, false) else {
+        let partial = |responses: Answers, why: &str| {
+            let AutocommitResult::Partial(7, message) =
+                classify(busy("database is locked"), responses, false)
+            else {
                 panic!("{why}");
             };
-            assert!(told.contains(why) && told.contains("is committed, up to index 7"), "{told}");
+            assert!(message.contains(why) && message.contains("is committed, up to index 7"), "{message}");
         };
         let committed = Some(7);
-        in_part(Answers { refusal: None, outcome: refused(), committed }, "the leader has changed");
+        partial(Answers { refusal: None, outcome: refused(), committed }, "the leader has changed");
         let outcome = || Some(Outcome::Committed(7));
-        in_part(Answers { refusal: not_leader(), outcome: outcome(), committed }, "does not lead");
-        in_part(Answers { refusal: None, outcome: outcome(), committed }, "database is locked");
-        // One statement that is committed, but can't be shown.
-        let said = Answers { refusal: None, outcome: outcome(), committed };
-        assert!(matches!(settle(busy("x"), said, true), Ran::Failed(WriteError::Unknown(_))));
+        partial(Answers { refusal: not_leader(), outcome: outcome(), committed }, "does not lead");
+        partial(Answers { refusal: None, outcome: outcome(), committed }, "database is locked");
+        // A single statement that committed, but could not be published.
+        let responses = Answers { refusal: None, outcome: outcome(), committed };
+        assert!(matches!(
+            classify(busy("x"), responses, true),
+            AutocommitResult::Failed(WriteError::Unknown(_))
+        ));
         let outcome = Some(Outcome::Unknown("gone".into()));
-        let said = Answers { refusal: None, outcome, committed };
-        assert_eq!(settle(busy("x"), said, false), Ran::Failed(WriteError::Unknown("gone".into())));
-        // Nothing is committed: again, here or elsewhere.
-        let said = Answers { refusal: None, outcome: refused(), committed: None };
-        assert_eq!(settle(busy("x"), said, false), Ran::Nothing("the leader has changed".into()));
-        let said = Answers { refusal: not_leader(), outcome: None, committed: None };
-        let expected = Ran::Failed(WriteError::NotLeader("node 1 does not lead".into()));
-        assert_eq!(settle(busy("x"), said, false), expected);
-        assert_eq!(settle(busy("x"), Answers::default(), true), Ran::Nothing("x".into()));
-        assert_eq!(settle(Err(Failure::of("its own")), Answers::default(), true), Ran::Done(None));
-        let said = Answers { refusal: None, outcome: Some(Outcome::Committed(7)), committed };
-        assert_eq!(settle(Ok(()), said, false), Ran::Done(committed));
+        let responses = Answers { refusal: None, outcome, committed };
+        assert_eq!(
+            classify(busy("x"), responses, false),
+            AutocommitResult::Failed(WriteError::Unknown("gone".into()))
+        );
+        // Nothing committed: retry, on this node or another.
+        let responses = Answers { refusal: None, outcome: refused(), committed: None };
+        assert_eq!(
+            classify(busy("x"), responses, false),
+            AutocommitResult::NoEffect("the leader has changed".into())
+        );
+        let responses = Answers { refusal: not_leader(), outcome: None, committed: None };
+        let expected = AutocommitResult::Failed(WriteError::NotLeader("node 1 does not lead".into()));
+        assert_eq!(classify(busy("x"), responses, false), expected);
+        assert_eq!(classify(busy("x"), Answers::default(), true), AutocommitResult::NoEffect("x".into()));
+        assert_eq!(
+            classify(Err(Failure::new("its own")), Answers::default(), true),
+            AutocommitResult::Done(None)
+        );
+        let responses = Answers { refusal: None, outcome: Some(Outcome::Committed(7)), committed };
+        assert_eq!(classify(Ok(()), responses, false), AutocommitResult::Done(committed));
     }
 }

@@ -1,26 +1,26 @@
-//! Finds the outcome of a write without an answer: the leader that ran it has died, or lost its quorum.
+//! Resolves the outcome of a write that got no response because its leader died or lost its quorum.
 //!
 //! ```text
 //! client ──► node ──── request, its number ────► leader: runs it, with others, in a transaction
-//!            node ◄─── question: the transaction's id, the numbers, their results ─── leader
+//!            node ◄─── consent request: transaction id, numbers, results ─── leader
 //!            node ──── consent ────────────────► leader: proposes the transaction
-//!            node ◄─── answer ───────────────── leader
+//!            node ◄─── response ─────────────── leader
 //! ```
 //!
 //! - A transaction is proposed only with the consent of each node that has requests in it. If a node refuses,
 //!   the others' requests run again without its own.
-//! - A node without an answer first ends its consent: from then on it refuses for that request. If it never
-//!   consented, the request has no effect, and can be sent again. If it did, it knows the ids of the
-//!   transactions and their results, and the log shows which one counts (`cluster/outcome.rs`).
+//! - A node that gets no response first revokes its consent: from then on it refuses for that request. If it
+//!   never consented, the request has no effect, and can be sent again. If it did, it knows the ids of the
+//!   transactions and their results, and the log shows which one committed (`cluster/outcome.rs`).
 //!
 //! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this
-//! node lacks the entries. The leader asks itself in the same way about its own requests.
+//! node lacks the entries. The leader's own requests take the same path.
 
 use super::forward::{ConsentRequest, decode_consent};
 use super::request::Request;
 use super::results::{LocalResults, WriteResults};
 use super::run::is_single;
-use super::words::needs_a_connection;
+use super::words::needs_own_connection;
 use crate::cluster::outcome::{self, Absent, TxnOutcome};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
@@ -34,14 +34,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// A node that doesn't answer within this time, or a longer one if nodes are far away, counts as refusing.
-/// The whole transaction waits for it.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between two searches in the log.
-const PAUSE: Duration = Duration::from_millis(50);
+/// A node that doesn't respond within this time (longer if round trips are long) counts as refusing. The
+/// entire transaction waits for it.
+const MIN_CONSENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between lookups in the log.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longer results of a request aren't sent with the question.
-pub(super) const MAX_RESULTS: usize = 4 << 10;
+/// Larger results aren't included in a consent request.
+pub(super) const MAX_INLINE_RESULT_BYTES: usize = 4 << 10;
 
 /// The node that waits for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,46 +54,46 @@ pub struct Origin {
 
 /// The requests that this node waits for.
 #[derive(Debug)]
-pub struct Sent {
+pub struct PendingRequests {
     last: AtomicU64,
     open: Mutex<HashMap<u64, Record>>,
 }
 
 #[derive(Debug)]
 struct Record {
-    /// The node that runs it, and may ask.
+    /// The node that runs it; only that node may request consent.
     leader: NodeId,
-    agreed: Agreed,
+    consents: Consents,
 }
 
 /// A node's consents for one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Consents {
     /// The transactions; there are several if the leader had to try again, or the request needs several.
     pub transactions: Vec<TxnId>,
     /// The results if the last one commits.
     pub results: Option<WriteResults>,
 }
 
-impl Sent {
-    /// Numbers begin at a random one, so that those of an earlier process aren't valid.
-    pub fn new() -> std::io::Result<Sent> {
+impl PendingRequests {
+    /// Request numbers start at a random value, so that those of an earlier process don't match.
+    pub fn new() -> std::io::Result<PendingRequests> {
         let mut start = [0; 8];
         getrandom::fill(&mut start).map_err(|error| std::io::Error::other(error.to_string()))?;
-        Ok(Sent { last: AtomicU64::new(u64::from_le_bytes(start)), open: Mutex::default() })
+        Ok(PendingRequests { last: AtomicU64::new(u64::from_le_bytes(start)), open: Mutex::default() })
     }
 
     /// Registers a request to the leader.
-    pub fn wait(self: &Arc<Self>, leader: NodeId) -> AwaitedRequest {
+    pub fn register(self: &Arc<Self>, leader: NodeId) -> PendingRequest {
         let number = self.last.fetch_add(1, Relaxed);
-        lock(&self.open).insert(number, Record { leader, agreed: Agreed::default() });
-        AwaitedRequest { sent: self.clone(), number }
+        lock(&self.open).insert(number, Record { leader, consents: Consents::default() });
+        PendingRequest { pending: self.clone(), number }
     }
 
     /// Consents to a transaction that the leader is about to propose. Returns the numbers of requests that
     /// nobody waits for any more.
-    pub fn consent(&self, leader: NodeId, question: ConsentRequest) -> Vec<u64> {
-        let ConsentRequest { id, requests } = question;
+    pub fn consent(&self, leader: NodeId, consent_request: ConsentRequest) -> Vec<u64> {
+        let ConsentRequest { id, requests } = consent_request;
         self.record_consent(leader, id, requests, WriteResults::Remote)
     }
 
@@ -109,39 +109,39 @@ impl Sent {
             let Some(record) = open.get_mut(&number).filter(|record| record.leader == leader) else {
                 return Some(number);
             };
-            record.agreed.transactions.push(id);
-            record.agreed.results = results.map(wrap);
+            record.consents.transactions.push(id);
+            record.consents.results = results.map(wrap);
             None
         };
         requests.into_iter().filter_map(&mut consent).collect()
     }
 }
 
-/// A request that this node waits for; it consents to nothing more when this is dropped.
+/// A request that this node waits for. Dropping it revokes further consent.
 #[derive(Debug)]
-pub struct AwaitedRequest {
-    sent: Arc<Sent>,
+pub struct PendingRequest {
+    pending: Arc<PendingRequests>,
     pub number: u64,
 }
 
-impl AwaitedRequest {
-    /// Ends the consent, and returns what was consented to.
-    pub fn end(self) -> Agreed {
-        lock(&self.sent.open).remove(&self.number).map(|record| record.agreed).unwrap_or_default()
+impl PendingRequest {
+    /// Refuses further consent, and returns what was consented to so far.
+    pub fn revoke(self) -> Consents {
+        lock(&self.pending.open).remove(&self.number).map(|record| record.consents).unwrap_or_default()
     }
 }
 
-impl Drop for AwaitedRequest {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
-        lock(&self.sent.open).remove(&self.number);
+        lock(&self.pending.open).remove(&self.number);
     }
 }
 
-/// Asks the nodes that wait for requests before the transaction with these is proposed; returns those that nobody waits for.
-/// Blocks.
-pub(super) fn ask(
+/// Requests consent for transaction `id` from the originating nodes, before it is proposed. Returns the
+/// requests that nobody waits for. Blocks.
+pub(super) fn request_consent(
     node: &Arc<Node>,
-    (runtime, sent): (&Handle, &Sent),
+    (runtime, pending): (&Handle, &PendingRequests),
     id: TxnId,
     requests: &[(Origin, Option<LocalResults>)],
 ) -> Vec<Origin> {
@@ -151,40 +151,40 @@ pub(super) fn ask(
     }
     let own = by_node
         .remove(&node.id())
-        .map(|requests| sent.record_consent(node.id(), id, requests, WriteResults::Local));
-    let of = |node: NodeId| move |number| Origin { node, number };
-    let mut without: Vec<_> = own.into_iter().flatten().map(of(node.id())).collect();
+        .map(|requests| pending.record_consent(node.id(), id, requests, WriteResults::Local));
+    let origin = |node: NodeId| move |number| Origin { node, number };
+    let mut abandoned: Vec<_> = own.into_iter().flatten().map(origin(node.id())).collect();
     if by_node.is_empty() {
-        return without;
+        return abandoned;
     }
-    let patience = node.raft_status().patience.max(PATIENCE);
-    let asked = by_node.into_iter().map(async |(to, requests)| {
+    let timeout = node.raft_status().patience.max(MIN_CONSENT_TIMEOUT);
+    let responses = by_node.into_iter().map(async |(to, requests)| {
         let all: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
         let encode =
             |(number, results): (u64, Option<_>)| (number, results.map(LocalResults::encode_uncommitted));
         let requests = requests.into_iter().map(encode).collect();
-        let answer = node.raft().request(to, ConsentRequest { id, requests }.encode(), patience).await;
-        let without = answer.ok().and_then(|answer| decode_consent(&answer)).unwrap_or(all);
-        without.into_iter().map(of(to)).collect::<Vec<_>>()
+        let response = node.raft().request(to, ConsentRequest { id, requests }.encode(), timeout).await;
+        let abandoned = response.ok().and_then(|response| decode_consent(&response)).unwrap_or(all);
+        abandoned.into_iter().map(origin(to)).collect::<Vec<_>>()
     });
-    without.extend(runtime.block_on(join_all(asked)).into_iter().flatten());
-    without
+    abandoned.extend(runtime.block_on(join_all(responses)).into_iter().flatten());
+    abandoned
 }
 
 /// The outcome of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum RequestFate {
+pub(super) enum RequestOutcome {
     /// It was committed at this index, with these results, if known.
-    Done(u64, Option<WriteResults>),
+    Committed(u64, Option<WriteResults>),
     /// A part of it was committed, at this index.
-    InPart(u64),
+    Partial(u64),
     /// It has no effect, and never will.
-    NotDone,
+    NotCommitted,
     /// The outcome is unknown.
     Unknown(String),
 }
 
-/// The data for a search in the log.
+/// Where to look for a request's transactions in the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogSearch {
     /// The database; `None` if this node didn't know it when it sent the request.
@@ -194,48 +194,48 @@ pub(super) struct LogSearch {
 }
 
 /// Searches the log until the outcome is certain.
-pub(super) async fn fate(
+pub(super) async fn resolve_outcome(
     node: &Arc<Node>,
-    place: LogSearch,
+    search: LogSearch,
     request: &Request,
-    agreed: Agreed,
+    consents: Consents,
     deadline: Instant,
-) -> RequestFate {
-    let Agreed { transactions, results } = agreed;
+) -> RequestOutcome {
+    let Consents { transactions, results } = consents;
     if transactions.is_empty() {
-        return RequestFate::NotDone;
+        return RequestOutcome::NotCommitted;
     }
-    let Some(database) = place.database else {
-        return RequestFate::Unknown("this node doesn't know the database yet".into());
+    let Some(database) = search.database else {
+        return RequestOutcome::Unknown("this node doesn't know the database yet".into());
     };
     let last = transactions.last().copied();
     for id in transactions {
         loop {
-            let looked = outcome::find(node, Some(database), id, Some(place.since));
-            let doubt = match tokio::time::timeout_at(deadline.into(), looked).await {
+            let lookup = outcome::find(node, Some(database), id, Some(search.since));
+            let doubt = match tokio::time::timeout_at(deadline.into(), lookup).await {
                 Ok(TxnOutcome::Logged { index, is_committed: true, .. }) => {
                     return if is_one_transaction(request) {
-                        RequestFate::Done(index, results.filter(|_| last == Some(id)))
+                        RequestOutcome::Committed(index, results.filter(|_| last == Some(id)))
                     } else {
-                        RequestFate::InPart(index)
+                        RequestOutcome::Partial(index)
                     };
                 }
                 Ok(TxnOutcome::Logged { .. } | TxnOutcome::Absent(Absent { doubt: None, .. })) => break,
                 Ok(TxnOutcome::Absent(Absent { doubt: Some(why), .. })) => why,
                 Err(_) => "no leader has told in time".into(),
             };
-            if Instant::now() + PAUSE >= deadline {
-                return RequestFate::Unknown(doubt);
+            if Instant::now() + LOG_POLL_INTERVAL >= deadline {
+                return RequestOutcome::Unknown(doubt);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(LOG_POLL_INTERVAL).await;
         }
     }
-    RequestFate::NotDone
+    RequestOutcome::NotCommitted
 }
 
 /// Whether a request can't be committed in parts.
 fn is_one_transaction(request: &Request) -> bool {
-    let has_own = request.statements.iter().any(|statement| needs_a_connection(&statement.sql));
+    let has_own = request.statements.iter().any(|statement| needs_own_connection(&statement.sql));
     request.transaction || !has_own || matches!(&request.statements[..], [one] if is_single(&one.sql))
 }
 
@@ -245,41 +245,49 @@ mod tests {
     use crate::sql::request::{Kind, parse_json};
     use bytes::Bytes;
 
-    fn question(id: u8, numbers: &[u64]) -> ConsentRequest {
+    fn consent_request(id: u8, numbers: &[u64]) -> ConsentRequest {
         let requests = numbers.iter().map(|number| (*number, Some(Bytes::from(vec![id])))).collect();
         ConsentRequest { id: TxnId([id; 16]), requests }
     }
 
     #[test]
-    fn a_node_says_no_once_it_has_stopped_waiting() {
-        let sent = Arc::new(Sent::new().unwrap());
-        let (one, two) = (sent.wait(7), sent.wait(7));
+    fn consent_is_refused_once_the_node_has_stopped_waiting() {
+        let pending = Arc::new(PendingRequests::new().unwrap());
+        let (one, two) = (pending.register(7), pending.register(7));
         let numbers = [one.number, two.number];
-        assert!(sent.consent(7, question(1, &numbers)).is_empty());
-        assert_eq!(sent.consent(8, question(2, &numbers)), numbers, "not the node that it was sent to");
-        assert!(sent.consent(7, question(3, &numbers[1..])).is_empty());
-        let agreed = |ids: &[u8]| Agreed {
+        assert!(pending.consent(7, consent_request(1, &numbers)).is_empty());
+        assert_eq!(
+            pending.consent(8, consent_request(2, &numbers)),
+            numbers,
+            "not the node that it was sent to"
+        );
+        assert!(pending.consent(7, consent_request(3, &numbers[1..])).is_empty());
+        let consents = |ids: &[u8]| Consents {
             transactions: ids.iter().map(|id| TxnId([*id; 16])).collect(),
             results: ids.last().map(|id| WriteResults::Remote(Bytes::from(vec![*id]))),
         };
-        assert_eq!(one.end(), agreed(&[1]));
-        assert_eq!(sent.consent(7, question(4, &numbers)), numbers[..1], "its fate is being decided");
-        assert_eq!(two.end(), agreed(&[1, 3, 4]));
-        assert_eq!(sent.consent(7, question(5, &numbers)), numbers);
-        let never = sent.wait(7);
-        assert_eq!(never.end(), agreed(&[]));
-        drop(sent.wait(7));
-        assert!(lock(&sent.open).is_empty());
+        assert_eq!(one.revoke(), consents(&[1]));
+        assert_eq!(
+            pending.consent(7, consent_request(4, &numbers)),
+            numbers[..1],
+            "its outcome is being resolved"
+        );
+        assert_eq!(two.revoke(), consents(&[1, 3, 4]));
+        assert_eq!(pending.consent(7, consent_request(5, &numbers)), numbers);
+        let never = pending.register(7);
+        assert_eq!(never.revoke(), consents(&[]));
+        drop(pending.register(7));
+        assert!(lock(&pending.open).is_empty());
         assert_ne!(
-            Arc::new(Sent::new().unwrap()).wait(7).number,
+            Arc::new(PendingRequests::new().unwrap()).register(7).number,
             numbers[0],
-            "a later life has other numbers"
+            "a restarted node uses other numbers"
         );
     }
 
     #[test]
 
-    fn what_may_be_committed_in_parts() {
+    fn only_autocommit_requests_can_commit_partially() {
         let request = |body: &str, transaction| Request {
             kind: Kind::Execute,
             statements: parse_json(body.as_bytes()).unwrap(),

@@ -1,4 +1,4 @@
-//! Functions of SQLite that `rusqlite` lacks.
+//! SQLite functions that `rusqlite` lacks.
 
 use rusqlite::{Connection, Error, ffi};
 use std::ffi::{CStr, c_int};
@@ -8,11 +8,11 @@ use std::ptr;
 #[derive(Debug)]
 pub(crate) struct Failed {
     pub(crate) error: Error,
-    /// The byte of the text that SQLite blames, if it names one.
+    /// The error's byte offset in the text, if SQLite reports one.
     pub(crate) offset: Option<usize>,
 }
 
-/// Runs the statements of a text, whatever its encoding; their rows are left out.
+/// Runs the statements of a text, whatever its encoding; their rows are discarded.
 pub(crate) fn execute(connection: &Connection, sql: &CStr) -> Result<(), Failed> {
     let mut at = 0;
     while let Some(left) = sql.to_bytes_with_nul().get(at..).filter(|left| left.len() > 1) {
@@ -49,14 +49,14 @@ fn failure(code: c_int, message: String) -> Error {
     Error::SqliteFailure(ffi::Error::new(code), Some(message))
 }
 
-/// Forgets the last rowid, as on a new connection.
-pub(super) fn forget_last_rowid(connection: &Connection) {
+/// Resets the last rowid, as on a new connection.
+pub(super) fn reset_last_rowid(connection: &Connection) {
     // SAFETY: the handle is that of an open connection, which this thread alone uses while it is borrowed.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) };
 }
 
-/// Whether foreign keys that are checked when the transaction ends don't hold yet.
-pub(super) fn unresolved_foreign_keys(connection: &Connection) -> bool {
+/// Whether deferred foreign key constraints are currently violated.
+pub(super) fn has_foreign_key_violations(connection: &Connection) -> bool {
     let (mut now, mut highest) = (0, 0);
     // SAFETY: as above; the two integers outlive the call.
     let code = unsafe {

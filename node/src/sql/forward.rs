@@ -1,16 +1,18 @@
-//! Encodes requests to the leader, and its answers: one message each way over the authenticated connections
+//! Encodes requests to the leader, and its responses: one message each way over the authenticated connections
 //! between the nodes.
 //!
 //! ```text
 //! request   magic 0x10 · kind u8 · text u8 · timeout u32, in ms · length u32 of the query · query · body
 //!           magic 0x11 · the same, and before the query a number u64
-//! answer    status u16, 0 if the node doesn't lead, 1 if the outcome is unknown to it · retry u8 · body
-//! question  magic 0x12 · transaction [u8;16] · for each request: number u64 · length u32, or 0xffffffff · results
-//! consent   magic 0x12 · for each request that is no longer waited for: number u64
+//! response  status u16, 0 if the node doesn't lead, 1 if the outcome is unknown to it · retry u8 · body
+//! consent request
+//!           magic 0x12 · transaction [u8;16] · for each request: number u64 · length u32, or 0xffffffff · results
+//! consent response
+//!           magic 0x12 · for each request that is no longer waited for: number u64
 //! ```
 //! Numbers are little-endian. The kind is 0 for execute, 1 for query and 2 for request; text is 1 for plain
-//! SQL. The query is that of the client's URL; its time-outs are ignored. The leader puts its question to the
-//! node that sent a request with a number ([`super::consent`]).
+//! SQL. The query is that of the client's URL; its timeouts are ignored. The leader requests consent from
+//! each node that sent a request with a number ([`super::consent`]).
 
 use super::request::Kind;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -21,17 +23,17 @@ use std::time::Duration;
 /// Neither JSON nor what [`crate::cluster::leases`] sends begins with one of these bytes.
 const PLAIN: u8 = 0x10;
 const NUMBERED: u8 = 0x11;
-const QUESTION: u8 = 0x12;
+const CONSENT: u8 = 0x12;
 /// Stands for the length of omitted results.
-const NONE: u32 = u32::MAX;
+const OMITTED: u32 = u32::MAX;
 
 /// Whether a message of another node is a request.
 pub(crate) fn is_request(bytes: &[u8]) -> bool {
     matches!(bytes, [PLAIN | NUMBERED, ..])
 }
 
-pub(crate) fn is_question(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&QUESTION)
+pub(crate) fn is_consent_request(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&CONSENT)
 }
 
 /// A request for the leader.
@@ -41,15 +43,15 @@ pub struct Forward {
     /// The body is plain SQL.
     pub text: bool,
     pub timeout: Duration,
-    /// The sender's number for it, if the leader has to ask before it commits.
+    /// The sender's request number, if the leader must obtain consent before it commits.
     pub number: Option<u64>,
     pub query: String,
     pub body: Bytes,
 }
 
-/// The leader's answer.
+/// The leader's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ForwardAnswer {
+pub enum ForwardResponse {
     /// It isn't the leader; nothing was done.
     NotLeader(String),
     /// It may have been committed. Only for a request with a number.
@@ -90,7 +92,7 @@ impl Forward {
     /// Decodes it; `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<Forward> {
         let (head, rest) = bytes.split_at_checked(11)?;
-        let (its_number, start) = match head[0] {
+        let (request_number, start) = match head[0] {
             PLAIN => (None, 11),
             NUMBERED => (Some(u64::from_le_bytes(*rest.first_chunk()?)), 19),
             _ => return None,
@@ -108,19 +110,19 @@ impl Forward {
             kind,
             text: head[2] != 0,
             timeout: Duration::from_millis(timeout.into()),
-            number: its_number,
+            number: request_number,
             query: std::str::from_utf8(&bytes[start..end]).ok()?.to_owned(),
             body: bytes.slice(end..),
         })
     }
 }
 
-impl ForwardAnswer {
+impl ForwardResponse {
     pub fn encode(&self) -> Bytes {
         let (status, retry, body) = match self {
-            ForwardAnswer::NotLeader(why) => (0, false, why.as_bytes()),
-            ForwardAnswer::Unknown(why) => (1, false, why.as_bytes()),
-            ForwardAnswer::Response { status, retry, body } => (*status, *retry, body.as_ref()),
+            ForwardResponse::NotLeader(why) => (0, false, why.as_bytes()),
+            ForwardResponse::Unknown(why) => (1, false, why.as_bytes()),
+            ForwardResponse::Response { status, retry, body } => (*status, *retry, body.as_ref()),
         };
         let mut out = BytesMut::with_capacity(3 + body.len());
         out.put_u16_le(status);
@@ -130,20 +132,20 @@ impl ForwardAnswer {
     }
 
     /// Decodes it; `None` if the bytes are malformed.
-    pub fn decode(bytes: &Bytes) -> Option<ForwardAnswer> {
+    pub fn decode(bytes: &Bytes) -> Option<ForwardResponse> {
         let head = bytes.first_chunk::<3>()?;
         let status = u16::from_le_bytes([head[0], head[1]]);
         let body = bytes.slice(3..);
         match status {
-            0 => Some(ForwardAnswer::NotLeader(String::from_utf8_lossy(&body).into_owned())),
-            1 => Some(ForwardAnswer::Unknown(String::from_utf8_lossy(&body).into_owned())),
-            100..=999 => Some(ForwardAnswer::Response { status, retry: head[2] != 0, body }),
+            0 => Some(ForwardResponse::NotLeader(String::from_utf8_lossy(&body).into_owned())),
+            1 => Some(ForwardResponse::Unknown(String::from_utf8_lossy(&body).into_owned())),
+            100..=999 => Some(ForwardResponse::Response { status, retry: head[2] != 0, body }),
             _ => None,
         }
     }
 }
 
-/// The leader's question to a node before it proposes a transaction with requests of that node.
+/// Sent by the leader to a node before it proposes a transaction with requests of that node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsentRequest {
     pub id: TxnId,
@@ -155,11 +157,11 @@ impl ConsentRequest {
     pub fn encode(&self) -> Bytes {
         let size = |(_, results): &(u64, Option<Bytes>)| 12 + results.as_ref().map_or(0, Bytes::len);
         let mut out = BytesMut::with_capacity(17 + self.requests.iter().map(size).sum::<usize>());
-        out.put_u8(QUESTION);
+        out.put_u8(CONSENT);
         out.put_slice(&self.id.0);
         for (number, results) in &self.requests {
             out.put_u64_le(*number);
-            out.put_u32_le(results.as_ref().map_or(NONE, |results| results.len() as u32));
+            out.put_u32_le(results.as_ref().map_or(OMITTED, |results| results.len() as u32));
             out.put_slice(results.as_deref().unwrap_or_default());
         }
         out.freeze()
@@ -168,13 +170,13 @@ impl ConsentRequest {
     /// Decodes it; `None` if the bytes are malformed.
     pub fn decode(bytes: &Bytes) -> Option<ConsentRequest> {
         let mut rest = bytes.clone();
-        let [QUESTION, id @ ..] = *rest.first_chunk::<17>()? else { return None };
+        let [CONSENT, id @ ..] = *rest.first_chunk::<17>()? else { return None };
         rest.advance(17);
         let mut requests = Vec::new();
         while !rest.is_empty() {
             let number = rest.try_get_u64_le().ok()?;
             let results = match rest.try_get_u32_le().ok()? {
-                NONE => None,
+                OMITTED => None,
                 length if length as usize <= rest.len() => Some(rest.split_to(length as usize)),
                 _ => return None,
             };
@@ -184,17 +186,17 @@ impl ConsentRequest {
     }
 }
 
-/// The answer to a question: the requests that nobody waits for any more.
-pub(crate) fn encode_consent(without: &[u64]) -> Bytes {
-    let mut out = BytesMut::with_capacity(1 + 8 * without.len());
-    out.put_u8(QUESTION);
-    without.iter().for_each(|number| out.put_u64_le(*number));
+/// Encodes the response to a consent request: the requests that nobody waits for any more.
+pub(crate) fn encode_consent(abandoned: &[u64]) -> Bytes {
+    let mut out = BytesMut::with_capacity(1 + 8 * abandoned.len());
+    out.put_u8(CONSENT);
+    abandoned.iter().for_each(|number| out.put_u64_le(*number));
     out.freeze()
 }
 
 /// Decodes it; `None` if the bytes are malformed.
 pub(crate) fn decode_consent(bytes: &[u8]) -> Option<Vec<u64>> {
-    let (&QUESTION, numbers) = bytes.split_first()? else { return None };
+    let (&CONSENT, numbers) = bytes.split_first()? else { return None };
     let (numbers, []) = numbers.as_chunks::<8>() else { return None };
     Some(numbers.iter().map(|number| u64::from_le_bytes(*number)).collect())
 }
@@ -204,13 +206,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_there_and_back() {
+    fn consent_messages_round_trip() {
         let results = Some(Bytes::from_static(b"{}"));
         for requests in [vec![], vec![(7, results.clone())], vec![(7, None), (u64::MAX, results)]] {
-            let question = ConsentRequest { id: TxnId([9; 16]), requests };
-            let bytes = question.encode();
-            assert!(is_question(&bytes) && !is_request(&bytes));
-            assert_eq!(ConsentRequest::decode(&bytes), Some(question));
+            let request = ConsentRequest { id: TxnId([9; 16]), requests };
+            let bytes = request.encode();
+            assert!(is_consent_request(&bytes) && !is_request(&bytes));
+            assert_eq!(ConsentRequest::decode(&bytes), Some(request));
             for end in (0..bytes.len()).filter(|end| *end < 17) {
                 assert_eq!(ConsentRequest::decode(&bytes.slice(..end)), None);
             }
@@ -218,8 +220,8 @@ mod tests {
         let cut = ConsentRequest { id: TxnId([9; 16]), requests: vec![(7, Some(Bytes::from_static(b"{}")))] }
             .encode();
         (18..cut.len()).for_each(|end| assert_eq!(ConsentRequest::decode(&cut.slice(..end)), None, "{end}"));
-        for without in [&[][..], &[1], &[1, u64::MAX]] {
-            assert_eq!(decode_consent(&encode_consent(without)).as_deref(), Some(without));
+        for abandoned in [&[][..], &[1], &[1, u64::MAX]] {
+            assert_eq!(decode_consent(&encode_consent(abandoned)).as_deref(), Some(abandoned));
         }
         for bad in [&b""[..], b"\x11", b"\x12\x00", b"{\"Refused\":\"\"}"] {
             assert_eq!(decode_consent(bad), None, "{bad:?}");
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn there_and_back() {
+    fn requests_and_responses_round_trip() {
         for (kind, number) in [(Kind::Execute, None), (Kind::Query, Some(7)), (Kind::Request, Some(u64::MAX))]
         {
             let forward = Forward {
@@ -240,14 +242,16 @@ mod tests {
             };
             assert_eq!(Forward::decode(&forward.encode()), Some(forward));
         }
-        let answer = ForwardAnswer::Response { status: 503, retry: true, body: Bytes::from_static(b"x") };
-        for answer in [answer, ForwardAnswer::NotLeader("why".into()), ForwardAnswer::Unknown("why".into())] {
-            assert_eq!(ForwardAnswer::decode(&answer.encode()), Some(answer));
+        let response = ForwardResponse::Response { status: 503, retry: true, body: Bytes::from_static(b"x") };
+        for response in
+            [response, ForwardResponse::NotLeader("why".into()), ForwardResponse::Unknown("why".into())]
+        {
+            assert_eq!(ForwardResponse::decode(&response.encode()), Some(response));
         }
     }
 
     #[test]
-    fn what_makes_no_sense() {
+    fn malformed_messages_are_rejected() {
         for bytes in [
             &b""[..],
             b"\x10",
@@ -259,7 +263,7 @@ mod tests {
             assert_eq!(Forward::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }
         for bytes in [&b""[..], b"\x01", b"\x02\x00\x00"] {
-            assert_eq!(ForwardAnswer::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
+            assert_eq!(ForwardResponse::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }
     }
 }

@@ -4,10 +4,10 @@
 //!
 //! Only the node begins and ends transactions, as it groups requests into them. No client may use other
 //! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
-//! it is permitted only if the connection is closed after the request ([`SqlOrigin::Alone`]).
+//! it is permitted only if the connection is closed after the request ([`SqlOrigin::Exclusive`]).
 
 use super::nesting::is_ours;
-use super::run::NOT_WHOLE;
+use super::run::UNBALANCED_TRANSACTION;
 use crate::core::lock::lock;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -17,49 +17,49 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Instructions of SQLite's virtual machine between two checks of the clock: some ten microseconds.
-const INSTRUCTIONS: i32 = 2000;
+/// Instructions of SQLite's virtual machine between two checks of the clock: tens of microseconds.
+const PROGRESS_INTERVAL: i32 = 2000;
 /// The longest value or row, in bytes, which limits the memory that one statement can take at once.
-const MAX_VALUE: i32 = 256 << 20;
+const MAX_VALUE_BYTES: i32 = 256 << 20;
 /// Prepared statements that a connection keeps.
-const STATEMENTS: usize = 128;
+const STATEMENT_CACHE_SIZE: usize = 128;
 /// How long a reader waits for a writer that is changing the wal-index.
-pub(super) const BUSY: Duration = Duration::from_secs(5);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The origin of SQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SqlOrigin {
     /// The node's own.
-    Ours,
+    Internal,
     /// A client's, in a transaction with others.
     Shared,
     /// A client's, on a connection that is closed after it.
-    Alone,
-    /// A client's VACUUM, and nothing else, which begins a transaction and attaches a nameless file by itself.
+    Exclusive,
+    /// A client's VACUUM, which internally begins a transaction and attaches a temporary file.
     Vacuum,
 }
 
-/// Shows whether somebody still waits for a result. Clones share it.
+/// A flag that is set once nobody waits for a result. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Gone(Arc<AtomicBool>);
+pub struct Cancellation(Arc<AtomicBool>);
 
-impl Gone {
-    /// Held by those who wait.
-    pub fn waiter(&self) -> Waiter {
-        Waiter(self.clone())
+impl Cancellation {
+    /// Returns a guard that the waiting caller holds.
+    pub fn cancel_on_drop(&self) -> CancelOnDrop {
+        CancelOnDrop(self.clone())
     }
 
-    /// Whether nobody does any more.
-    pub fn is_so(&self) -> bool {
+    /// Whether the caller has stopped waiting.
+    pub fn is_cancelled(&self) -> bool {
         self.0.load(Relaxed)
     }
 }
 
-/// Means that somebody waits for a result, until it is dropped.
+/// Sets its [`Cancellation`] when dropped.
 #[derive(Debug)]
-pub struct Waiter(Gone);
+pub struct CancelOnDrop(Cancellation);
 
-impl Drop for Waiter {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.0.store(true, Relaxed);
     }
@@ -71,18 +71,18 @@ struct State {
     mode: Mutex<SqlOrigin>,
     /// Nanoseconds after `began` at which to stop.
     deadline: AtomicU64,
-    /// Whether nobody waits for the result any more.
+    /// Interrupts the connection's current statement when set.
     cancelled: Arc<AtomicBool>,
-    /// The same, of the request that runs.
-    gone: Mutex<Option<Gone>>,
+    /// The cancellation flag of the current request.
+    cancellation: Mutex<Option<Cancellation>>,
     /// Why the last statement was denied.
-    denied: Mutex<Option<String>>,
-    /// Whether foreign keys are enforced from the start.
+    denial: Mutex<Option<String>>,
+    /// Whether a new connection enforces foreign keys.
     foreign_keys: bool,
-    /// Whether they are now, if a transaction is open. SQLite ignores changes there.
-    fixed_keys: Mutex<Option<bool>>,
-    /// The value that the last statement would have set, which was denied.
-    wanted_keys: Mutex<Option<bool>>,
+    /// Whether the open transaction, if any, enforces them. SQLite ignores changes within a transaction.
+    pinned_foreign_keys: Mutex<Option<bool>>,
+    /// The value of `foreign_keys` that the last statement tried to set, if that was denied.
+    denied_foreign_keys: Mutex<Option<bool>>,
     /// The switch that the last statement sets, with its value.
     switched: Mutex<Option<(String, bool)>>,
 }
@@ -95,27 +95,27 @@ impl Guard {
     pub fn install(connection: &mut Connection, foreign_keys: bool) -> rusqlite::Result<Guard> {
         let guard = Guard(Arc::new(State {
             began: Instant::now(),
-            mode: Mutex::new(SqlOrigin::Ours),
+            mode: Mutex::new(SqlOrigin::Internal),
             deadline: AtomicU64::new(u64::MAX),
             cancelled: Arc::default(),
-            gone: Mutex::default(),
-            denied: Mutex::new(None),
+            cancellation: Mutex::default(),
+            denial: Mutex::new(None),
             foreign_keys,
-            fixed_keys: Mutex::default(),
-            wanted_keys: Mutex::default(),
+            pinned_foreign_keys: Mutex::default(),
+            denied_foreign_keys: Mutex::default(),
             switched: Mutex::default(),
         }));
-        connection.busy_timeout(BUSY)?;
-        connection.set_prepared_statement_cache_capacity(STATEMENTS);
+        connection.busy_timeout(BUSY_TIMEOUT)?;
+        connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_SIZE);
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
-        // Beside the authorizer; a VACUUM, which attaches a nameless file, is exempt.
+        // A second line of defense beside the authorizer. VACUUM's temporary file is exempt.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_CREATE, false)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_WRITE, false)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
         let (authorizer, watch) = (guard.clone(), guard.clone());
         connection.authorizer(Some(move |context: AuthContext<'_>| authorizer.authorize(&context)))?;
-        connection.progress_handler(INSTRUCTIONS, Some(move || watch.is_over()))?;
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || watch.should_interrupt()))?;
         Ok(guard)
     }
 
@@ -124,76 +124,76 @@ impl Guard {
         *lock(&self.0.mode) = mode;
         let at = deadline.map_or(u64::MAX, |at| at.saturating_duration_since(self.0.began).as_nanos() as u64);
         self.0.deadline.store(at, Relaxed);
-        self.fix_keys(None);
-        if mode != SqlOrigin::Ours {
+        self.pin_foreign_keys(None);
+        if mode != SqlOrigin::Internal {
             *lock(&self.0.switched) = None;
         }
     }
 
-    /// Notes that a transaction begins, with or without enforced foreign keys.
-    pub fn fix_keys(&self, are_enforced: Option<bool>) {
-        *lock(&self.0.fixed_keys) = are_enforced;
+    /// Records whether the open transaction enforces foreign keys; `None` outside of a transaction.
+    pub fn pin_foreign_keys(&self, are_enforced: Option<bool>) {
+        *lock(&self.0.pinned_foreign_keys) = are_enforced;
     }
 
-    /// How the last statement wanted to set foreign keys, if SQLite would have ignored that.
-    pub fn wanted_keys(&self) -> Option<bool> {
-        lock(&self.0.wanted_keys).take()
+    /// The value of `foreign_keys` that the last statement tried to set within a transaction.
+    pub fn take_denied_foreign_keys(&self) -> Option<bool> {
+        lock(&self.0.denied_foreign_keys).take()
     }
 
-    /// Notes that the node has set them instead.
-    pub fn keys_are_set(&self, on: bool) {
-        let _ = self.denied();
-        self.fix_keys(Some(on));
+    /// Records that the node has set `foreign_keys` on behalf of that statement.
+    pub fn record_foreign_keys_set(&self, on: bool) {
+        let _ = self.take_denial();
+        self.pin_foreign_keys(Some(on));
         *lock(&self.0.switched) = Some((FOREIGN_KEYS.into(), on));
     }
 
-    /// Why the last statement of a connection has no effect, if it sets a switch.
-    pub fn switched_in_vain(&self) -> Option<String> {
+    /// An error if the last statement on a connection sets a switch, which then has nothing to affect.
+    pub fn ineffective_pragma(&self) -> Option<String> {
         let switched = lock(&self.0.switched).take();
-        let (name, _) = switched.filter(|(name, on)| *on != self.is_usual(name))?;
-        let for_good = if name == FOREIGN_KEYS { FOR_GOOD } else { "" };
+        let (name, _) = switched.filter(|(name, on)| *on != self.default_value(name))?;
+        let hint = if name == FOREIGN_KEYS { FOREIGN_KEYS_HINT } else { "" };
         Some(format!(
-            "PRAGMA {name} ends with its request: send it in one request with the statements that it is for{for_good}"
+            "PRAGMA {name} ends with its request: send it in one request with the statements that it is for{hint}"
         ))
     }
 
-    /// Until [`Guard::leave`], ends statements when nobody waits for them any more.
-    pub fn runs_for(&self, gone: &Gone) {
-        *lock(&self.0.gone) = Some(gone.clone());
+    /// Interrupts statements once the request is cancelled, until [`Guard::leave`].
+    pub fn watch_cancellation(&self, cancellation: &Cancellation) {
+        *lock(&self.0.cancellation) = Some(cancellation.clone());
     }
 
-    /// Prepares for one statement. If that is a VACUUM, and permitted, it may do what a VACUUM needs.
-    pub fn expect(&self, sql: &str) {
+    /// If the next statement is a VACUUM on an exclusive connection, permits what VACUUM does internally.
+    pub fn allow_vacuum(&self, sql: &str) {
         let mut mode = lock(&self.0.mode);
         let begins = |word: &str| word.eq_ignore_ascii_case("vacuum");
-        if *mode == SqlOrigin::Alone && sql.trim_start().get(..6).is_some_and(begins) {
+        if *mode == SqlOrigin::Exclusive && sql.trim_start().get(..6).is_some_and(begins) {
             *mode = SqlOrigin::Vacuum;
         }
     }
 
-    /// Notes that the next SQL is the node's own.
+    /// Lifts the limits, for the node's own SQL.
     pub fn leave(&self) {
-        *lock(&self.0.gone) = None;
-        self.enter(SqlOrigin::Ours, None);
+        *lock(&self.0.cancellation) = None;
+        self.enter(SqlOrigin::Internal, None);
     }
 
     /// The value of a switch on a new connection.
-    fn is_usual(&self, switch: &str) -> bool {
+    fn default_value(&self, switch: &str) -> bool {
         self.0.foreign_keys && switch == FOREIGN_KEYS
     }
 
-    pub fn is_late(&self) -> bool {
+    pub fn is_past_deadline(&self) -> bool {
         self.0.began.elapsed().as_nanos() as u64 > self.0.deadline.load(Relaxed)
     }
 
-    /// Whether the running statement has to end: its time is over, or nobody waits for it. SQLite checks that by
-    /// itself, except in very short statements.
-    pub fn is_over(&self) -> bool {
-        let gone = || lock(&self.0.gone).as_ref().is_some_and(Gone::is_so);
-        self.0.cancelled.load(Relaxed) || gone() || self.is_late()
+    /// Whether the running statement has timed out or is cancelled. The progress handler polls this, but very
+    /// short statements never invoke it.
+    pub fn should_interrupt(&self) -> bool {
+        let is_cancelled = || lock(&self.0.cancellation).as_ref().is_some_and(Cancellation::is_cancelled);
+        self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_past_deadline()
     }
 
-    /// Moves the deadline by the time that SQLite has waited for the client.
+    /// Extends the deadline by the time spent waiting for the client.
     pub fn extend(&self, by: Duration) {
         let later = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
         let _ = self.0.deadline.fetch_update(Relaxed, Relaxed, later);
@@ -205,33 +205,38 @@ impl Guard {
     }
 
     /// Why the last statement was denied, if it was.
-    pub fn denied(&self) -> Option<String> {
-        lock(&self.0.denied).take()
+    pub fn take_denial(&self) -> Option<String> {
+        lock(&self.0.denial).take()
     }
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
         let mode = *lock(&self.0.mode);
-        if mode == SqlOrigin::Ours {
+        if mode == SqlOrigin::Internal {
             return Authorization::Allow;
         }
-        let (switched, fixed_keys) = (switch(&context.action), *lock(&self.0.fixed_keys));
-        let wanted = switched.as_ref().filter(|(name, on)| name == FOREIGN_KEYS && fixed_keys == Some(!on));
-        *lock(&self.0.wanted_keys) = wanted.map(|(_, on)| *on);
-        // Without a transaction, clients may read settings.
-        let is_so = || switched.as_ref().is_some_and(|(name, on)| *on == self.is_usual(name));
-        if mode == SqlOrigin::Shared && is_so() {
+        let (switched, pinned_foreign_keys) = (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
+        let wanted =
+            switched.as_ref().filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
+        *lock(&self.0.denied_foreign_keys) = wanted.map(|(_, on)| *on);
+        // Setting a switch to its default is harmless, even on a shared connection.
+        let is_no_op = || switched.as_ref().is_some_and(|(name, on)| *on == self.default_value(name));
+        if mode == SqlOrigin::Shared && is_no_op() {
             return Authorization::Ignore;
         }
-        let judged = if wanted.is_some() { Err(KEPT.into()) } else { judge(&context.action, mode) };
-        match judged {
+        let verdict = if wanted.is_some() {
+            Err(FOREIGN_KEYS_IN_TRANSACTION.into())
+        } else {
+            check_action(&context.action, mode)
+        };
+        match verdict {
             Ok(authorization) => {
-                if mode == SqlOrigin::Alone {
+                if mode == SqlOrigin::Exclusive {
                     *lock(&self.0.switched) = switched;
                 }
                 authorization
             }
             Err(why) => {
-                *lock(&self.0.denied) = Some(why);
+                *lock(&self.0.denial) = Some(why);
                 Authorization::Deny
             }
         }
@@ -239,8 +244,8 @@ impl Guard {
 }
 
 const FOREIGN_KEYS: &str = "foreign_keys";
-const FOR_GOOD: &str = ", or start the nodes with --foreign-keys";
-/// Pragmas that switch the effect of later statements on data.
+const FOREIGN_KEYS_HINT: &str = ", or start the nodes with --foreign-keys";
+/// Switches: boolean pragmas that change what later statements do to data.
 const SWITCHES: [&str; 4] =
     [FOREIGN_KEYS, "case_sensitive_like", "ignore_check_constraints", "recursive_triggers"];
 
@@ -259,25 +264,25 @@ fn is_on(value: &str) -> bool {
     }
 }
 
-const KEPT: &str = "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what changes \
+const FOREIGN_KEYS_IN_TRANSACTION: &str = "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what changes \
                     keys, or start the nodes with --foreign-keys";
-const INTO: &str = "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a backup with \
+const VACUUM_INTO_DENIED: &str = "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a backup with \
                     `quire backup FILE`, GET /db/backup, or .backup FILE in the shell";
 
-fn judge(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, String> {
-    let alone = mode != SqlOrigin::Shared;
-    let judged = match action {
+fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, String> {
+    let exclusive = mode != SqlOrigin::Shared;
+    let verdict = match action {
         AuthAction::Pragma { pragma_name, pragma_value } => {
-            return pragma(pragma_name, *pragma_value, alone);
+            return pragma(pragma_name, *pragma_value, exclusive);
         }
         AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Savepoint { savepoint_name, .. } if is_ours(savepoint_name) => Ok(()),
-        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(NOT_WHOLE.into()),
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(UNBALANCED_TRANSACTION.into()),
         AuthAction::Attach { filename: "" } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Attach { .. } | AuthAction::Unknown { code: ffi::SQLITE_ATTACH, .. }
             if mode == SqlOrigin::Vacuum =>
         {
-            Err(INTO.into())
+            Err(VACUUM_INTO_DENIED.into())
         }
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
@@ -287,7 +292,7 @@ fn judge(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, Stri
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("load_extension") => {
             Err("extensions can't be loaded over HTTP".into())
         }
-        // SQLite disables it, except for bound arguments: it would reveal addresses, and jump to any.
+        // SQLite disables it except with bound arguments, with which it leaks and accepts raw pointers.
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("fts3_tokenizer") => {
             Err("the function fts3_tokenizer can't be used over HTTP".into())
         }
@@ -295,17 +300,17 @@ fn judge(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, Stri
         | AuthAction::CreateTempIndex { .. }
         | AuthAction::CreateTempTrigger { .. }
         | AuthAction::CreateTempView { .. }
-            if !alone =>
+            if !exclusive =>
         {
             Err("temporary objects would outlive the request; use an ordinary table".into())
         }
         _ => Ok(()),
     };
-    judged.map(|()| Authorization::Allow)
+    verdict.map(|()| Authorization::Allow)
 }
 
 /// Pragmas with an argument that don't change the connection.
-const PLAIN: [&str; 19] = [
+const STATELESS: [&str; 19] = [
     "application_id",
     "database_list",
     "foreign_key_check",
@@ -368,7 +373,7 @@ const TUNING: [&str; 17] = [
 ];
 
 /// Whether a pragma asks for a value that every connection has already.
-fn is_given(name: &str, value: &str) -> bool {
+fn is_already_set(name: &str, value: &str) -> bool {
     // The encoding can only be set before the first table.
     matches!(
         (&*name.to_ascii_lowercase(), &*value.to_ascii_lowercase()),
@@ -379,25 +384,25 @@ fn is_given(name: &str, value: &str) -> bool {
     )
 }
 
-fn pragma(name: &str, value: Option<&str>, alone: bool) -> Result<Authorization, String> {
+fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, String> {
     let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(name));
     if is(&["wal_checkpoint"]) {
         return Err("PRAGMA wal_checkpoint is refused: only the node checkpoints".into());
     }
-    let Some(value) = value.filter(|_| !is(&PLAIN)) else { return Ok(Authorization::Allow) };
-    if alone && is(&SETTINGS) {
+    let Some(value) = value.filter(|_| !is(&STATELESS)) else { return Ok(Authorization::Allow) };
+    if exclusive && is(&SETTINGS) {
         return Ok(Authorization::Allow);
     }
-    if is(&TUNING) || is_given(name, value) {
+    if is(&TUNING) || is_already_set(name, value) {
         return Ok(Authorization::Ignore);
     }
     if !is(&SETTINGS) {
         return Err(format!("PRAGMA {name} can't be set over HTTP"));
     }
-    let for_good = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOR_GOOD } else { "" };
+    let hint = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOREIGN_KEYS_HINT } else { "" };
     Err(format!(
         "PRAGMA {name} can't be set here: it ends with its request; send it to /db/execute or /db/request, with the \
-         statements that it is for{for_good}"
+         statements that it is for{hint}"
     ))
 }
 
@@ -406,11 +411,11 @@ pub fn is_setting(name: &str) -> bool {
     SETTINGS.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Whether it is a pragma that looks at, or changes, no more than the connection and its database.
+/// Whether it is a pragma that reads or changes only the connection and its database.
 pub fn is_harmless(name: &str) -> bool {
     // It would give the schema of a foreign file more rights than it should have.
     let is_trust = name.eq_ignore_ascii_case("trusted_schema");
-    !is_trust && PLAIN.iter().chain(&SETTINGS).any(|known| known.eq_ignore_ascii_case(name))
+    !is_trust && STATELESS.iter().chain(&SETTINGS).any(|known| known.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]
@@ -426,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_denied() {
+    fn forbidden_statements_are_denied() {
         for sql in [
             "BEGIN",
             " /* x */ begin immediate",
@@ -456,17 +461,17 @@ mod tests {
             "PRAGMA hard_heap_limit=1000",
             "PRAGMA temp_store_directory='/tmp'",
         ] {
-            for mode in [SqlOrigin::Shared, SqlOrigin::Alone] {
+            for mode in [SqlOrigin::Shared, SqlOrigin::Exclusive] {
                 let (connection, guard) = guarded(mode);
                 assert!(connection.prepare(sql).is_err(), "{sql} in {mode:?}");
-                assert!(guard.denied().is_some(), "{sql} in {mode:?}: no reason");
+                assert!(guard.take_denial().is_some(), "{sql} in {mode:?}: no reason");
                 assert!(connection.is_autocommit());
             }
         }
     }
 
     #[test]
-    fn what_is_taken_alone_only() {
+    fn connection_settings_need_an_exclusive_connection() {
         for sql in [
             "PRAGMA foreign_keys=ON",
             "VACUUM",
@@ -475,61 +480,64 @@ mod tests {
             "PRAGMA trusted_schema=OFF",
             "PRAGMA legacy_alter_table=ON",
         ] {
-            assert!(crate::sql::words::needs_a_connection(sql), "{sql}");
-            let (connection, guard) = guarded(SqlOrigin::Alone);
-            guard.expect(sql);
+            assert!(crate::sql::words::needs_own_connection(sql), "{sql}");
+            let (connection, guard) = guarded(SqlOrigin::Exclusive);
+            guard.allow_vacuum(sql);
             connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
             guard.enter(SqlOrigin::Shared, None);
             assert!(connection.execute_batch(sql).is_err(), "{sql}");
         }
-        // To a file it would be a write behind everybody's back.
-        let (connection, guard) = guarded(SqlOrigin::Alone);
-        guard.expect("VACUUM INTO");
+        // VACUUM INTO would write an arbitrary file on the node.
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        guard.allow_vacuum("VACUUM INTO");
         assert!(connection.execute_batch("VACUUM INTO 'copy.db'").is_err());
-        assert!(guard.denied().is_some_and(|why| why.contains("attached")));
+        assert!(guard.take_denial().is_some_and(|why| why.contains("attached")));
         assert!(!std::path::Path::new("copy.db").exists());
     }
 
-    /// SQLite says nothing, and leaves it as it is.
+    /// SQLite would silently ignore the pragma.
     #[test]
     fn foreign_keys_stay_as_they_are_in_a_transaction() {
-        let (connection, guard) = guarded(SqlOrigin::Alone);
-        guard.fix_keys(Some(false));
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        guard.pin_foreign_keys(Some(false));
         for sql in ["PRAGMA foreign_keys=ON", "PRAGMA main.Foreign_Keys(1)", "PRAGMA foreign_keys='yes'"] {
             assert!(connection.execute_batch(sql).is_err(), "{sql}");
-            assert!(guard.denied().is_some_and(|why| why.contains("within a transaction")), "{sql}");
+            assert!(guard.take_denial().is_some_and(|why| why.contains("within a transaction")), "{sql}");
         }
         for sql in ["PRAGMA foreign_keys", "PRAGMA foreign_keys=OFF", "PRAGMA recursive_triggers=ON"] {
             connection.execute_batch(sql).unwrap();
         }
-        guard.enter(SqlOrigin::Alone, None);
+        guard.enter(SqlOrigin::Exclusive, None);
         connection.execute_batch("PRAGMA foreign_keys=ON").unwrap();
     }
 
     #[test]
-    fn a_switch_that_nothing_follows_is_in_vain() {
-        let (connection, guard) = guarded(SqlOrigin::Alone);
-        let is_in_vain = |sql: &str| {
-            guard.enter(SqlOrigin::Alone, None);
+    fn a_trailing_switch_is_reported_as_ineffective() {
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        let is_ineffective = |sql: &str| {
+            guard.enter(SqlOrigin::Exclusive, None);
             connection.execute_batch(sql).unwrap();
-            guard.switched_in_vain().is_some()
+            guard.ineffective_pragma().is_some()
         };
-        assert!(is_in_vain("PRAGMA foreign_keys=ON") && is_in_vain("SELECT 1; PRAGMA recursive_triggers=2"));
+        assert!(
+            is_ineffective("PRAGMA foreign_keys=ON")
+                && is_ineffective("SELECT 1; PRAGMA recursive_triggers=2")
+        );
         for sql in [
             "PRAGMA foreign_keys=OFF",
             "PRAGMA foreign_keys=ON; SELECT 1",
             "PRAGMA busy_timeout=5",
             "PRAGMA foreign_keys",
         ] {
-            assert!(!is_in_vain(sql), "{sql}");
+            assert!(!is_ineffective(sql), "{sql}");
         }
     }
 
-    /// Apps that set them when they connect could not start.
+    /// Otherwise apps that set them on connect could not start.
     #[test]
-    fn what_tunes_or_is_so_anyway_is_taken_and_does_nothing() {
+    fn tuning_and_no_op_pragmas_are_ignored() {
         for (mode, enforced) in
-            [(SqlOrigin::Shared, false), (SqlOrigin::Alone, false), (SqlOrigin::Shared, true)]
+            [(SqlOrigin::Shared, false), (SqlOrigin::Exclusive, false), (SqlOrigin::Shared, true)]
         {
             let mut connection = Connection::open_in_memory().unwrap();
             let guard = Guard::install(&mut connection, enforced).unwrap();
@@ -556,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken() {
+    fn ordinary_statements_are_allowed() {
         let (connection, _) = guarded(SqlOrigin::Shared);
         for sql in [
             "PRAGMA user_version=3",
@@ -584,22 +592,22 @@ mod tests {
         let length =
             |n: i64| connection.query_row("SELECT length(zeroblob(?))", [n], |row| row.get::<_, i64>(0));
         assert_eq!(length(1 << 20), Ok(1 << 20));
-        assert!(length(i64::from(MAX_VALUE) + 1).is_err());
+        assert!(length(i64::from(MAX_VALUE_BYTES) + 1).is_err());
     }
 
     #[test]
-    fn a_deadline_and_a_client_that_left_interrupt() {
+    fn deadline_and_cancellation_interrupt_a_statement() {
         const FOREVER: &str =
             "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT max(n) FROM c";
         let (connection, guard) = guarded(SqlOrigin::Shared);
         guard.enter(SqlOrigin::Shared, Some(Instant::now() + Duration::from_millis(20)));
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
-        assert!(guard.is_late());
+        assert!(guard.is_past_deadline());
         guard.enter(SqlOrigin::Shared, None);
         connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
-        let gone = Gone::default();
-        let waiter = gone.waiter();
-        guard.runs_for(&gone);
+        let cancellation = Cancellation::default();
+        let waiter = cancellation.cancel_on_drop();
+        guard.watch_cancellation(&cancellation);
         connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
         drop(waiter);
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());

@@ -1,13 +1,13 @@
 //! Runs transactions over several requests. Each one has a thread and a connection. While it is open, it
 //! holds the database's lease, like an app between `BEGIN IMMEDIATE` and `COMMIT`, so all other writers wait.
-//! So it is rolled back after a time without requests, and after a total time.
+//! So it is rolled back after an idle timeout, and at a deadline.
 
-use super::batch::{Committed, NotBegun, WriteConnection};
+use super::batch::{BeginError, CommitResult, WriteConnection};
 use super::ffi;
-use super::guard::{Gone, SqlOrigin};
+use super::guard::{Cancellation, SqlOrigin};
 use super::request::Request;
 use super::run;
-use super::service::ELECTION;
+use super::service::LEADER_TIMEOUT;
 use super::writer::{WriteError, WriterSettings};
 use crate::core::lock::lock;
 use crate::core::text::hex;
@@ -19,16 +19,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Most open transactions, including those that are beginning.
+/// Limit for open transactions, including those that are beginning.
 const MAX_OPEN: usize = 64;
-/// Pause between two attempts to begin.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Delay between attempts to begin.
+const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A request within a transaction, or its end.
 #[derive(Debug)]
 enum Command {
-    Run(Arc<Request>, Gone, oneshot::Sender<Result<Vec<u8>, EndError>>),
-    /// The flag is set before it is tried.
+    Run(Arc<Request>, Cancellation, oneshot::Sender<Result<Vec<u8>, EndError>>),
+    /// The flag is set before the commit is attempted.
     Commit(Arc<AtomicBool>, oneshot::Sender<Result<Option<u64>, EndError>>),
     Rollback(oneshot::Sender<Result<Option<u64>, EndError>>),
 }
@@ -56,17 +56,17 @@ pub struct Transactions(Mutex<HashMap<String, SyncSender<Command>>>);
 pub struct Timeouts {
     /// Its deadline.
     pub until: Instant,
-    /// Between two requests.
+    /// Timeout between two requests.
     pub idle: Duration,
 }
 
 impl Transactions {
-    /// Begins one, and returns its id.
+    /// Begins a transaction, and returns its id.
     pub async fn begin(
         self: &Arc<Self>,
         database: Arc<Database>,
-        place: WriterSettings,
-        limits: Timeouts,
+        settings: WriterSettings,
+        timeouts: Timeouts,
     ) -> Result<String, WriteError> {
         let mut random = [0; 16];
         getrandom::fill(&mut random)
@@ -84,11 +84,11 @@ impl Transactions {
         let (transactions, name) = (self.clone(), id.clone());
         let thread = std::thread::Builder::new().name(super::THREAD.to_owned());
         let spawned = thread.spawn(move || {
-            let _own = Listed(transactions, name);
-            match begin(&database, &place, limits.until) {
+            let _registration = Registration(transactions, name);
+            match begin(&database, &settings, timeouts.until) {
                 Ok(open) => {
                     if begun.send(Ok(())).is_ok() {
-                        serve(&open, &received, limits);
+                        serve(&open, &received, timeouts);
                     }
                 }
                 Err(error) => {
@@ -104,34 +104,34 @@ impl Transactions {
         begun.map(|()| id)
     }
 
-    async fn ask<T>(
+    async fn send_command<T>(
         &self,
         id: &str,
         command: impl FnOnce(oneshot::Sender<Result<T, EndError>>) -> Command,
     ) -> Result<T, EndError> {
         let commands = lock(&self.0).get(id).cloned().ok_or(EndError::NotFound)?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         commands.try_send(command(reply)).map_err(|error| match error {
             TrySendError::Full(_) => EndError::AtWork,
             TrySendError::Disconnected(_) => EndError::NotFound,
         })?;
-        answer.await.unwrap_or(Err(EndError::NotFound))
+        response.await.unwrap_or(Err(EndError::NotFound))
     }
 
-    /// Runs statements within one. Dropped, it interrupts them.
+    /// Runs statements in a transaction. Dropping the future interrupts them.
     pub async fn run(&self, id: &str, request: Arc<Request>) -> Result<Vec<u8>, EndError> {
-        let gone = Gone::default();
-        let _waiter = gone.waiter();
-        self.ask(id, |reply| Command::Run(request, gone, reply)).await
+        let cancellation = Cancellation::default();
+        let _cancel = cancellation.cancel_on_drop();
+        self.send_command(id, |reply| Command::Run(request, cancellation, reply)).await
     }
 
-    /// Commits one; the log index, if it changed anything.
+    /// Commits a transaction. Returns the log index, if it changed anything.
     pub async fn commit(&self, id: &str) -> Result<Option<u64>, EndError> {
-        let is_tried = Arc::new(AtomicBool::new(false));
-        let ended = self.ask(id, |reply| Command::Commit(is_tried.clone(), reply)).await;
+        let is_attempted = Arc::new(AtomicBool::new(false));
+        let ended = self.send_command(id, |reply| Command::Commit(is_attempted.clone(), reply)).await;
         match ended {
             // Without a reply, the outcome is unknown.
-            Err(EndError::NotFound) if is_tried.load(SeqCst) => {
+            Err(EndError::NotFound) if is_attempted.load(SeqCst) => {
                 Err(EndError::Unknown("the transaction failed by a bug while it was committed".into()))
             }
             ended => ended,
@@ -139,14 +139,14 @@ impl Transactions {
     }
 
     pub async fn rollback(&self, id: &str) -> Result<Option<u64>, EndError> {
-        self.ask(id, Command::Rollback).await
+        self.send_command(id, Command::Rollback).await
     }
 }
 
 /// Unregisters a transaction when its thread ends, also by a panic.
-struct Listed(Arc<Transactions>, String);
+struct Registration(Arc<Transactions>, String);
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
         lock(&self.0.0).remove(&self.1);
     }
@@ -154,14 +154,14 @@ impl Drop for Listed {
 
 fn begin(
     database: &Arc<Database>,
-    place: &WriterSettings,
+    settings: &WriterSettings,
     until: Instant,
 ) -> Result<WriteConnection, WriteError> {
     let began = Instant::now();
     let mut open = None;
     loop {
         let why = match &open {
-            None => match WriteConnection::new(database, place) {
+            None => match WriteConnection::new(database, settings) {
                 Ok(new) => {
                     open = Some(new);
                     continue;
@@ -171,36 +171,38 @@ fn begin(
             Some(connection) => match connection.begin() {
                 Ok(()) => return open.ok_or_else(|| WriteError::Refused("it was not begun".into())),
                 // A new leader may be known soon.
-                Err(NotBegun::Error(WriteError::NotLeader(why))) if began.elapsed() < ELECTION => why,
-                Err(NotBegun::Error(error)) => return Err(error),
-                Err(NotBegun::Wait(why)) => why,
+                Err(BeginError::Error(WriteError::NotLeader(why))) if began.elapsed() < LEADER_TIMEOUT => why,
+                Err(BeginError::Error(error)) => return Err(error),
+                Err(BeginError::Wait(why)) => why,
             },
         };
-        if Instant::now() + PAUSE >= until {
+        if Instant::now() + BEGIN_RETRY_DELAY >= until {
             return Err(WriteError::TimedOut(why));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(BEGIN_RETRY_DELAY);
     }
 }
 
-fn serve(open: &WriteConnection, commands: &Receiver<Command>, limits: Timeouts) {
+fn serve(open: &WriteConnection, commands: &Receiver<Command>, timeouts: Timeouts) {
     loop {
-        let left = limits.until.saturating_duration_since(Instant::now());
-        match commands.recv_timeout(left.min(limits.idle)) {
-            Ok(Command::Run(request, gone, reply)) => {
-                let ran = statements(open, &request, (limits.until, &gone));
+        let remaining = timeouts.until.saturating_duration_since(Instant::now());
+        match commands.recv_timeout(remaining.min(timeouts.idle)) {
+            Ok(Command::Run(request, cancellation, reply)) => {
+                let ran = run_statements(open, &request, (timeouts.until, &cancellation));
                 let is_over = ran.is_err();
                 let _ = reply.send(ran);
                 if is_over {
                     return;
                 }
             }
-            Ok(Command::Commit(is_tried, reply)) => {
-                is_tried.store(true, SeqCst);
+            Ok(Command::Commit(is_attempted, reply)) => {
+                is_attempted.store(true, SeqCst);
                 let _ = reply.send(match open.commit() {
-                    Committed::Yes(index) => Ok(index),
-                    Committed::NotNow(why) | Committed::Never(why) => Err(EndError::RolledBack(why)),
-                    Committed::Unknown(why) => Err(EndError::Unknown(why)),
+                    CommitResult::Committed(index) => Ok(index),
+                    CommitResult::Retryable(why) | CommitResult::Rejected(why) => {
+                        Err(EndError::RolledBack(why))
+                    }
+                    CommitResult::Unknown(why) => Err(EndError::Unknown(why)),
                 });
                 return;
             }
@@ -215,17 +217,17 @@ fn serve(open: &WriteConnection, commands: &Receiver<Command>, limits: Timeouts)
     }
 }
 
-fn statements(
+fn run_statements(
     open: &WriteConnection,
     request: &Request,
-    (until, gone): (Instant, &Gone),
+    (until, cancellation): (Instant, &Cancellation),
 ) -> Result<Vec<u8>, EndError> {
     let began = Instant::now();
     let limit = request.db_timeout.map_or(until, |timeout| until.min(began + timeout));
     let mut json = run::begin(&request.output);
-    ffi::forget_last_rowid(&open.connection);
+    ffi::reset_last_rowid(&open.connection);
     for statement in &request.statements {
-        let ran = open.statement(request, statement, SqlOrigin::Alone, (limit, gone), &mut json);
+        let ran = open.statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
         if open.connection.is_autocommit() {
             let why = ran.err().map_or_else(|| "it ended".into(), |failure| failure.message);
             return Err(EndError::RolledBack(format!("the transaction was rolled back: {why}")));
@@ -249,8 +251,8 @@ mod tests {
     #[tokio::test]
     async fn a_commit_without_a_reply_is_unknown_once_it_was_tried() {
         let tried = transactions(|command| {
-            let Command::Commit(is_tried, _) = command else { panic!("{command:?}") };
-            is_tried.store(true, SeqCst);
+            let Command::Commit(is_attempted, _) = command else { panic!("{command:?}") };
+            is_attempted.store(true, SeqCst);
         });
         assert!(matches!(tried.commit("id").await, Err(EndError::Unknown(_))));
         assert_eq!(tried.commit("id").await, Err(EndError::NotFound));

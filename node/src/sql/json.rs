@@ -1,5 +1,5 @@
-//! Writes JSON piece by piece, compact or indented like Go's `json.Indent` with four spaces, so that no
-//! result is kept as a tree.
+//! Writes JSON incrementally, compact or indented like Go's `json.Indent` with four spaces, so that no result
+//! is kept as a tree.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,12 +8,13 @@ use serde::Serialize as _;
 use std::convert::Infallible;
 use std::io::Write;
 
-/// Bytes of a long value that are written at once: whole groups of base64.
-const PIECE: usize = 48 << 10;
+/// Bytes of a long value that are written at once: a multiple of 3, so that base64 needs no padding in
+/// between.
+const CHUNK_BYTES: usize = 48 << 10;
 
-/// Bytes and open containers of most answers.
-const ROOM: usize = 256;
-const DEPTH: usize = 8;
+/// Enough bytes and nesting depth for most responses.
+const INITIAL_CAPACITY: usize = 256;
+const INITIAL_DEPTH: usize = 8;
 
 /// A document under construction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,7 +30,7 @@ pub struct Json {
     first_error: Option<(usize, String)>,
 }
 
-/// A place in a document.
+/// A position in a document.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark {
     len: usize,
@@ -42,14 +43,14 @@ impl Json {
     pub fn new(pretty: bool) -> Json {
         Json {
             pretty,
-            out: Vec::with_capacity(ROOM),
-            open: Vec::with_capacity(DEPTH),
+            out: Vec::with_capacity(INITIAL_CAPACITY),
+            open: Vec::with_capacity(INITIAL_DEPTH),
             keyed: false,
             first_error: None,
         }
     }
 
-    /// The present place, for a [`Json::reset`] if nothing is taken meanwhile.
+    /// The current position, for [`Json::reset`]. It is invalid once `out` has been drained.
     pub fn mark(&self) -> Mark {
         Mark {
             len: self.out.len(),
@@ -58,7 +59,7 @@ impl Json {
         }
     }
 
-    /// Removes everything after a place.
+    /// Discards everything written after a mark.
     pub fn reset(&mut self, mark: Mark) {
         self.out.truncate(mark.len);
         self.first_error.take_if(|(offset, _)| *offset >= mark.len);
@@ -69,7 +70,7 @@ impl Json {
         self.keyed = false;
     }
 
-    fn line(&mut self) {
+    fn newline(&mut self) {
         if self.pretty {
             self.out.push(b'\n');
             for _ in 0..self.open.len() {
@@ -87,7 +88,7 @@ impl Json {
             if std::mem::replace(filled, true) {
                 self.out.push(b',');
             }
-            self.line();
+            self.newline();
         }
     }
 
@@ -99,7 +100,7 @@ impl Json {
 
     pub(super) fn end(&mut self, bracket: u8) {
         if self.open.pop() == Some(true) {
-            self.line();
+            self.newline();
         }
         self.out.push(bracket);
     }
@@ -130,7 +131,7 @@ impl Json {
         self.keyed = true;
     }
 
-    // Writing to a vector can't fail, and neither strings nor numbers can be impossible JSON.
+    // Writing to a vector can't fail, and neither strings nor numbers can be unrepresentable in JSON.
     fn quote(&mut self, text: &str) {
         let _ = serde_json::to_writer(&mut self.out, text);
     }
@@ -167,17 +168,17 @@ impl Json {
 
     /// Writes a value of SQLite.
     pub fn value(&mut self, value: ValueRef<'_>, blob_array: bool) {
-        let whole: Result<(), Infallible> = self.pieces(value, blob_array, |_| Ok(()));
-        whole.unwrap_or_else(|never| match never {});
+        let result: Result<(), Infallible> = self.value_in_chunks(value, blob_array, |_| Ok(()));
+        result.unwrap_or_else(|never| match never {});
     }
 
-    /// The same, piece by piece: `take` is called between the pieces, and may take the written bytes. After
-    /// an error, the document is incomplete; see [`Json::reset`].
-    pub fn pieces<E>(
+    /// Like [`Json::value`], but calls `flush` between chunks, which may drain the written bytes. After an
+    /// error, the document is incomplete; see [`Json::reset`].
+    pub fn value_in_chunks<E>(
         &mut self,
         value: ValueRef<'_>,
         blob_array: bool,
-        mut take: impl FnMut(&mut Json) -> Result<(), E>,
+        mut flush: impl FnMut(&mut Json) -> Result<(), E>,
     ) -> Result<(), E> {
         match value {
             ValueRef::Null => self.null(),
@@ -189,14 +190,14 @@ impl Json {
                 for part in text.utf8_chunks() {
                     let mut rest = part.valid();
                     while !rest.is_empty() {
-                        let mut end = rest.len().min(PIECE);
+                        let mut end = rest.len().min(CHUNK_BYTES);
                         while !rest.is_char_boundary(end) {
                             end -= 1;
                         }
-                        let (piece, more) = rest.split_at(end);
-                        self.contents(piece);
+                        let (chunk, more) = rest.split_at(end);
+                        self.contents(chunk);
                         rest = more;
-                        take(self)?;
+                        flush(self)?;
                     }
                     if !part.invalid().is_empty() {
                         self.contents("\u{fffd}");
@@ -206,18 +207,18 @@ impl Json {
             }
             ValueRef::Blob(bytes) if blob_array => {
                 self.begin_array();
-                for piece in bytes.chunks(PIECE) {
-                    piece.iter().for_each(|&byte| self.integer(byte.into()));
-                    take(self)?;
+                for chunk in bytes.chunks(CHUNK_BYTES) {
+                    chunk.iter().for_each(|&byte| self.integer(byte.into()));
+                    flush(self)?;
                 }
                 self.end_array();
             }
             ValueRef::Blob(bytes) => {
                 self.separate();
                 self.out.push(b'"');
-                for piece in bytes.chunks(PIECE) {
-                    base64(piece, &mut self.out);
-                    take(self)?;
+                for chunk in bytes.chunks(CHUNK_BYTES) {
+                    base64(chunk, &mut self.out);
+                    flush(self)?;
                 }
                 self.out.push(b'"');
             }
@@ -336,21 +337,21 @@ mod tests {
     }
 
     #[test]
-    fn long_values_come_in_pieces_and_whole() {
-        let text = "aé\"\n€".repeat(PIECE / 3);
+    fn long_values_are_written_completely_in_chunks() {
+        let text = "aé\"\n€".repeat(CHUNK_BYTES / 3);
         let bytes = [text.as_bytes(), b"\xff", text.as_bytes()].concat();
         let mut taken = Vec::new();
         let mut json = Json::new(false);
         json.begin_array();
         for value in [ValueRef::Text(&bytes), ValueRef::Blob(&bytes)] {
-            let mut most = 0;
-            let mut take = |json: &mut Json| -> Result<(), Infallible> {
-                most = most.max(json.out.len());
+            let mut peak = 0;
+            let mut flush = |json: &mut Json| -> Result<(), Infallible> {
+                peak = peak.max(json.out.len());
                 taken.append(&mut json.out);
                 Ok(())
             };
-            json.pieces(value, false, &mut take).unwrap();
-            assert!(most < 3 * PIECE, "{most}");
+            json.value_in_chunks(value, false, &mut flush).unwrap();
+            assert!(peak < 3 * CHUNK_BYTES, "{peak}");
         }
         json.end_array();
         taken.append(&mut json.out);

@@ -1,6 +1,6 @@
-//! SQLite's keywords, and names as SQL takes them.
+//! SQLite's keywords, and the quoting of identifiers.
 
-/// In order.
+/// Sorted.
 #[rustfmt::skip]
 pub(crate) const KEYWORDS: [&str; 147] = [
     "ABORT", "ACTION", "ADD", "AFTER", "ALL", "ALTER", "ALWAYS", "ANALYZE", "AND", "AS", "ASC", "ATTACH",
@@ -40,7 +40,7 @@ mod tests {
     use rusqlite::ffi;
 
     #[test]
-    fn they_are_sqlites() {
+    fn keywords_match_sqlite() {
         let name = |n| {
             let (mut start, mut len) = (std::ptr::null(), 0);
             // SAFETY: both pointers are of live variables; what comes back is a static text of that length.

@@ -1,21 +1,22 @@
-//! Runs SQL for clients without their own SQLite: the part of the HTTP API that isn't about HTTP.
+//! Runs SQL for clients that have no SQLite of their own: the part of the HTTP API that is independent of
+//! HTTP.
 //!
 //! | module | what it is |
 //! |---|---|
 //! | [`request`] | statements and parameters, from JSON or text |
-//! | [`params`], [`options`] | the query of a request's URL, and what it says |
-//! | [`service`] | what becomes of a request: here, or at the leader; now, or queued |
+//! | [`params`], [`options`] | the query string, and the options in it |
+//! | [`service`] | routes a request: local or to the leader, immediate or queued |
 //! | [`threads`] | the threads that serve connections and requests of other nodes |
-//! | [`forward`] | a request on its way to the leader, and its answer |
-//! | [`consent`] | what became of a request when there is no answer |
-//! | `fresh` | the database of a request, and reads that must not be old |
+//! | [`forward`] | wire format of forwarded requests and their responses |
+//! | [`consent`] | resolves the outcome of a write whose response is lost |
+//! | `freshness` | opens a request's database, and enforces the read consistency level |
 //! | [`writer`] | group commit: the thread |
-//! | `line` | group commit: who waits, and who shares a transaction |
+//! | `write_queue` | group commit: queues requests and forms batches |
 //! | `batch` | group commit: the requests of one transaction |
-//! | `autocommit` | what a text without a transaction comes to |
+//! | `autocommit` | the outcome of SQL that runs in autocommit mode |
 //! | [`reader`] | reads, on connections of their own |
-//! | `crew` | the threads of reads |
-//! | `quick` | which reads need none |
+//! | `reader_pool` | the thread pool for reads |
+//! | `fast_reads` | predicts which reads can run inline |
 //! | [`interactive`] | transactions over several requests |
 //! | [`queue`] | writes that nobody waits for |
 //! | [`run`] | one statement, and its result |
@@ -23,31 +24,30 @@
 //! | [`splitter`] | where a statement of a text ends |
 //! | [`guard`] | what a client's SQL may do, and for how long |
 //! | `nesting` | transactions that a client's SQL begins and ends |
-//! | [`words`] | what can be told of SQL before SQLite sees it |
+//! | [`words`] | a tokenizer, for checks before SQLite parses a statement |
 //! | `keywords` | names that have to be quoted |
-//! | [`gates`] | how the connections reach the node's gate |
+//! | [`connect`] | opens connections through the node's gate |
 //! | [`json`], [`time`] | how results are written |
 //! | [`stats`] | counters |
 
 mod autocommit;
 mod batch;
+pub mod connect;
 pub mod consent;
-mod crew;
+mod fast_reads;
 pub(crate) mod ffi;
 pub mod forward;
-mod fresh;
-pub mod gates;
+mod freshness;
 pub mod guard;
 pub mod interactive;
 pub mod json;
 pub(crate) mod keywords;
-mod line;
 pub(crate) mod nesting;
 pub mod options;
 pub mod params;
 pub mod queue;
-mod quick;
 pub mod reader;
+mod reader_pool;
 pub mod request;
 pub mod results;
 pub mod run;
@@ -57,11 +57,12 @@ pub mod stats;
 pub mod threads;
 pub mod time;
 pub mod words;
+mod write_queue;
 pub mod writer;
 
-/// Bytes of results of one request that are kept until its transaction has an outcome.
-pub const MAX_RESULT: usize = 32 << 20;
-/// Bytes of one request's body.
+/// Limit for the results of one request that are buffered until its transaction has an outcome.
+pub const MAX_RESULT_BYTES: usize = 32 << 20;
+/// Limit for a request body, in bytes.
 pub const MAX_BODY: usize = 64 << 20;
-/// Threads of this name may panic without ending the node.
+/// Threads of this name may panic without terminating the node.
 pub const THREAD: &str = "quire-http";

@@ -11,10 +11,10 @@ use super::words::{Word, Words, words};
 use rusqlite::hooks::TransactionOperation;
 
 /// The prefix of the node's savepoints.
-const OURS: &str = "quire ";
+const SAVEPOINT_PREFIX: &str = "quire ";
 
 pub(crate) fn is_ours(savepoint: &str) -> bool {
-    savepoint.starts_with(OURS)
+    savepoint.starts_with(SAVEPOINT_PREFIX)
 }
 
 /// The effect of a statement on transactions.
@@ -47,7 +47,7 @@ impl TxnEffect {
     pub(super) fn read(sql: &str) -> Option<TxnEffect> {
         const KINDS: [&str; 3] = ["deferred", "immediate", "exclusive"];
         let mut words = words(sql).peekable();
-        let first = words.next().filter(|word| word.is_transactions())?;
+        let first = words.next().filter(|word| word.is_transaction_control())?;
         if first.is("begin") {
             words.next_if(|word| KINDS.iter().any(|kind| word.is(kind)));
         }
@@ -77,22 +77,22 @@ impl TxnEffect {
 
 /// A `BEGIN` or `SAVEPOINT` that has not ended.
 #[derive(Debug)]
-struct Begun {
+struct OpenTransaction {
     /// `None` for a `BEGIN`.
     name: Option<String>,
     line: u64,
 }
 
-/// The open ones, outermost first.
+/// A client's open transactions and savepoints, outermost first.
 #[derive(Debug, Default)]
 pub(crate) struct Nesting {
-    open: Vec<Begun>,
-    /// Whether SQLite has undone the outermost one before its end.
-    lost: Option<Begun>,
+    open: Vec<OpenTransaction>,
+    /// The outermost one, if SQLite rolled it back before the client ended it.
+    aborted: Option<OpenTransaction>,
 }
 
-/// The rest of a lost transaction must not be committed alone.
-const LOST: &str = "the transaction was rolled back by an error: nothing more of it runs";
+/// The rest of an aborted transaction must not be committed alone.
+const ABORTED: &str = "the transaction was rolled back by an error: nothing more of it runs";
 
 impl Nesting {
     /// The line of the outermost one.
@@ -104,36 +104,39 @@ impl Nesting {
         self.open.len()
     }
 
-    /// Called when SQLite has ended the transaction by an error. Returns the SQL that undoes the open ones;
-    /// until their end, nothing runs.
-    pub(super) fn lose(&mut self) -> String {
-        if let Some(Begun { name, line }) = self.open.first() {
-            self.lost = Some(Begun { name: name.clone(), line: *line });
+    /// Records that an error has rolled back the transaction. Returns the SQL that undoes the open
+    /// savepoints. Statements fail until the client ends its transaction.
+    pub(super) fn abort(&mut self) -> String {
+        if let Some(OpenTransaction { name, line }) = self.open.first() {
+            self.aborted = Some(OpenTransaction { name: name.clone(), line: *line });
         }
         self.undo(0)
     }
 
-    /// Why other statements can't run now.
+    /// Fails while the client's transaction is aborted.
     pub(super) fn check(&self) -> Result<(), String> {
-        if self.lost.is_some() { Err(LOST.into()) } else { Ok(()) }
+        if self.aborted.is_some() { Err(ABORTED.into()) } else { Ok(()) }
     }
 
     fn last(&self, name: &str) -> Option<usize> {
-        let is_it = |begun: &Begun| begun.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name));
-        self.open.iter().rposition(is_it)
+        let matches_name =
+            |begun: &OpenTransaction| begun.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name));
+        self.open.iter().rposition(matches_name)
     }
 
-    /// Applies a statement on this line, and returns the SQL for it. The error is SQLite's.
-    pub(crate) fn take(&mut self, step: TxnEffect, line: u64) -> Result<String, String> {
-        if let Some(Begun { name, .. }) = &self.lost {
-            let is_it = |other: &String| name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(other));
-            let ends = matches!(&step, TxnEffect::Commit | TxnEffect::Rollback)
-                || matches!(&step, TxnEffect::Release(name) if is_it(name));
-            self.lost.take_if(|_| ends);
-            return if step == TxnEffect::Rollback { Ok(String::new()) } else { Err(LOST.into()) };
+    /// Applies a statement from line `line`, and returns the SQL to run in its place. Errors use SQLite's
+    /// wording.
+    pub(crate) fn take(&mut self, effect: TxnEffect, line: u64) -> Result<String, String> {
+        if let Some(OpenTransaction { name, .. }) = &self.aborted {
+            let matches_name =
+                |other: &String| name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(other));
+            let ends = matches!(&effect, TxnEffect::Commit | TxnEffect::Rollback)
+                || matches!(&effect, TxnEffect::Release(name) if matches_name(name));
+            self.aborted.take_if(|_| ends);
+            return if effect == TxnEffect::Rollback { Ok(String::new()) } else { Err(ABORTED.into()) };
         }
         let last = |name: &str| self.last(name).ok_or_else(|| format!("no such savepoint: {name}"));
-        let name = match step {
+        let name = match effect {
             TxnEffect::Begin if !self.open.is_empty() => {
                 return Err("cannot start a transaction within a transaction".into());
             }
@@ -159,11 +162,11 @@ impl Nesting {
                 return Ok(roll_back(at));
             }
         };
-        self.open.push(Begun { name, line });
-        Ok(format!("SAVEPOINT \"{OURS}{}\"", self.open.len() - 1))
+        self.open.push(OpenTransaction { name, line });
+        Ok(format!("SAVEPOINT \"{SAVEPOINT_PREFIX}{}\"", self.open.len() - 1))
     }
 
-    /// Ends all except for the outermost `keep`, and returns the SQL that undoes them.
+    /// Ends all except for the outermost `depth`, and returns the SQL that undoes them.
     pub(super) fn undo(&mut self, depth: usize) -> String {
         if self.open.len() <= depth {
             return String::new();
@@ -174,18 +177,18 @@ impl Nesting {
 }
 
 fn release(at: usize) -> String {
-    format!("RELEASE \"{OURS}{at}\"")
+    format!("RELEASE \"{SAVEPOINT_PREFIX}{at}\"")
 }
 
 fn roll_back(at: usize) -> String {
-    format!("ROLLBACK TO \"{OURS}{at}\"")
+    format!("ROLLBACK TO \"{SAVEPOINT_PREFIX}{at}\"")
 }
 
 /// Whether a text may hold statements that begin or end transactions.
-pub(super) fn has_steps(sql: &str) -> bool {
+pub(super) fn has_transaction_control(sql: &str) -> bool {
     let mut begins = true;
     Words(sql.as_bytes()).any(|word| {
-        let found = begins && word.is_transactions();
+        let found = begins && word.is_transaction_control();
         begins = word == Word::Sign(b';');
         found
     })
@@ -193,16 +196,16 @@ pub(super) fn has_steps(sql: &str) -> bool {
 
 /// Whether statements end each transaction that they begin, and no others. Otherwise they are only a part of
 /// the client's transaction, and running them alone could commit what the client wants to undo. A text of
-/// several statements has to be complete by itself.
-pub(super) fn is_whole(statements: &[Statement]) -> bool {
+/// several statements has to be balanced by itself.
+pub(super) fn is_balanced(statements: &[Statement]) -> bool {
     let fits = |nesting: &mut Nesting, sql: &str| {
-        if !words(sql).next().is_some_and(Word::is_transactions) {
+        if !words(sql).next().is_some_and(Word::is_transaction_control) {
             return true;
         }
-        let Some(step) = TxnEffect::read(sql) else { return false };
-        let undoes = matches!(step, TxnEffect::Rollback | TxnEffect::RollbackTo(_));
+        let Some(effect) = TxnEffect::read(sql) else { return false };
+        let undoes = matches!(effect, TxnEffect::Rollback | TxnEffect::RollbackTo(_));
         // Other errors are reported with their statement, and change nothing.
-        nesting.take(step, 0).is_ok() || !undoes
+        nesting.take(effect, 0).is_ok() || !undoes
     };
     let mut nesting = Nesting::default();
     let fit = statements.iter().all(|Statement { sql, .. }| {
@@ -212,8 +215,9 @@ pub(super) fn is_whole(statements: &[Statement]) -> bool {
         let (mut own, is_within) = (Nesting::default(), nesting.depth() > 0);
         let ends =
             |sql| is_within && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback));
-        // A text without them is not read twice.
-        !has_steps(sql) || split(sql).all(|sql| !ends(sql) && fits(&mut own, sql)) && own.depth() == 0
+        // A text without them is not parsed twice.
+        !has_transaction_control(sql)
+            || split(sql).all(|sql| !ends(sql) && fits(&mut own, sql)) && own.depth() == 0
     });
     fit && nesting.depth() == 0
 }
@@ -226,12 +230,12 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     /// What SQLite makes of a statement.
-    fn told(sql: &str) -> Option<TxnEffect> {
+    fn authorizer_effect(sql: &str) -> Option<TxnEffect> {
         let mut connection = Connection::open_in_memory().unwrap();
-        let heard: Arc<Mutex<Option<TxnEffect>>> = Arc::default();
-        let hears = heard.clone();
+        let reported: Arc<Mutex<Option<TxnEffect>>> = Arc::default();
+        let report = reported.clone();
         let authorize = move |context: AuthContext<'_>| {
-            *hears.lock().unwrap() = match context.action {
+            *report.lock().unwrap() = match context.action {
                 AuthAction::Transaction { operation } => TxnEffect::of(operation, None),
                 AuthAction::Savepoint { operation, savepoint_name } => {
                     TxnEffect::of(operation, Some(savepoint_name))
@@ -242,11 +246,11 @@ mod tests {
         };
         connection.authorizer(Some(authorize)).unwrap();
         connection.prepare(sql).ok()?;
-        heard.lock().unwrap().take()
+        reported.lock().unwrap().take()
     }
 
     #[test]
-    fn steps_are_read_as_sqlite_reads_them() {
+    fn effects_are_parsed_as_sqlite_parses_them() {
         for sql in [
             "BEGIN",
             " /* x */ begin immediate",
@@ -271,17 +275,17 @@ mod tests {
             "SELECT 1",
             "",
         ] {
-            assert_eq!(TxnEffect::read(sql), told(sql), "{sql}");
+            assert_eq!(TxnEffect::read(sql), authorizer_effect(sql), "{sql}");
         }
     }
 
     #[test]
-    fn requests_that_are_whole() {
-        let is_whole = |sql: &[&str]| {
+    fn balanced_requests_are_recognized() {
+        let is_balanced = |sql: &[&str]| {
             let statement = |sql: &&str| Statement { sql: (*sql).to_owned(), params: Vec::new() };
-            super::is_whole(&sql.iter().map(statement).collect::<Vec<_>>())
+            super::is_balanced(&sql.iter().map(statement).collect::<Vec<_>>())
         };
-        for whole in [
+        for balanced in [
             &["INSERT", "SELECT"][..],
             &["BEGIN", "INSERT", "ROLLBACK"],
             &["BEGIN; INSERT; COMMIT", "INSERT"],
@@ -290,7 +294,7 @@ mod tests {
             &["BEGIN", "SAVEPOINT a; ROLLBACK TO a; RELEASE a", "COMMIT"],
             &["CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT 1; END; SELECT 1"],
         ] {
-            assert!(is_whole(whole), "{whole:?}");
+            assert!(is_balanced(balanced), "{balanced:?}");
         }
         for part in [
             &["BEGIN", "INSERT"][..],
@@ -299,10 +303,10 @@ mod tests {
             &["BEGIN", "INSERT; COMMIT"],
             &["SAVEPOINT a", "INSERT"],
             &["ROLLBACK TO a"],
-            // Not readable here.
+            // Doubled quotes are not parsed here.
             &["SAVEPOINT \"a\"\"b\"", "RELEASE \"a\"\"b\""],
         ] {
-            assert!(!is_whole(part), "{part:?}");
+            assert!(!is_balanced(part), "{part:?}");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! The parameters of a request for SQL. A bare key means true.
+//! The options of an SQL request. A bare key means true.
 
 use super::params::Params;
 use super::request::Output;
 use crate::archive::moment::Moment;
 use std::time::Duration;
 
-/// Default time limit of a request.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest time limit.
+/// Default timeout of a request.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum timeout of a request.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Default limit for the leader's confirmation.
+/// Default timeout for confirming leadership with a quorum.
 const LINEARIZABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How fresh a read must be.
@@ -29,17 +29,17 @@ pub enum Level {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How results look.
+    /// The result format.
     pub output: Output,
     /// All or nothing.
     pub transaction: bool,
-    /// Answer at once, write later.
+    /// Respond at once, write later.
     pub queue: bool,
-    /// Answer when what is queued has been written.
+    /// Respond once the queued write has been executed.
     pub wait: bool,
-    /// Time limit of the whole request.
+    /// Timeout of the entire request.
     pub timeout: Duration,
-    /// For its statements.
+    /// Timeout of its statements.
     pub db_timeout: Option<Duration>,
     /// How often to retry; by default as often as the time allows.
     pub retries: Option<u32>,
@@ -51,14 +51,14 @@ pub struct Options {
     pub freshness: Option<Duration>,
     /// Also requires that this node has applied everything that it knows to be committed.
     pub freshness_strict: bool,
-    /// Limit for a quorum to confirm the leader.
+    /// Timeout for a quorum to confirm the leader.
     pub linearizable_timeout: Duration,
     /// Each statement of a plain text has a result of its own.
     pub split: bool,
     pub database: String,
-    /// Read the state at this moment.
+    /// Read the state at this point in time.
     pub at: Option<Moment>,
-    /// With `at`: attach the state at this moment as the schema `was`.
+    /// With `at`: attach the state at this point in time as the schema `was`.
     pub against: Option<Moment>,
 }
 
@@ -70,7 +70,7 @@ impl Default for Options {
             transaction: false,
             queue: false,
             wait: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
             db_timeout: None,
             retries: None,
             redirect: false,
@@ -87,7 +87,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Reads them; the error is for the client.
+    /// Parses the options; the error is for the client.
     pub fn new(params: &Params) -> Result<Options, String> {
         let level = match params.get("level").map(str::to_lowercase).as_deref() {
             Some("none") => Level::None,
@@ -128,7 +128,7 @@ impl Options {
             transaction: params.flag("transaction"),
             queue: params.flag("queue"),
             wait: params.flag("wait"),
-            timeout: params.duration("timeout")?.unwrap_or(TIMEOUT).min(MAX_TIMEOUT),
+            timeout: params.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT),
             db_timeout: params.duration("db_timeout")?.filter(|timeout| !timeout.is_zero()),
             retries,
             redirect: params.flag("redirect"),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each() {
+    fn every_option_is_parsed() {
         let all = options(
             "pretty&timings&associative&blob_array&exact&qualify_columns&raft_index&transaction&queue&wait&timeout=5s&db_timeout=20ms&\
              retries=2&redirect&level=none&freshness=1s&freshness_strict&linearizable_timeout=2s&db=other&\
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ones() {
+    fn invalid_options_are_rejected() {
         for bad in [
             "timeout=5",
             "timeout",

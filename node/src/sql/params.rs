@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Longer durations count as this, so that adding them to the present time can't overflow.
+/// Longer durations are clamped to this, so that adding them to the current time can't overflow.
 pub const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Query parameters; a bare key counts as true.
@@ -10,7 +10,7 @@ pub const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 pub struct Params(Vec<(String, String)>);
 
 impl Params {
-    /// Of the query of a URL.
+    /// Parses a URL's query string.
     pub fn parse(query: &str) -> Params {
         Params(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }

@@ -1,21 +1,22 @@
 //! Runs reads, on a few connections for each database, and on threads of their own. Results are sent while
 //! they are read, through a short queue, so that memory doesn't grow with their size.
 //!
-//! A request that was quick the last time (`Quick`) runs on the thread that received it, within `AT_ONCE`. If
-//! it takes longer, it starts again on another thread, so that slow reads don't delay others.
+//! A request that was fast last time (`FastReads`) runs inline on the thread that received it, for up to
+//! `INLINE_TIMEOUT`. If it takes longer, it restarts on the reader pool, so that slow reads don't delay
+//! others.
 //!
-//! A request's time limit is only for SQLite. The client's time to receive the results doesn't count, and
-//! doesn't block others (`SLOW`). If a client takes nothing for `PATIENCE`, its connection is closed, which
-//! shows that the results are incomplete.
+//! A request's timeout covers only SQLite's work. Time spent waiting for the client doesn't count, and
+//! doesn't block other reads (`SLOW_CLIENT_THRESHOLD`). If a client reads nothing for `CLIENT_STALL_TIMEOUT`,
+//! its connection is closed, which signals that the results are incomplete.
 
-use super::crew::Crew;
-use super::gates::{ConnectError, is_current, open_reader};
+use super::connect::{ConnectError, is_current, open_reader};
+use super::fast_reads::FastReads;
 use super::guard::{self, Guard, SqlOrigin};
 use super::json::Json;
 use super::nesting::Nesting;
-use super::quick::Quick;
+use super::reader_pool::ReaderPool;
 use super::request::{Kind, Request};
-use super::run::{self, Bounded, Runner, Sink};
+use super::run::{self, BoundedSink, Runner, Sink};
 use crate::archive::past::Past;
 use crate::core::lock::lock;
 use crate::db::database::Database;
@@ -33,23 +34,23 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Connections of one database that read at the same time.
-const READERS: usize = 16;
+const MAX_READERS: usize = 16;
 /// Further connections that wait for their clients.
-const SLOW_READERS: usize = 64;
-/// A read that has waited for its client for this long makes room for another one.
-const SLOW: Duration = Duration::from_millis(100);
-/// How long a client may pause.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Requests that may wait for one of them.
+const MAX_SLOW_READERS: usize = 64;
+/// A read that has waited for its client for this long releases its permit to another one.
+const SLOW_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
+/// How long a client may read nothing.
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Requests that may wait for a connection.
 const MAX_WAITING: usize = 4096;
 /// An unused connection is closed after this time.
-const IDLE: Duration = Duration::from_secs(30);
-/// Results go out in pieces of about this size.
-const CHUNK: usize = 64 << 10;
-/// Pieces under way.
-const CHUNKS: usize = 4;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Results go out in chunks of about this size.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Chunks buffered between the thread and the client.
+const MAX_BUFFERED_CHUNKS: usize = 4;
 /// How long a read may block the thread that receives requests.
-const AT_ONCE: Duration = Duration::from_millis(1);
+const INLINE_TIMEOUT: Duration = Duration::from_millis(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
@@ -68,14 +69,14 @@ pub enum ReadError {
     Bug,
 }
 
-struct Ready {
+struct PooledConnection {
     connection: Connection,
     guard: Guard,
     /// The transactions of the client's SQL.
     nesting: RefCell<Nesting>,
     used: Instant,
     /// The last entry of the source when the connection was last checked.
-    seen: u64,
+    checked_index: u64,
 }
 
 /// What is read.
@@ -97,69 +98,69 @@ impl Source {
 
 pub struct Readers {
     source: Source,
-    crew: Arc<Crew>,
+    reader_pool: Arc<ReaderPool>,
     foreign_keys: bool,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     slow: Arc<Semaphore>,
     waiting: Semaphore,
-    idle: Mutex<Vec<Ready>>,
-    quick: Quick,
+    idle: Mutex<Vec<PooledConnection>>,
+    fast_reads: FastReads,
 }
 
-/// The client took nothing for too long; it has only a part of the results.
+/// The client stalled for too long, and has only a part of the results.
 #[derive(Debug, thiserror::Error)]
-#[error("the results were cut off, as the client took nothing for {} s", PATIENCE.as_secs())]
-pub struct CutOff;
+#[error("the results were cut off, as the client took nothing for {} s", CLIENT_STALL_TIMEOUT.as_secs())]
+pub struct Truncated;
 
 #[derive(Debug)]
 pub enum Results {
     /// The document.
-    Whole(Bytes),
-    /// Its first piece, and the others.
-    Stream(Bytes, Reading),
+    Complete(Bytes),
+    /// Its first chunk, and the others.
+    Stream(Bytes, ChunkStream),
 }
 
-/// What the thread sends first: a piece, and where the others come from, if there are more.
-type Begun = (Bytes, Option<mpsc::Receiver<Bytes>>);
+/// The first chunk, and the channel for the rest if there is more.
+type FirstChunk = (Bytes, Option<mpsc::Receiver<Bytes>>);
 
-/// The pieces of a document after the first, in order. Dropping it ends the read.
+/// The chunks of a document after the first, in order. Dropping it ends the read.
 #[derive(Debug)]
-pub struct Reading {
+pub struct ChunkStream {
     chunks: mpsc::Receiver<Bytes>,
-    /// The last piece has been sent.
-    is_whole: Arc<AtomicBool>,
+    /// The last chunk has been sent.
+    is_complete: Arc<AtomicBool>,
     _cancel: Cancel,
 }
 
-impl Reading {
-    /// The next piece. An error is always last.
-    pub async fn next(&mut self) -> Option<Result<Bytes, CutOff>> {
+impl ChunkStream {
+    /// The next chunk. An error is always last.
+    pub async fn next(&mut self) -> Option<Result<Bytes, Truncated>> {
         match self.chunks.recv().await {
             Some(chunk) => Some(Ok(chunk)),
-            None if self.is_whole.swap(true, Relaxed) => None,
-            None => Some(Err(CutOff)),
+            None if self.is_complete.swap(true, Relaxed) => None,
+            None => Some(Err(Truncated)),
         }
     }
 }
 
-/// A read, as the client and the thread that runs it see it.
+/// The state of a read that the client and the reading thread share.
 #[derive(Debug, Default)]
-struct Course {
+struct ReadState {
     /// Whether the client is gone.
-    is_over: bool,
-    /// Stops what runs.
+    is_cancelled: bool,
+    /// Interrupts the running statement.
     stop: Option<Arc<AtomicBool>>,
 }
 
-type Shared = Arc<Mutex<Course>>;
+type Shared = Arc<Mutex<ReadState>>;
 
-/// Makes `stop` follow the client: it is set when the client is gone. False if the client is gone already, so
-/// that nothing must run.
-fn begin(shared: &Shared, stop: &Arc<AtomicBool>) -> bool {
+/// Arranges for `stop` to be set when the client disconnects. False if it has already, so that nothing must
+/// run.
+fn attach_stop(shared: &Shared, stop: &Arc<AtomicBool>) -> bool {
     let mut course = lock(shared);
     stop.store(false, Relaxed);
     course.stop = Some(stop.clone());
-    !course.is_over
+    !course.is_cancelled
 }
 
 /// Ends the read when this is dropped.
@@ -169,24 +170,24 @@ struct Cancel(Shared);
 impl Drop for Cancel {
     fn drop(&mut self) {
         let mut course = lock(&self.0);
-        course.is_over = true;
+        course.is_cancelled = true;
         if let Some(stop) = &course.stop {
             stop.store(true, Relaxed);
         }
     }
 }
 
-/// Sends pieces to the client.
+/// Sends chunks to the client.
 struct Stream {
-    /// The receiver of the first piece, until that is sent.
-    first: Option<oneshot::Sender<Result<Begun, ReadError>>>,
-    /// The channel for the other pieces.
+    /// The receiver of the first chunk, until that is sent.
+    first: Option<oneshot::Sender<Result<FirstChunk, ReadError>>>,
+    /// The channel for the other chunks.
     chunks: Option<mpsc::Sender<Bytes>>,
-    is_whole: Arc<AtomicBool>,
+    is_complete: Arc<AtomicBool>,
     runtime: Handle,
     guard: Guard,
     /// Its permit to read, or to wait for its client.
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
     slow: Arc<Semaphore>,
     /// How long it has waited for the client.
     waited: Duration,
@@ -200,14 +201,14 @@ impl Stream {
         }
     }
 
-    /// Sends the last piece.
+    /// Sends the last chunk.
     fn end(mut self, json: &mut Json) {
         match self.first.take() {
             // If the client is gone, the result is dropped.
             Some(first) => drop(first.send(Ok((std::mem::take(&mut json.out).into(), None)))),
             None => {
                 let is_sent = self.send(json).is_ok();
-                self.is_whole.store(is_sent, Relaxed);
+                self.is_complete.store(is_sent, Relaxed);
             }
         }
     }
@@ -216,7 +217,7 @@ impl Stream {
         let chunk = Bytes::from(std::mem::take(&mut json.out));
         let gone = || Err("the client is gone".into());
         if let Some(first) = self.first.take() {
-            let (chunks, received) = mpsc::channel(CHUNKS);
+            let (chunks, received) = mpsc::channel(MAX_BUFFERED_CHUNKS);
             self.chunks = Some(chunks);
             return first.send(Ok((chunk, Some(received)))).or_else(|_| gone());
         }
@@ -227,29 +228,29 @@ impl Stream {
             Err(TrySendError::Closed(_)) => return gone(),
         };
         let began = Instant::now();
-        let (slow, place) = (&self.slow, &mut self.place);
+        let (slow, permit) = (&self.slow, &mut self.permit);
         let sent = self.runtime.block_on(async move {
             let mut sending = pin!(chunks.send(chunk));
-            if let Ok(sent) = tokio::time::timeout(SLOW, &mut sending).await {
+            if let Ok(sent) = tokio::time::timeout(SLOW_CLIENT_THRESHOLD, &mut sending).await {
                 return Ok(sent);
             }
             if let Ok(other) = slow.clone().try_acquire_owned() {
-                *place = other;
+                *permit = other;
             }
-            tokio::time::timeout(PATIENCE, sending).await
+            tokio::time::timeout(CLIENT_STALL_TIMEOUT, sending).await
         });
         self.waited += began.elapsed();
         match sent {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => gone(),
-            Err(_) => Err(CutOff.to_string()),
+            Err(_) => Err(Truncated.to_string()),
         }
     }
 }
 
 impl Sink for Stream {
     fn written(&mut self, json: &mut Json) -> Result<(), String> {
-        if json.out.len() < CHUNK {
+        if json.out.len() < CHUNK_BYTES {
             return Ok(());
         }
         let before = self.waited;
@@ -260,39 +261,41 @@ impl Sink for Stream {
 }
 
 impl Readers {
-    /// Readers; nothing is opened yet.
-    pub(super) fn new(source: Source, crew: Arc<Crew>, foreign_keys: bool) -> Arc<Readers> {
+    /// Connections are opened on demand.
+    pub(super) fn new(source: Source, reader_pool: Arc<ReaderPool>, foreign_keys: bool) -> Arc<Readers> {
         Arc::new(Readers {
             source,
-            crew,
+            reader_pool,
             foreign_keys,
-            places: Arc::new(Semaphore::new(READERS)),
-            slow: Arc::new(Semaphore::new(SLOW_READERS)),
+            permits: Arc::new(Semaphore::new(MAX_READERS)),
+            slow: Arc::new(Semaphore::new(MAX_SLOW_READERS)),
             waiting: Semaphore::new(MAX_WAITING),
             idle: Mutex::default(),
-            quick: Quick::default(),
+            fast_reads: FastReads::default(),
         })
     }
 
     /// Closes connections that have not been used for a while.
-    pub fn tidy(&self) {
-        let old: Vec<_> = lock(&self.idle).extract_if(.., |ready| ready.used.elapsed() > IDLE).collect();
+    pub fn close_idle(&self) {
+        let old: Vec<_> =
+            lock(&self.idle).extract_if(.., |pooled| pooled.used.elapsed() > IDLE_TIMEOUT).collect();
         drop(old);
     }
 
-    /// An older connection that can read the present database.
-    fn idle_connection(&self) -> Option<Ready> {
-        let seen = self.source.index();
-        let ready =
-            lock(&self.idle).pop().filter(|ready| ready.seen == seen || is_current(&ready.connection))?;
-        Some(Ready { seen, ..ready })
+    /// An idle connection that can read the current database.
+    fn idle_connection(&self) -> Option<PooledConnection> {
+        let checked_index = self.source.index();
+        let pooled = lock(&self.idle)
+            .pop()
+            .filter(|pooled| pooled.checked_index == checked_index || is_current(&pooled.connection))?;
+        Some(PooledConnection { checked_index, ..pooled })
     }
 
-    fn connection(&self) -> Result<Ready, ConnectError> {
-        if let Some(ready) = self.idle_connection() {
-            return Ok(ready);
+    fn connection(&self) -> Result<PooledConnection, ConnectError> {
+        if let Some(pooled) = self.idle_connection() {
+            return Ok(pooled);
         }
-        let seen = self.source.index();
+        let checked_index = self.source.index();
         let mut connection = match &self.source {
             Source::Database(database) => open_reader(database)?,
             Source::Past(past, None) => past.connect()?,
@@ -300,38 +303,44 @@ impl Readers {
         };
         let guard = Guard::install(&mut connection, self.foreign_keys)?;
         connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
-        Ok(Ready { connection, guard, nesting: RefCell::default(), used: Instant::now(), seen })
+        Ok(PooledConnection {
+            connection,
+            guard,
+            nesting: RefCell::default(),
+            used: Instant::now(),
+            checked_index,
+        })
     }
 
-    /// Answers a request on this thread, if it was quick the last time. `None`: it wasn't this time.
-    fn read_at_once(&self, request: &Request, deadline: Instant) -> Option<Bytes> {
-        // A past state waits for the archive.
-        let may_be = matches!(self.source, Source::Database(_)) && request.kind == Kind::Query;
-        if !may_be || request.transaction || !self.quick.has(request) {
+    /// Runs a request on this thread, if it was fast last time. `None` if it has to run on the pool.
+    fn read_inline(&self, request: &Request, deadline: Instant) -> Option<Bytes> {
+        // A historical read may block on the archive.
+        let is_eligible = matches!(self.source, Source::Database(_)) && request.kind == Kind::Query;
+        if !is_eligible || request.transaction || !self.fast_reads.contains(request) {
             return None;
         }
-        let _place = self.places.try_acquire().ok()?;
-        let ready = self.idle_connection()?;
-        ready.guard.cancelled().store(false, Relaxed);
+        let _permit = self.permits.try_acquire().ok()?;
+        let pooled = self.idle_connection()?;
+        pooled.guard.cancelled().store(false, Relaxed);
         let began = Instant::now();
         // Nothing here waits for memory, nor for a writer.
         let _turns = memory::take_turns(|| true);
-        ready.connection.busy_timeout(Duration::ZERO).ok()?;
+        pooled.connection.busy_timeout(Duration::ZERO).ok()?;
         let mut json = run::begin(&request.output);
-        let runner = Runner::of(&ready, request);
-        let has_all = request.statements.iter().all(|statement| {
-            ready.guard.enter(SqlOrigin::Shared, Some(deadline.min(began + AT_ONCE)));
-            let ran = runner.statement(statement, &mut json, &mut Bounded(CHUNK));
-            ready.guard.leave();
+        let runner = Runner::of(&pooled, request);
+        let succeeded = request.statements.iter().all(|statement| {
+            pooled.guard.enter(SqlOrigin::Shared, Some(deadline.min(began + INLINE_TIMEOUT)));
+            let ran = runner.statement(statement, &mut json, &mut BoundedSink(CHUNK_BYTES));
+            pooled.guard.leave();
             ran.is_ok()
         });
-        self.quick.took(request, began.elapsed());
-        ready.connection.busy_timeout(guard::BUSY).ok()?;
-        if ready.connection.is_autocommit() {
-            lock(&self.idle).push(Ready { used: began, ..ready });
+        self.fast_reads.record(request, began.elapsed());
+        pooled.connection.busy_timeout(guard::BUSY_TIMEOUT).ok()?;
+        if pooled.connection.is_autocommit() {
+            lock(&self.idle).push(PooledConnection { used: began, ..pooled });
         }
         run::end(&mut json, &request.output, None, began, None);
-        has_all.then(|| json.out.into())
+        succeeded.then(|| json.out.into())
     }
 
     /// Runs a request that only reads, until `deadline`.
@@ -340,109 +349,120 @@ impl Readers {
         request: Arc<Request>,
         deadline: Instant,
     ) -> Result<Results, ReadError> {
-        if let Some(all) = self.read_at_once(&request, deadline) {
-            return Ok(Results::Whole(all));
+        if let Some(all) = self.read_inline(&request, deadline) {
+            return Ok(Results::Complete(all));
         }
-        let _turn = self.waiting.try_acquire().map_err(|_| ReadError::Overloaded)?;
-        let place = tokio::time::timeout_at(deadline.into(), self.places.clone().acquire_owned()).await;
-        let place = place.map_err(|_| ReadError::TimedOut)?.map_err(|_| ReadError::TimedOut)?;
+        let _waiting = self.waiting.try_acquire().map_err(|_| ReadError::Overloaded)?;
+        let permit = tokio::time::timeout_at(deadline.into(), self.permits.clone().acquire_owned()).await;
+        let permit = permit.map_err(|_| ReadError::TimedOut)?.map_err(|_| ReadError::TimedOut)?;
         let (readers, runtime) = (self.clone(), Handle::current());
         let shared = Shared::default();
         let cancel = Cancel(shared.clone());
-        let (first, begun) = oneshot::channel();
-        let is_whole = Arc::new(AtomicBool::new(false));
-        let sent = is_whole.clone();
-        self.crew.submit(move || {
+        let (first, first_chunk) = oneshot::channel();
+        let is_complete = Arc::new(AtomicBool::new(false));
+        let sent = is_complete.clone();
+        self.reader_pool.submit(move || {
             // The request may have waited for this thread.
-            if lock(&shared).is_over {
+            if lock(&shared).is_cancelled {
                 return;
             }
-            let ready = match readers.connection() {
-                Ok(ready) => ready,
+            let pooled = match readers.connection() {
+                Ok(pooled) => pooled,
                 Err(error) => {
                     let _ = first.send(Err(error.into()));
                     return;
                 }
             };
             let mut last = None;
-            if begin(&shared, ready.guard.cancelled()) {
-                if request.kind == Kind::Request && writes(&ready, &request) {
+            if attach_stop(&shared, pooled.guard.cancelled()) {
+                if request.kind == Kind::Request && writes(&pooled, &request) {
                     let _ = first.send(Err(ReadError::Writes));
                 } else {
-                    let (guard, slow) = (ready.guard.clone(), readers.slow.clone());
+                    let (guard, slow) = (pooled.guard.clone(), readers.slow.clone());
                     let (first, waited) = (Some(first), Duration::ZERO);
-                    let mut stream =
-                        Stream { first, chunks: None, is_whole: sent, runtime, guard, place, slow, waited };
+                    let mut stream = Stream {
+                        first,
+                        chunks: None,
+                        is_complete: sent,
+                        runtime,
+                        guard,
+                        permit,
+                        slow,
+                        waited,
+                    };
                     let began = Instant::now();
-                    let json = serve(&ready, &request, &mut stream, deadline);
-                    readers.quick.took(&request, began.elapsed());
+                    let json = serve(&pooled, &request, &mut stream, deadline);
+                    readers.fast_reads.record(&request, began.elapsed());
                     last = Some((stream, json));
                 }
             }
             lock(&shared).stop = None;
-            if ready.connection.is_autocommit() {
-                lock(&readers.idle).push(Ready { used: Instant::now(), ..ready });
+            if pooled.connection.is_autocommit() {
+                lock(&readers.idle).push(PooledConnection { used: Instant::now(), ..pooled });
             }
-            // The client's next request finds the connection, and how long this one took.
+            // Sent last, so that the client's next request finds the connection idle and the duration
+            // recorded.
             if let Some((stream, mut json)) = last {
                 stream.end(&mut json);
             }
         })?;
-        Ok(match begun.await.map_err(|_| ReadError::Bug)?? {
-            (all, None) => Results::Whole(all),
-            (first, Some(chunks)) => Results::Stream(first, Reading { chunks, is_whole, _cancel: cancel }),
+        Ok(match first_chunk.await.map_err(|_| ReadError::Bug)?? {
+            (all, None) => Results::Complete(all),
+            (first, Some(chunks)) => {
+                Results::Stream(first, ChunkStream { chunks, is_complete, _cancel: cancel })
+            }
         })
     }
 }
 
 impl<'a> Runner<'a> {
-    fn of(ready: &'a Ready, request: &Request) -> Runner<'a> {
-        let Ready { connection, guard, nesting, .. } = ready;
+    fn of(pooled: &'a PooledConnection, request: &Request) -> Runner<'a> {
+        let PooledConnection { connection, guard, nesting, .. } = pooled;
         nesting.take();
         Runner { connection, guard, nesting, kind: request.kind, output: request.output }
     }
 }
 
 /// Whether a statement of a request writes, or depends on one that does.
-fn writes(ready: &Ready, request: &Request) -> bool {
-    ready.guard.enter(SqlOrigin::Shared, None);
-    let writes = request.statements.iter().any(|s| match ready.connection.prepare_cached(&s.sql) {
+fn writes(pooled: &PooledConnection, request: &Request) -> bool {
+    pooled.guard.enter(SqlOrigin::Shared, None);
+    let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
         Ok(statement) => !statement.readonly(),
         Err(rusqlite::Error::Empty) => false,
         Err(_) => true,
     });
-    ready.guard.leave();
+    pooled.guard.leave();
     writes
 }
 
-/// Runs the statements and sends the results, except for the last piece, which it returns.
-fn serve(ready: &Ready, request: &Request, stream: &mut Stream, deadline: Instant) -> Json {
+/// Runs the statements and sends the results, except for the last chunk, which it returns.
+fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, deadline: Instant) -> Json {
     let began = Instant::now();
     let limit = request.db_timeout.map_or(deadline, |timeout| deadline.min(began + timeout));
-    let runner = Runner::of(ready, request);
+    let runner = Runner::of(pooled, request);
     let mut json = run::begin(&request.output);
     let mut error = None;
-    let guard = ready.guard.clone();
-    let _turns = memory::take_turns(move || guard.is_over());
-    ready.guard.leave();
+    let guard = pooled.guard.clone();
+    let _turns = memory::take_turns(move || guard.should_interrupt());
+    pooled.guard.leave();
     if request.transaction
-        && let Err(why) = ready.connection.execute_batch("BEGIN")
+        && let Err(why) = pooled.connection.execute_batch("BEGIN")
     {
         error = Some(why.to_string());
     }
     if error.is_none() {
         for statement in &request.statements {
-            ready.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
+            pooled.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
             let ran = runner.statement(statement, &mut json, stream);
-            ready.guard.leave();
+            pooled.guard.leave();
             if (ran.is_err() && request.transaction) || stream.is_gone() {
                 break;
             }
         }
     }
     if request.transaction {
-        ready.guard.cancelled().store(false, Relaxed);
-        let _ = ready.connection.execute_batch("ROLLBACK");
+        pooled.guard.cancelled().store(false, Relaxed);
+        let _ = pooled.connection.execute_batch("ROLLBACK");
     }
     run::end(&mut json, &request.output, error.as_deref(), began, None);
     json
@@ -452,9 +472,9 @@ fn serve(ready: &Ready, request: &Request, stream: &mut Stream, deadline: Instan
 mod tests {
     use super::*;
 
-    /// What was quick the last time runs on the thread that it came in on. It begins anew elsewhere if it isn't quick now.
+    /// A read that was fast last time runs inline, and restarts on the pool if it is slow now.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_read_that_was_quick_and_is_slow_this_time_is_answered_too() {
+    async fn a_fast_read_that_turns_slow_still_completes() {
         use crate::core::command::DbId;
         use crate::db::context::Context;
         use crate::db::registry::{Keep, Registry};
@@ -465,7 +485,8 @@ mod tests {
         let position = quire_raft::LogPosition { term: 1, leader: 1, index: 1 };
         registry.create(position, "app", quire_vfs::format::PageSize::DEFAULT).unwrap();
         let database = registry.open(DbId(1)).await.unwrap().unwrap();
-        let readers = Readers::new(Source::Database(database), Arc::new(Crew::new(Handle::current())), false);
+        let readers =
+            Readers::new(Source::Database(database), Arc::new(ReaderPool::new(Handle::current())), false);
         let read = async |last: u32| {
             let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < ?) SELECT max(n) AS n FROM c";
             let statements = crate::sql::request::parse_json(format!("[[\"{sql}\", {last}]]").as_bytes());
@@ -477,16 +498,16 @@ mod tests {
                 output: Default::default(),
                 db_timeout: None,
             };
-            let is_at_once = readers.quick.has(&request);
+            let is_inline = readers.fast_reads.contains(&request);
             let deadline = Instant::now() + Duration::from_secs(60);
             match readers.read(Arc::new(request), deadline).await.unwrap() {
-                Results::Whole(all) => (is_at_once, String::from_utf8(all.to_vec()).unwrap()),
+                Results::Complete(all) => (is_inline, String::from_utf8(all.to_vec()).unwrap()),
                 Results::Stream(..) => panic!("a stream for one row"),
             }
         };
         let answer =
             |n| format!(r#"{{"results":[{{"columns":["n"],"types":["integer"],"values":[[{n}]]}}]}}"#);
-        // A machine that is busy may take long for the first.
+        // On a busy machine, the first reads may not count as fast.
         while !read(1).await.0 {}
         let slow = 3_000_000;
         let mut found = read(slow).await;
@@ -502,21 +523,21 @@ mod tests {
     fn a_client_that_leaves_before_its_read_begins_ends_it() {
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
         drop(Cancel(shared.clone()));
-        assert!(!begin(&shared, &stop));
+        assert!(!attach_stop(&shared, &stop));
     }
 
-    /// A client that read slowly got a part of its rows, and a clean end.
+    /// Regression: a slow client got a part of its rows, followed by a clean end.
     #[tokio::test]
-    async fn results_that_are_cut_off_end_with_an_error() {
-        for is_whole in [true, false] {
-            let (chunks, received) = mpsc::channel(CHUNKS);
-            let is_whole_now = Arc::new(AtomicBool::new(is_whole));
+    async fn truncated_results_end_with_an_error() {
+        for is_complete in [true, false] {
+            let (chunks, received) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+            let flag = Arc::new(AtomicBool::new(is_complete));
             let mut reading =
-                Reading { chunks: received, is_whole: is_whole_now, _cancel: Cancel(Shared::default()) };
+                ChunkStream { chunks: received, is_complete: flag, _cancel: Cancel(Shared::default()) };
             chunks.send(Bytes::from_static(b"{")).await.unwrap();
             drop(chunks);
             assert_eq!(reading.next().await.unwrap().unwrap(), "{");
-            assert_eq!(reading.next().await.is_none(), is_whole);
+            assert_eq!(reading.next().await.is_none(), is_complete);
             assert!(reading.next().await.is_none());
         }
     }
@@ -526,12 +547,12 @@ mod tests {
         // The connection's flag may still be set by the client before.
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(true)));
         let cancel = Cancel(shared.clone());
-        assert!(begin(&shared, &stop) && !stop.load(Relaxed));
+        assert!(attach_stop(&shared, &stop) && !stop.load(Relaxed));
         drop(cancel);
         assert!(stop.load(Relaxed));
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
         let cancel = Cancel(shared.clone());
-        assert!(begin(&shared, &stop));
+        assert!(attach_stop(&shared, &stop));
         lock(&shared).stop = None;
         drop(cancel);
         assert!(!stop.load(Relaxed), "the connection is another's by now");

@@ -4,7 +4,7 @@
 //! A value is a number as in SQL, a bool (0 or 1 in SQLite), a string, null, or an array of bytes, which is a
 //! BLOB. No tree is built, so a body needs about as much memory as its strings, however it is nested.
 
-use super::words::has_lists_beyond;
+use super::words::exceeds_in_list_limit;
 use crate::sql::splitter;
 use rusqlite::types::Value;
 use serde::de::{
@@ -14,12 +14,12 @@ use serde_json::value::RawValue;
 use std::fmt;
 use std::time::Duration;
 
-/// The most statements of one request.
+/// Limit for the statements of one request.
 pub const MAX_STATEMENTS: usize = 100_000;
-/// The most parameters of one statement: SQLite's own limit.
+/// Limit for the parameters of one statement: SQLite's own limit.
 pub const MAX_PARAMETERS: usize = 32_766;
 
-/// The most items in a statement's `IN` lists. SQLite limits its other lists by itself.
+/// Limit for the items in a statement's `IN` lists. SQLite limits its other lists by itself.
 const MAX_IN_ITEMS: usize = 1_000_000;
 
 /// The endpoint of a request.
@@ -39,7 +39,7 @@ pub struct Statement {
     pub params: Vec<Param>,
 }
 
-/// A value for a statement, by its place or by its name.
+/// A value for a statement, positional or named.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Param {
     /// Its name, without `:`, `@` or `$`.
@@ -68,7 +68,7 @@ pub fn blob_literal(text: &str) -> Option<Vec<u8>> {
     if rest.is_empty() { bytes.collect() } else { None }
 }
 
-/// How results are to look.
+/// The result format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Output {
     /// Indented.
@@ -96,15 +96,15 @@ pub struct Request {
     pub statements: Vec<Statement>,
     /// All or nothing.
     pub transaction: bool,
-    /// How results are to look.
+    /// The result format.
     pub output: Output,
     /// How long the statements may run.
     pub db_timeout: Option<Duration>,
 }
 
 impl Request {
-    /// One without statements.
-    pub fn nothing(kind: Kind) -> Request {
+    /// A request without statements.
+    pub fn empty(kind: Kind) -> Request {
         let (statements, output) = (Vec::new(), Output::default());
         Request { kind, statements, transaction: false, output, db_timeout: None }
     }
@@ -131,7 +131,7 @@ pub enum ParseError {
     #[error("invalid JSON body: {0}")]
     Json(String),
     #[error("invalid request: {0}")]
-    Form(String),
+    Invalid(String),
     #[error("no statements")]
     Empty,
 }
@@ -144,10 +144,10 @@ pub fn parse_json(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
         return Err(ParseError::Empty);
     }
     if crate::core::text::is_utf_16(body) {
-        return Err(ParseError::Form("the body is UTF-16; send UTF-8".into()));
+        return Err(ParseError::Invalid("the body is UTF-16; send UTF-8".into()));
     }
     let Statements(statements) = serde_json::from_slice(body).map_err(|error| match error.classify() {
-        serde_json::error::Category::Data => ParseError::Form(error.to_string()),
+        serde_json::error::Category::Data => ParseError::Invalid(error.to_string()),
         _ => ParseError::Json(error.to_string()),
     })?;
     if statements.is_empty() { Err(ParseError::Empty) } else { Ok(statements) }
@@ -156,16 +156,16 @@ pub fn parse_json(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
 /// The statements of a body in plain text: one of the whole text, whose result is that of its last statement, or with
 /// `split` each by itself.
 pub fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, ParseError> {
-    let sql =
-        std::str::from_utf8(body).map_err(|why| ParseError::Form(format!("the SQL is not UTF-8: {why}")))?;
+    let sql = std::str::from_utf8(body)
+        .map_err(|why| ParseError::Invalid(format!("the SQL is not UTF-8: {why}")))?;
     if sql.trim().is_empty() {
         return Err(ParseError::Empty);
     }
-    check_sql(sql).map_err(|why| ParseError::Form(why.into()))?;
+    check_sql(sql).map_err(|why| ParseError::Invalid(why.into()))?;
     // Counts semicolons first, which is quicker than counting statements.
     let is_short = sql.bytes().filter(|byte| *byte == b';').count() < MAX_STATEMENTS;
     if !is_short && splitter::split(sql).nth(MAX_STATEMENTS).is_some() {
-        return Err(ParseError::Form(format!("more than {MAX_STATEMENTS} statements")));
+        return Err(ParseError::Invalid(format!("more than {MAX_STATEMENTS} statements")));
     }
     let statement = |sql: &str| Statement { sql: sql.to_owned(), params: Vec::new() };
     Ok(if split { splitter::split(sql).map(statement).collect() } else { vec![statement(sql)] })
@@ -176,8 +176,8 @@ fn check_sql(sql: &str) -> Result<(), &'static str> {
     if sql.contains('\0') {
         return Err("the SQL contains a NUL character");
     }
-    // SQLite takes 200 bytes for each item before anything can interrupt it.
-    if sql.len() > 2 * MAX_IN_ITEMS && has_lists_beyond(sql, MAX_IN_ITEMS) {
+    // SQLite allocates 200 bytes for each item before anything can interrupt it.
+    if sql.len() > 2 * MAX_IN_ITEMS && exceeds_in_list_limit(sql, MAX_IN_ITEMS) {
         return Err(
             "a statement's IN lists have more than 1000000 items; put them into a table, or pass them to json_each()",
         );
@@ -189,8 +189,8 @@ struct Statements(Vec<Statement>);
 
 impl<'de> Deserialize<'de> for Statements {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
+        struct StatementsVisitor;
+        impl<'de> Visitor<'de> for StatementsVisitor {
             type Value = Statements;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an array of statements")
@@ -206,14 +206,14 @@ impl<'de> Deserialize<'de> for Statements {
                 Ok(Statements(all))
             }
         }
-        deserializer.deserialize_any(All)
+        deserializer.deserialize_any(StatementsVisitor)
     }
 }
 
 impl<'de> Deserialize<'de> for Statement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct One;
-        impl<'de> Visitor<'de> for One {
+        struct StatementVisitor;
+        impl<'de> Visitor<'de> for StatementVisitor {
             type Value = Statement;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a statement: \"SQL\" or [\"SQL\", values…]")
@@ -234,19 +234,19 @@ impl<'de> Deserialize<'de> for Statement {
                 Ok(Statement { sql, params })
             }
         }
-        deserializer.deserialize_any(One)
+        deserializer.deserialize_any(StatementVisitor)
     }
 }
 
 /// An item after the SQL: a value, or an object of named values.
 struct Params<'a> {
     all: &'a mut Vec<Param>,
-    /// The same for a value in an object.
+    /// The parameter's name, for a value in an object.
     name: Option<String>,
 }
 
 impl Params<'_> {
-    fn take<E: de::Error>(self, value: Value) -> Result<(), E> {
+    fn push<E: de::Error>(self, value: Value) -> Result<(), E> {
         if self.all.len() == MAX_PARAMETERS {
             return Err(E::custom(format!("a statement with more than {MAX_PARAMETERS} parameters")));
         }
@@ -260,9 +260,9 @@ impl<'de> DeserializeSeed<'de> for Params<'_> {
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         let text = <&RawValue>::deserialize(deserializer)?.get();
         if text.starts_with('{') {
-            return inner(serde_json::Deserializer::from_str(text).deserialize_map(self));
+            return strip_position(serde_json::Deserializer::from_str(text).deserialize_map(self));
         }
-        self.take(value(text)?)
+        self.push(value(text)?)
     }
 }
 
@@ -291,8 +291,8 @@ fn value<E: de::Error>(text: &str) -> Result<Value, E> {
         Some(b'n') => Value::Null,
         Some(b't') => Value::Integer(1),
         Some(b'f') => Value::Integer(0),
-        Some(b'"') => Value::Text(inner(serde_json::from_str(text))?),
-        Some(b'[') => Value::Blob(inner(serde_json::from_str(text))?),
+        Some(b'"') => Value::Text(strip_position(serde_json::from_str(text))?),
+        Some(b'[') => Value::Blob(strip_position(serde_json::from_str(text))?),
         _ => number(text).ok_or_else(|| E::custom(format!("{text} is no number")))?,
     })
 }
@@ -303,8 +303,8 @@ fn number(text: &str) -> Option<Value> {
     text.parse().map(Value::Integer).or_else(|_| text.parse().map(Value::Real)).ok()
 }
 
-/// Removes the place from an error within a value, as the value's place in the body is added later.
-fn inner<T, E: de::Error>(result: Result<T, serde_json::Error>) -> Result<T, E> {
+/// Removes the position from an error within a value, as the value's position in the body is added later.
+fn strip_position<T, E: de::Error>(result: Result<T, serde_json::Error>) -> Result<T, E> {
     result.map_err(|error| {
         let text = error.to_string();
         E::custom(text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what))
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_place_in_the_body() {
+    fn errors_name_the_position_in_the_body() {
         for (bad, why) in [
             ("[\n[\"x\", 1, [7, 256]]]", "invalid value: integer `256`, expected u8 at line 2"),
             (r#"[["x", {"a": {}}]]"#, "expected a value or an array of bytes"),
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json() {
+    fn invalid_json_is_rejected() {
         for bad in ["[", "[\"x\"", "nonsense", "[\"x\"] trailing", "[\"a\" \"b\"]", "[[\"x\", 1e]]", "\u{0}"]
         {
             assert!(matches!(parse_json(bad.as_bytes()), Err(ParseError::Json(_))), "{bad:?}");
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request() {
+    fn malformed_requests_are_rejected() {
         let bytes = [
             r#"{"a":1}"#,
             "1",
@@ -454,7 +454,7 @@ mod tests {
         ];
         for bad in bytes {
             let error = parse_json(bad.as_bytes()).unwrap_err();
-            assert!(matches!(error, ParseError::Form(_)), "{bad}: {error:?}");
+            assert!(matches!(error, ParseError::Invalid(_)), "{bad}: {error:?}");
         }
         for empty in ["", "  ", "[]", "[ ]", "null"] {
             assert_eq!(parse_json(empty.as_bytes()), Err(ParseError::Empty), "{empty:?}");
@@ -497,8 +497,8 @@ mod tests {
         assert_eq!(parse_text(b" SELECT 1 ", false).unwrap()[0].sql, " SELECT 1 ");
         for split in [false, true] {
             assert_eq!(parse_text(b" \n", split), Err(ParseError::Empty));
-            assert!(matches!(parse_text(b"SELECT '\xff'", split), Err(ParseError::Form(_))));
-            assert!(matches!(parse_text(b"SELECT 1\0", split), Err(ParseError::Form(_))));
+            assert!(matches!(parse_text(b"SELECT '\xff'", split), Err(ParseError::Invalid(_))));
+            assert!(matches!(parse_text(b"SELECT 1\0", split), Err(ParseError::Invalid(_))));
         }
         let all = parse_text(b"INSERT INTO t VALUES('a;\nb');\nSELECT 1", true).unwrap();
         let sql: Vec<_> = all.iter().map(|statement| statement.sql.as_str()).collect();

@@ -4,14 +4,14 @@
 //! `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error replaces the
 //! result; after the first row, it follows the rows.
 
-use super::MAX_RESULT;
+use super::MAX_RESULT_BYTES;
 use super::ffi;
 use super::guard::Guard;
 use super::json::{Json, infinity};
 use super::nesting::{Nesting, TxnEffect};
 use super::request::{Kind, Output, Param, Statement};
 use super::time;
-use super::words::asks_journal_mode;
+use super::words::queries_journal_mode;
 use crate::db::memory;
 use crate::sql::splitter;
 use rusqlite::config::DbConfig;
@@ -23,16 +23,16 @@ use std::time::Instant;
 
 /// Receives long results.
 pub trait Sink {
-    /// Called after each row, and between the pieces of a long value. May take the written bytes; an error
+    /// Called after each row, and between the chunks of a long value. May take the written bytes; an error
     /// ends the statement.
     fn written(&mut self, json: &mut Json) -> Result<(), String>;
 }
 
 /// Keeps results in memory, up to a size.
 #[derive(Debug)]
-pub struct Bounded(pub usize);
+pub struct BoundedSink(pub usize);
 
-impl Sink for Bounded {
+impl Sink for BoundedSink {
     fn written(&mut self, json: &mut Json) -> Result<(), String> {
         if json.out.len() > self.0 {
             return Err(format!("the results of the request exceed {} MiB", self.0 >> 20));
@@ -41,22 +41,22 @@ impl Sink for Bounded {
     }
 }
 
-/// SQLite's words.
-pub(super) const FOREIGN_KEY: &str = "FOREIGN KEY constraint failed";
-/// A statement or a request has one end of a transaction without the other.
-pub(super) const NOT_WHOLE: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
+/// SQLite's message.
+pub(super) const FOREIGN_KEY_ERROR: &str = "FOREIGN KEY constraint failed";
+/// A request begins a transaction without ending it, or vice versa.
+pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
                                     use the parameter transaction, or POST /tx";
 
 #[derive(Debug)]
 pub struct Failure {
     pub message: String,
-    /// What SQLite says.
+    /// SQLite's error code.
     pub code: Option<ErrorCode>,
-    /// The error was written after rows: the statement had begun to answer.
+    /// The error is already in the results, after the statement's rows.
     pub(super) written: bool,
 }
 
-/// The context of statements.
+/// Runs the statements of one request.
 #[derive(Debug)]
 pub struct Runner<'a> {
     pub connection: &'a Connection,
@@ -65,7 +65,7 @@ pub struct Runner<'a> {
     pub(super) nesting: &'a RefCell<Nesting>,
     /// The endpoint of the request.
     pub kind: Kind,
-    /// How results look.
+    /// The result format.
     pub output: Output,
 }
 
@@ -127,15 +127,15 @@ impl Runner<'_> {
         json: &mut Json,
         sink: &mut dyn Sink,
     ) -> Result<(), Failure> {
-        let _ = self.guard.denied();
+        let _ = self.guard.take_denial();
         let began = Instant::now();
         let ran = if is_single(&statement.sql) {
-            self.single(statement, &mut Out { json, sink, began })
+            self.run_single(statement, &mut Out { json, sink, began })
         } else {
             let depth = self.nesting.borrow().depth();
             // Results that may be undone must not be sent yet.
-            let sink = &mut Bounded(MAX_RESULT);
-            let ran = self.several(statement, &mut Out { json, sink, began });
+            let sink = &mut BoundedSink(MAX_RESULT_BYTES);
+            let ran = self.run_multiple(statement, &mut Out { json, sink, began });
             // The rest of the text doesn't run, so its open transactions don't end.
             if ran.is_err() {
                 let undo = self.nesting.borrow_mut().undo(depth);
@@ -152,46 +152,47 @@ impl Runner<'_> {
         ran
     }
 
-    fn single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
-        if let Some(step) = TxnEffect::read(&statement.sql) {
-            return self.step(step, out);
+    fn run_single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+        if let Some(effect) = TxnEffect::read(&statement.sql) {
+            return self.apply_effect(effect, out);
         }
         self.nesting.borrow().check()?;
-        self.guard.expect(&statement.sql);
+        self.guard.allow_vacuum(&statement.sql);
         match self.connection.prepare_cached(&statement.sql) {
             Ok(mut prepared) => {
                 bind(&mut prepared, &statement.params, &mut 0, true)?;
-                self.prepared(&mut prepared, out)
+                self.run_prepared(&mut prepared, out)
             }
             Err(Error::Empty) => {
                 out.json.begin_object();
                 out.json.end_object();
                 Ok(())
             }
-            Err(_) if self.keys_are_switched() => {
-                self.changed(None, out);
+            Err(_) if self.try_switch_foreign_keys() => {
+                self.write_changes(None, out);
                 Ok(())
             }
             Err(error) => Err(self.failure(error)),
         }
     }
 
-    /// Whether the refused statement switches foreign keys, which the node has done instead. SQLite ignores
-    /// that within a transaction, even if it is the node's and the client has begun none.
-    fn keys_are_switched(&self) -> bool {
-        let Some(on) = self.guard.wanted_keys() else { return false };
-        let may_switch = self.nesting.borrow().depth() == 0 && !ffi::unresolved_foreign_keys(self.connection);
+    /// If the denied statement sets `foreign_keys`, sets it on its behalf and returns true. SQLite ignores
+    /// the pragma within a transaction, even if that is the node's and the client has begun none.
+    fn try_switch_foreign_keys(&self) -> bool {
+        let Some(on) = self.guard.take_denied_foreign_keys() else { return false };
+        let may_switch =
+            self.nesting.borrow().depth() == 0 && !ffi::has_foreign_key_violations(self.connection);
         let switch = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         let is_done = may_switch && self.connection.set_db_config(switch, on).is_ok_and(|now| now == on);
         if is_done {
-            self.guard.keys_are_set(on);
+            self.guard.record_foreign_keys_set(on);
         }
         is_done
     }
 
     /// Runs several statements in one text, and returns the result of the last one. SQLite gets each by
     /// itself, as it would copy the rest of the text for each.
-    fn several(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_multiple(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
         self.nesting.borrow().check()?;
         let mut used = 0;
         // The next statement can only be parsed after this one has run, so the last one isn't known before.
@@ -199,53 +200,57 @@ impl Runner<'_> {
         out.json.begin_object();
         out.json.end_object();
         for part in splitter::split(&statement.sql) {
-            if let Some(step) = TxnEffect::read(part) {
+            if let Some(effect) = TxnEffect::read(part) {
                 out.json.reset(start);
-                self.step(step, out)?;
+                self.apply_effect(effect, out)?;
                 continue;
             }
             let mut batch = Batch::new(self.connection, part);
             while let Some(mut prepared) = match batch.next() {
-                Err(_) if self.keys_are_switched() => None,
+                Err(_) if self.try_switch_foreign_keys() => None,
                 next => next.map_err(|error| {
                     out.json.reset(start);
                     self.failure(error)
                 })?,
             } {
                 out.json.reset(start);
-                if self.guard.is_over() {
-                    return Err(self.late());
+                if self.guard.should_interrupt() {
+                    return Err(self.timeout_failure());
                 }
                 bind(&mut prepared, &statement.params, &mut used, false)?;
-                self.prepared(&mut prepared, out)?;
+                self.run_prepared(&mut prepared, out)?;
             }
         }
         Ok(())
     }
 
     /// Begins or ends a transaction of the client's.
-    fn step(&self, step: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn apply_effect(&self, effect: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
         if nesting.check().is_ok()
             && nesting.depth() == 0
-            && matches!(step, TxnEffect::Commit | TxnEffect::Rollback)
+            && matches!(effect, TxnEffect::Commit | TxnEffect::Rollback)
         {
-            return Err(Failure::of(NOT_WHOLE));
+            return Err(Failure::new(UNBALANCED_TRANSACTION));
         }
-        let sql = nesting.take(step, 0)?;
+        let sql = nesting.take(effect, 0)?;
         self.connection.execute_batch(&sql).map_err(|error| self.failure(error))?;
-        self.changed(None, out);
+        self.write_changes(None, out);
         Ok(())
     }
 
-    fn prepared(&self, statement: &mut rusqlite::Statement<'_>, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_prepared(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        out: &mut Out<'_>,
+    ) -> Result<(), Failure> {
         // EXPLAIN doesn't run its statement.
         let reads = statement.readonly()
             || statement.is_explain() != 0
             || self.kind == Kind::Query
-                && statement.expanded_sql().is_some_and(|sql| asks_journal_mode(&sql));
+                && statement.expanded_sql().is_some_and(|sql| queries_journal_mode(&sql));
         if self.kind == Kind::Query && !reads {
-            return Err(Failure::of("attempt to change database via query operation"));
+            return Err(Failure::new("attempt to change database via query operation"));
         }
         let is_query = if reads { self.kind != Kind::Execute } else { statement.column_count() > 0 };
         if is_query && statement.column_count() > 0 {
@@ -255,13 +260,13 @@ impl Runner<'_> {
         let mut rows = statement.raw_query();
         while rows.next().map_err(|error| self.failure(error))?.is_some() {}
         drop(rows);
-        self.changed(Some(before), out);
+        self.write_changes(Some(before), out);
         Ok(())
     }
 
     /// Writes the result of a statement without rows. `before` is the connection's earlier number of changed
     /// rows.
-    fn changed(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
+    fn write_changes(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
         json.begin_object();
         if before.is_some_and(|before| self.connection.total_changes() != before) {
             // Written even if it is 0, as clients consider a result without it one that changed nothing.
@@ -301,7 +306,7 @@ impl Runner<'_> {
             let start = out.json.mark();
             if let Err(why) = self.row(&columns, current, out) {
                 out.json.reset(start);
-                failure = Some(Failure::of(why));
+                failure = Some(Failure::new(why));
                 break;
             }
             row = match rows.next() {
@@ -368,7 +373,7 @@ impl Runner<'_> {
         let Out { json, sink, .. } = out;
         let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
         let text = match (kind, value) {
-            // Many parsers refuse an answer with a number that is too large for them.
+            // Many parsers reject a response with a number that is too large for them.
             (_, ValueRef::Real(value)) if !self.output.exact => infinity(value).map(str::to_owned),
             (ColumnKind::Time, ValueRef::Text(text)) => {
                 std::str::from_utf8(text).ok().and_then(time::normalize)
@@ -382,20 +387,20 @@ impl Runner<'_> {
         };
         match text {
             Some(text) => json.string(&text),
-            None => json.pieces(value, self.output.blob_array, |json| sink.written(json))?,
+            None => json.value_in_chunks(value, self.output.blob_array, |json| sink.written(json))?,
         }
         Ok(())
     }
 
     fn failure(&self, error: Error) -> Failure {
         let code = error.sqlite_error_code();
-        let denied = self.guard.denied();
-        let message = match (denied, code, error) {
+        let take_denial = self.guard.take_denial();
+        let message = match (take_denial, code, error) {
             (Some(why), _, _) => why,
             (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
-                if self.guard.is_late() =>
+                if self.guard.is_past_deadline() =>
             {
-                return self.late();
+                return self.timeout_failure();
             }
             (_, Some(ErrorCode::OutOfMemory), _) => memory::EXHAUSTED.into(),
             (_, _, Error::SqliteFailure(_, Some(message))) => message,
@@ -405,25 +410,25 @@ impl Runner<'_> {
         Failure { message, code, written: false }
     }
 
-    fn late(&self) -> Failure {
+    fn timeout_failure(&self) -> Failure {
         let message = if self.kind == Kind::Query { "query timeout" } else { "execute timeout" };
-        Failure { code: Some(ErrorCode::OperationInterrupted), ..Failure::of(message) }
+        Failure { code: Some(ErrorCode::OperationInterrupted), ..Failure::new(message) }
     }
 }
 
 impl Failure {
     pub(super) fn sqlite(error: &Error) -> Failure {
-        Failure { code: error.sqlite_error_code(), ..Failure::of(error.to_string()) }
+        Failure { code: error.sqlite_error_code(), ..Failure::new(error.to_string()) }
     }
 
-    pub(super) fn of(message: impl Into<String>) -> Failure {
+    pub(super) fn new(message: impl Into<String>) -> Failure {
         Failure { message: message.into(), code: None, written: false }
     }
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        Failure::of(message)
+        Failure::new(message)
     }
 }
 
@@ -468,7 +473,7 @@ fn columns(statement: &rusqlite::Statement<'_>, output: &Output) -> Vec<Column> 
     columns
 }
 
-/// Binds a statement's parameters: by place, from `used` on, or by name.
+/// Binds a statement's parameters: by position, from `used` on, or by name.
 fn bind(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Param],

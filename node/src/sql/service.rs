@@ -1,28 +1,28 @@
 //! Handles requests for SQL: finds the database and the leader, waits for fresh data, and runs or queues the
 //! request.
 //!
-//! Writes run on the leader. Other nodes forward the request, and repeat it as long as it certainly had no
+//! Writes run on the leader. Other nodes forward the request, and retry it as long as it certainly had no
 //! effect and there is time. Reads run here: a node that doesn't lead asks the leader which entry it must
 //! have applied (Raft's read index), so that results never cross the network twice.
 
-use super::consent::{self, AwaitedRequest, Origin, RequestFate, Sent};
-use super::crew::Crew;
-use super::forward::{ConsentRequest, Forward, ForwardAnswer, encode_consent};
-use super::fresh::{fresh, open};
-use super::guard::Gone;
+use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
+use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
+use super::freshness::{open, wait_until_fresh};
+use super::guard::Cancellation;
 use super::interactive::{EndError, Timeouts, Transactions};
-use super::nesting::is_whole;
+use super::nesting::is_balanced;
 use super::options::Options;
 use super::params::Params;
 use super::queue::Queues;
-use super::reader::{ReadError, Readers, Reading, Results, Source};
+use super::reader::{ChunkStream, ReadError, Readers, Results, Source};
+use super::reader_pool::ReaderPool;
 use super::request::{Kind, Param, ParseError, Request, Statement, parse_json, parse_text};
 use super::results::{LocalResults, WriteResults};
-use super::run::NOT_WHOLE;
+use super::run::UNBALANCED_TRANSACTION;
 use super::stats::Stats;
 use super::threads::HttpThreads;
-use super::words::needs_a_connection;
-use super::writer::{Job, Start, WriteError, Writer, WriterSettings};
+use super::words::needs_own_connection;
+use super::writer::{Job, StartClaim, WriteError, Writer, WriterSettings};
 use crate::archive::ArchiveError;
 use crate::archive::moment::Moment;
 use crate::archive::pasts::Pasts;
@@ -42,15 +42,15 @@ use tokio::sync::oneshot;
 use tracing::debug;
 
 /// Unused connections to a database are closed after this time, or earlier if its files are.
-const IDLE: Duration = Duration::from_secs(30);
-/// Limit for the leader to answer a short question.
-pub(super) const ELECTION: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a short request to the leader, long enough for an election.
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// rqlite's error without a leader.
 pub(super) const NO_LEADER: &str = "leader not found";
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(30);
-/// The longest time after which the outcome of a transaction is known.
-const GRACE: Duration = Duration::from_secs(15);
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
+/// How long past its deadline a request that has started may wait for its outcome.
+const OUTCOME_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A request from a client.
 #[derive(Clone, Debug)]
@@ -77,8 +77,8 @@ impl Call {
 pub enum Reply {
     /// Results, complete.
     Results(Bytes),
-    /// Whether results are still being read.
-    Stream(Bytes, Reading),
+    /// The first chunk of results, and a stream of the rest.
+    Stream(Bytes, ChunkStream),
     /// No results.
     Failed {
         status: u16,
@@ -86,13 +86,13 @@ pub enum Reply {
         /// The client may try again.
         retry: bool,
     },
-    /// The leader's HTTP address.
+    /// A redirect to the leader's HTTP address.
     Redirect(String),
 }
 
 impl Reply {
     /// An invalid request.
-    pub fn bad(message: impl Into<String>) -> Reply {
+    pub fn bad_request(message: impl Into<String>) -> Reply {
         Reply::Failed { status: 400, message: message.into(), retry: false }
     }
 
@@ -101,24 +101,24 @@ impl Reply {
     }
 
     /// The error of a writing request. It is also in the results, as some clients only look for errors there.
-    fn not_done(options: &Options, message: &str) -> Reply {
+    fn write_error_reply(options: &Options, message: &str) -> Reply {
         let mut json = super::run::begin(&options.output);
         super::run::write_error(&mut json, message);
-        Reply::beside(json, message)
+        Reply::request_error(json, message)
     }
 
     /// The error of a whole request, beside its results, in rqlite's form.
-    pub(super) fn beside(mut json: super::json::Json, message: &str) -> Reply {
+    pub(super) fn request_error(mut json: super::json::Json, message: &str) -> Reply {
         super::run::end(&mut json, &Default::default(), Some(message), Instant::now(), None);
         Reply::Results(json.out.into())
     }
 }
 
-/// An answer, and the node that has sent it.
+/// A reply, and the node that produced it.
 #[derive(Debug)]
 pub struct Served {
     pub reply: Reply,
-    /// The HTTP address of the node that gave it, if it was another.
+    /// The HTTP address of the node that produced it, if that is another node.
     pub by: Option<String>,
 }
 
@@ -126,7 +126,7 @@ pub struct Served {
 #[derive(Debug)]
 pub(super) enum WriteOutcome {
     /// It ran; its statements may have failed.
-    Ran(WriteResults),
+    AutocommitResult(WriteResults),
     /// Nothing was changed, and a retry would fail too.
     Refused(String),
     /// It is committed, or may be, and so must not run again.
@@ -138,8 +138,10 @@ pub(super) enum WriteOutcome {
 impl WriteOutcome {
     fn into_reply(self, options: &Options) -> Reply {
         match self {
-            WriteOutcome::Ran(results) => Reply::Results(results.encode()),
-            WriteOutcome::Refused(why) | WriteOutcome::InDoubt(why) => Reply::not_done(options, &why),
+            WriteOutcome::AutocommitResult(results) => Reply::Results(results.encode()),
+            WriteOutcome::Refused(why) | WriteOutcome::InDoubt(why) => {
+                Reply::write_error_reply(options, &why)
+            }
             WriteOutcome::Other(reply) => reply,
         }
     }
@@ -168,7 +170,7 @@ impl From<Reply> for Served {
 
 /// A request that is being served, with what each step needs.
 #[derive(Clone, Copy)]
-pub struct Serving<'a> {
+pub struct RequestContext<'a> {
     pub node: &'a Arc<Node>,
     /// The request as the client sent it; `None` for queued writes.
     pub call: Option<&'a Call>,
@@ -190,24 +192,24 @@ impl Entry {
         Arc::strong_count(&self.readers) == 1 && self.writer.is_unused()
     }
 
-    /// It is no longer in the table.
-    fn end(self) {
-        self.writer.line.end();
+    /// Stops the writer of an entry that was removed from the table.
+    fn close(self) {
+        self.writer.queue.close();
     }
 }
 
 pub struct Service {
-    pub(super) place: WriterSettings,
-    /// Connections to a database that nobody asks for are closed after so long.
+    pub(super) settings: WriterSettings,
+    /// Connections to a database that is not in use are closed after this time.
     idle: Duration,
     databases: Mutex<HashMap<DbId, Entry>>,
     /// The queue of writes.
     pub queues: Queues,
     /// Transactions over several requests.
     pub transactions: Arc<Transactions>,
-    /// Past states, as far as the node has an archive.
+    /// Historical views, if the node has an archive.
     pub pasts: Pasts,
-    crew: Arc<Crew>,
+    reader_pool: Arc<ReaderPool>,
     /// Where requests run.
     pub threads: HttpThreads,
 }
@@ -218,71 +220,71 @@ impl Service {
         let threads = HttpThreads::start(node.config().http_threads)?;
         let runtime = threads.first().clone();
         let _inside = runtime.enter();
-        let place = WriterSettings {
+        let settings = WriterSettings {
             node: Arc::downgrade(node),
             foreign_keys: node.config().foreign_keys,
             stats: Arc::default(),
-            sent: Arc::new(Sent::new()?),
+            pending: Arc::new(PendingRequests::new()?),
             runtime: runtime.clone(),
         };
-        let idle = node.config().keep.idle.min(IDLE);
+        let idle = node.config().keep.idle.min(IDLE_TIMEOUT);
         let service = Arc::new(Service {
-            place,
+            settings,
             idle,
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
             pasts: Pasts::default(),
-            crew: Arc::new(Crew::new(runtime.clone())),
+            reader_pool: Arc::new(ReaderPool::new(runtime.clone())),
             threads,
         });
         let weak = Arc::downgrade(&service);
-        let pause = idle.min(Duration::from_secs(10));
+        let interval = idle.min(Duration::from_secs(10));
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(interval).await;
                 let Some(service) = weak.upgrade() else { return };
-                let _ = tokio::task::spawn_blocking(move || service.tidy()).await;
+                let _ = tokio::task::spawn_blocking(move || service.close_idle()).await;
             }
         });
         Ok(service)
     }
 
     pub fn runtime(&self) -> &Handle {
-        &self.place.runtime
+        &self.settings.runtime
     }
 
     pub fn stats(&self) -> &Stats {
-        &self.place.stats
+        &self.settings.stats
     }
 
     /// Requests that wait to be written, by database.
     pub fn waiting(&self) -> Vec<(DbId, usize)> {
-        lock(&self.databases).iter().map(|(id, entry)| (*id, entry.writer.line.waiting())).collect()
+        lock(&self.databases).iter().map(|(id, entry)| (*id, entry.writer.queue.waiting())).collect()
     }
 
     /// Closes unused connections. Blocks.
-    fn tidy(&self) {
+    fn close_idle(&self) {
         let unused: Vec<_> = {
             let mut databases = lock(&self.databases);
             let old = |_: &DbId, entry: &mut Entry| entry.used.elapsed() > self.idle && entry.is_unused();
             databases.extract_if(old).map(|(_, entry)| entry).collect()
         };
-        unused.into_iter().for_each(Entry::end);
+        unused.into_iter().for_each(Entry::close);
         let all: Vec<_> = lock(&self.databases).values().map(|entry| entry.readers.clone()).collect();
-        all.iter().for_each(|readers| readers.tidy());
+        all.iter().for_each(|readers| readers.close_idle());
     }
 
-    /// Makes room for another database, by removing the least recently used one, if it is idle.
-    fn make_room(&self, databases: &mut HashMap<DbId, Entry>, most: usize) {
-        if databases.len() < most {
+    /// Evicts the least recently used idle database if the table is full.
+    fn evict_idle(&self, databases: &mut HashMap<DbId, Entry>, capacity: usize) {
+        if databases.len() < capacity {
             return;
         }
         let unused = databases.iter().filter(|(_, entry)| entry.is_unused());
         let oldest = unused.min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id);
         if let Some(entry) = oldest.and_then(|id| databases.remove(&id)) {
             // Closing connections takes long.
-            self.runtime().spawn_blocking(move || entry.end());
+            self.runtime().spawn_blocking(move || entry.close());
         }
     }
 
@@ -293,21 +295,21 @@ impl Service {
                 entry.used = Instant::now();
                 return entry.clone();
             }
-            // It has other files by now.
+            // The database's files have been replaced.
             Some(_) => {
                 let old = databases.remove(&database.id);
-                self.runtime().spawn_blocking(move || old.map(Entry::end));
+                self.runtime().spawn_blocking(move || old.map(Entry::close));
             }
             None => {}
         }
-        // Those that were dropped meanwhile.
+        // Remove databases that were dropped meanwhile.
         databases.retain(|id, _| node.registry().contains(*id));
-        self.make_room(&mut databases, node.config().keep.most);
+        self.evict_idle(&mut databases, node.config().keep.most);
         let source = Source::Database(database.clone());
         let entry = Entry {
             used: Instant::now(),
-            writer: Writer::new(database.clone(), self.place.clone()),
-            readers: Readers::new(source, self.crew.clone(), self.place.foreign_keys),
+            writer: Writer::new(database.clone(), self.settings.clone()),
+            readers: Readers::new(source, self.reader_pool.clone(), self.settings.foreign_keys),
         };
         databases.insert(database.id, entry.clone());
         entry
@@ -316,40 +318,42 @@ impl Service {
     pub async fn serve(self: &Arc<Self>, node: &Arc<Node>, call: Call) -> Served {
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
-            Err(why) => return Reply::bad(why).into(),
+            Err(why) => return Reply::bad_request(why).into(),
         };
         let is_queued = options.queue && call.kind == Kind::Execute;
         let request = match request(&call, &options) {
             Ok(request) => Arc::new(request),
             // An empty request waits for the queue.
-            Err(ParseError::Empty) if is_queued && options.wait => Arc::new(Request::nothing(call.kind)),
+            Err(ParseError::Empty) if is_queued && options.wait => Arc::new(Request::empty(call.kind)),
             // An empty text has no results.
             Err(ParseError::Empty) if call.text && !is_queued => {
                 let mut json = super::run::begin(&options.output);
                 super::run::end(&mut json, &options.output, None, Instant::now(), None);
                 return Reply::Results(json.out.into()).into();
             }
-            Err(error) => return Reply::bad(error.to_string()).into(),
+            Err(error) => return Reply::bad_request(error.to_string()).into(),
         };
-        if !is_whole(&request.statements) {
-            return Reply::not_done(&options, NOT_WHOLE).into();
+        if !is_balanced(&request.statements) {
+            return Reply::write_error_reply(&options, UNBALANCED_TRANSACTION).into();
         }
         let deadline = Instant::now() + options.timeout;
-        let asked = Serving { node, call: Some(&call), options: &options, request: &request, deadline };
+        let context =
+            RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
         if let Some(moment) = options.at {
-            return self.read_past(asked, moment).await.into();
+            return self.read_historical(context, moment).await.into();
         }
         if is_queued {
-            return self.queues.submit(self, asked).await.into();
+            return self.queues.submit(self, context).await.into();
         }
-        // A write doesn't need this node's copy, only the leader's.
-        let is_writers = || call.kind == Kind::Execute && node.registry().is_unusable(&options.database);
-        if is_writers() {
-            return self.serve_write(asked).await;
+        // A write needs only the leader's replica, not this node's.
+        let needs_only_leader =
+            || call.kind == Kind::Execute && node.registry().is_unusable(&options.database);
+        if needs_only_leader() {
+            return self.serve_write(context).await;
         }
         let database = match open(node, &options.database, deadline).await {
             Ok(database) => database,
-            Err(_) if is_writers() => return self.serve_write(asked).await,
+            Err(_) if needs_only_leader() => return self.serve_write(context).await,
             Err(reply) => return reply.into(),
         };
         let may_read = match call.kind {
@@ -357,10 +361,10 @@ impl Service {
             Kind::Query => true,
             Kind::Request => !request.statements.iter().any(|s| certainly_writes(&s.sql)),
         };
-        if may_read && let Ok(reply) = self.read(asked, &database).await {
+        if may_read && let Ok(reply) = self.read(context, &database).await {
             return reply.into();
         }
-        self.serve_write(asked).await
+        self.serve_write(context).await
     }
 
     pub async fn begin(
@@ -369,90 +373,95 @@ impl Service {
         query: &str,
         idle: Duration,
     ) -> Result<String, Result<Reply, WriteError>> {
-        let options = Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad(why)))?;
+        let options = Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad_request(why)))?;
         let until = Instant::now() + options.timeout;
         let database = open(node, &options.database, until).await.map_err(Ok)?;
-        self.transactions.begin(database, self.place.clone(), Timeouts { until, idle }).await.map_err(Err)
+        self.transactions.begin(database, self.settings.clone(), Timeouts { until, idle }).await.map_err(Err)
     }
 
-    /// Runs statements within one; the outer error is for an invalid request.
-    pub async fn go_on(&self, id: &str, call: &Call) -> Result<Result<Vec<u8>, EndError>, String> {
+    /// Runs statements in an interactive transaction; the outer error is for an invalid request.
+    pub async fn run_in_transaction(
+        &self,
+        id: &str,
+        call: &Call,
+    ) -> Result<Result<Vec<u8>, EndError>, String> {
         let options = Options::new(&Params::parse(&call.query))?;
         let request = request(call, &options).map_err(|error| error.to_string())?;
         Ok(self.transactions.run(id, Arc::new(request)).await)
     }
 
-    /// Answers a question of the leader.
-    pub fn consent(&self, from: NodeId, question: &Bytes) -> Bytes {
-        let answer = |question| encode_consent(&self.place.sent.consent(from, question));
-        ConsentRequest::decode(question).map_or_else(Bytes::new, answer)
+    /// Handles the leader's consent request.
+    pub fn consent(&self, from: NodeId, consent_request: &Bytes) -> Bytes {
+        let respond = |consent_request| encode_consent(&self.settings.pending.consent(from, consent_request));
+        ConsentRequest::decode(consent_request).map_or_else(Bytes::new, respond)
     }
 
-    /// Serves a node that doesn't lead.
+    /// Serves a request that a follower has forwarded.
     pub async fn serve_node(
         self: &Arc<Self>,
         node: &Arc<Node>,
         from: NodeId,
         forward: Forward,
-    ) -> ForwardAnswer {
+    ) -> ForwardResponse {
         let Forward { kind, text, timeout, number, query, body } = forward;
         let origin = number.map(|number| Origin { node: from, number });
         let call = Call { kind, query, text, body };
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
-            Err(why) => return Reply::bad(why).into(),
+            Err(why) => return Reply::bad_request(why).into(),
         };
         let request = match request(&call, &options) {
             Ok(request) => Arc::new(request),
-            Err(error) => return Reply::bad(error.to_string()).into(),
+            Err(error) => return Reply::bad_request(error.to_string()).into(),
         };
         let deadline = Instant::now() + timeout;
-        let asked = Serving { node, call: Some(&call), options: &options, request: &request, deadline };
-        let outcome = match self.write_here(asked, origin).await {
+        let context =
+            RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
+        let outcome = match self.write_here(context, origin).await {
             Attempt::Final(outcome) => outcome,
-            Attempt::NotLeader(why) => return ForwardAnswer::NotLeader(why),
-            Attempt::Unknown(why) if number.is_some() => return ForwardAnswer::Unknown(why),
+            Attempt::NotLeader(why) => return ForwardResponse::NotLeader(why),
+            Attempt::Unknown(why) if number.is_some() => return ForwardResponse::Unknown(why),
             // A node that sends no number can't search the log.
             Attempt::Unknown(why) => WriteOutcome::InDoubt(WriteError::Unknown(why).to_string()),
         };
         outcome.into_reply(&options).into()
     }
 
-    async fn serve_write(&self, asked: Serving<'_>) -> Served {
-        let (outcome, by) = self.write(asked).await;
-        Served { reply: outcome.into_reply(asked.options), by }
+    async fn serve_write(&self, context: RequestContext<'_>) -> Served {
+        let (outcome, by) = self.write(context).await;
+        Served { reply: outcome.into_reply(context.options), by }
     }
 
     /// Runs a request on the leader. Also returns the leader's HTTP address if another node responded.
-    pub(super) async fn write(&self, asked: Serving<'_>) -> (WriteOutcome, Option<String>) {
-        let Serving { node, options, request, deadline, .. } = asked;
+    pub(super) async fn write(&self, context: RequestContext<'_>) -> (WriteOutcome, Option<String>) {
+        let RequestContext { node, options, request, deadline, .. } = context;
         let mut tries = 0;
         let mut numbered = true;
         let mut why = String::from(NO_LEADER);
         loop {
-            let place = consent::LogSearch {
+            let search = consent::LogSearch {
                 database: node.registry().id_of(&options.database),
                 since: node.taken(),
             };
             let (mut waiting, mut by) = (None, None);
-            let answer = if node.leadership().leading().is_ok() {
-                let waits = waiting.insert(self.place.sent.wait(node.id()));
-                let origin = Some(Origin { node: node.id(), number: waits.number });
-                Some(self.write_here(asked, origin).await)
+            let response = if node.leadership().leading().is_ok() {
+                let registered = waiting.insert(self.settings.pending.register(node.id()));
+                let origin = Some(Origin { node: node.id(), number: registered.number });
+                Some(self.write_here(context, origin).await)
             } else {
                 match leader::elsewhere(node) {
                     Some((_, peer)) if options.redirect => {
                         return (WriteOutcome::Other(Reply::Redirect(peer.http_addr)), None);
                     }
                     Some((id, peer)) => {
-                        waiting = numbered.then(|| self.place.sent.wait(id));
+                        waiting = numbered.then(|| self.settings.pending.register(id));
                         by = Some(peer.http_addr);
-                        let answer = self.forward(asked, id, waiting.as_ref()).await;
-                        if answer.is_none() {
+                        let response = self.forward(context, id, waiting.as_ref()).await;
+                        if response.is_none() {
                             numbered = false;
                             continue;
                         }
-                        answer
+                        response
                     }
                     None if leader::is_given_up(node) => {
                         return (WriteOutcome::Other(Reply::unavailable(NO_LEADER)), None);
@@ -460,53 +469,62 @@ impl Service {
                     None => None,
                 }
             };
-            why = match (answer, waiting) {
+            why = match (response, waiting) {
                 (None, _) => why,
                 (Some(Attempt::Final(outcome)), _) => return (outcome, by),
                 (Some(Attempt::NotLeader(reason)), _) => reason,
                 (Some(Attempt::Unknown(reason)), None) => {
                     return (WriteOutcome::InDoubt(WriteError::Unknown(reason).to_string()), None);
                 }
-                // The answer doesn't have the outcome, so the log decides.
+                // The response lacks the outcome, so look it up in the log.
                 (Some(Attempt::Unknown(reason)), Some(waiting)) => {
-                    let said = match consent::fate(node, place, request, waiting.end(), deadline).await {
-                        RequestFate::Done(index, Some(results)) => {
-                            return (WriteOutcome::Ran(results.with_index(index)), None);
+                    let message = match consent::resolve_outcome(
+                        node,
+                        search,
+                        request,
+                        waiting.revoke(),
+                        deadline,
+                    )
+                    .await
+                    {
+                        RequestOutcome::Committed(index, Some(results)) => {
+                            return (WriteOutcome::AutocommitResult(results.with_index(index)), None);
                         }
-                        RequestFate::Done(index, None) => Some(format!(
+                        RequestOutcome::Committed(index, None) => Some(format!(
                             "it is committed at index {index}, but its results are lost: {reason}; don't try again"
                         )),
-                        RequestFate::InPart(index) => Some(format!(
+                        RequestOutcome::Partial(index) => Some(format!(
                             "it is committed up to index {index}, perhaps not all of it: {reason}; look before you try again"
                         )),
-                        RequestFate::Unknown(doubt) => {
+                        RequestOutcome::Unknown(doubt) => {
                             Some(WriteError::Unknown(format!("{reason}; {doubt}")).to_string())
                         }
-                        RequestFate::NotDone => None,
+                        RequestOutcome::NotCommitted => None,
                     };
-                    if let Some(said) = said {
-                        return (WriteOutcome::InDoubt(said), None);
+                    if let Some(message) = message {
+                        return (WriteOutcome::InDoubt(message), None);
                     }
                     debug!("a request was not done, and is tried again: {reason}");
                     reason
                 }
             };
             tries += 1;
-            if Instant::now() + PAUSE >= deadline || options.retries.is_some_and(|max| tries > max) {
+            if Instant::now() + RETRY_DELAY >= deadline || options.retries.is_some_and(|max| tries > max) {
                 return (WriteOutcome::Other(Reply::unavailable(why)), None);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Has the leader run a request. `None`: it is of an older version, and doesn't know requests with a number; nothing was done.
+    /// Forwards a request to the leader. `None` if the leader is too old for numbered requests; nothing was
+    /// done then.
     async fn forward(
         &self,
-        asked: Serving<'_>,
+        context: RequestContext<'_>,
         to: NodeId,
-        waiting: Option<&AwaitedRequest>,
+        waiting: Option<&PendingRequest>,
     ) -> Option<Attempt> {
-        let Serving { node, call, options, request, deadline } = asked;
+        let RequestContext { node, call, options, request, deadline } = context;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let Call { kind, query, text, body } =
             call.cloned().unwrap_or_else(|| Call::from_queued(&options.database, request));
@@ -515,23 +533,23 @@ impl Service {
         let status = node.raft().watch();
         let term = status.borrow().term;
         let unknown = |why: &str| Attempt::Unknown(format!("leader (node {to}): {why}"));
-        let away = |why: &str| Attempt::NotLeader(format!("leader not contactable: {why}"));
-        let answer = tokio::select! {
+        let unreachable = |why: &str| Attempt::NotLeader(format!("leader not contactable: {why}"));
+        let response = tokio::select! {
             biased;
-            answer = node.raft().request(to, message, timeout + GRACE) => answer,
+            response = node.raft().request(to, message, timeout + OUTCOME_GRACE_PERIOD) => response,
             // The log shows the outcome earlier than a leader that may have lost its quorum.
             Ok(()) = replaced(status, term, to), if number.is_some() => {
                 return Some(unknown("another node leads by now"));
             }
         };
-        Some(match answer {
-            Ok(bytes) => match ForwardAnswer::decode(&bytes) {
-                Some(ForwardAnswer::NotLeader(why)) => away(&why),
-                Some(ForwardAnswer::Unknown(why)) => unknown(&why),
-                Some(ForwardAnswer::Response { status: 200, body, .. }) => {
-                    Attempt::Final(WriteOutcome::Ran(WriteResults::Remote(body)))
+        Some(match response {
+            Ok(bytes) => match ForwardResponse::decode(&bytes) {
+                Some(ForwardResponse::NotLeader(why)) => unreachable(&why),
+                Some(ForwardResponse::Unknown(why)) => unknown(&why),
+                Some(ForwardResponse::Response { status: 200, body, .. }) => {
+                    Attempt::Final(WriteOutcome::AutocommitResult(WriteResults::Remote(body)))
                 }
-                Some(ForwardAnswer::Response { status, retry, body }) => {
+                Some(ForwardResponse::Response { status, retry, body }) => {
                     Reply::Failed { status, message: String::from_utf8_lossy(&body).into_owned(), retry }
                         .into()
                 }
@@ -543,15 +561,15 @@ impl Service {
                 Reply::Failed { status: 413, message: why, retry: false }.into()
             }
             Err(RequestError::Older) => return None,
-            Err(error @ RequestError::Unreachable(_)) => away(&error.to_string()),
+            Err(error @ RequestError::Unreachable(_)) => unreachable(&error.to_string()),
             Err(error) => unknown(&error.to_string()),
         })
     }
 
     /// Runs a request on this node, which should lead.
-    async fn write_here(&self, asked: Serving<'_>, origin: Option<Origin>) -> Attempt {
-        let Serving { node, options, deadline, .. } = asked;
-        let request = asked.request.clone();
+    async fn write_here(&self, context: RequestContext<'_>, origin: Option<Origin>) -> Attempt {
+        let RequestContext { node, options, deadline, .. } = context;
+        let request = context.request.clone();
         if let Err(refusal) = node.leadership().leading() {
             return Attempt::NotLeader(refusal.message);
         }
@@ -559,18 +577,18 @@ impl Service {
             Ok(database) => database,
             Err(reply) => return reply.into(),
         };
-        let (reply, answer) = oneshot::channel();
-        let alone = request.statements.iter().any(|s| needs_a_connection(&s.sql));
-        let gone = Gone::default();
-        let _waiter = gone.waiter();
-        let start = Start::default();
-        let job = Job { request, alone, deadline, origin, gone, start: start.clone(), reply };
+        let (reply, response) = oneshot::channel();
+        let exclusive = request.statements.iter().any(|s| needs_own_connection(&s.sql));
+        let cancellation = Cancellation::default();
+        let _cancel = cancellation.cancel_on_drop();
+        let start = StartClaim::default();
+        let job = Job { request, exclusive, deadline, origin, cancellation, start: start.clone(), reply };
         let submitted = self.entry(node, &database).writer.submit(job);
         let written = match submitted {
             Err(error) => Err(error),
-            Ok(()) => result(answer, deadline, &start).await,
+            Ok(()) => await_results(response, deadline, &start).await,
         };
-        // The writer can't name that cause, as it is the one that hangs.
+        // The writer can't report a stalled disk, as it is blocked by it.
         let stalled = || Some(format!("the disk of node {} is stalled: {}", node.id(), node.disk_stalled()?));
         let written = written.map_err(|error| match error {
             WriteError::TimedOut(why) => WriteError::TimedOut(stalled().unwrap_or(why)),
@@ -578,7 +596,9 @@ impl Service {
             error => error,
         });
         let error = match written {
-            Ok(results) => return Attempt::Final(WriteOutcome::Ran(WriteResults::Local(results))),
+            Ok(results) => {
+                return Attempt::Final(WriteOutcome::AutocommitResult(WriteResults::Local(results)));
+            }
             Err(error) => error,
         };
         let message = error.to_string();
@@ -591,32 +611,32 @@ impl Service {
         }
     }
 
-    async fn read(&self, asked: Serving<'_>, database: &Arc<Database>) -> Result<Reply, Writes> {
-        let Serving { node, options, deadline, .. } = asked;
+    async fn read(&self, context: RequestContext<'_>, database: &Arc<Database>) -> Result<Reply, Writes> {
+        let RequestContext { node, options, deadline, .. } = context;
         let readers = self.entry(node, database).readers;
-        if let Err(reply) = fresh(asked, database).await {
+        if let Err(reply) = wait_until_fresh(context, database).await {
             return Ok(reply);
         }
         if !database.is_dropped() {
-            return answer(&readers, asked).await;
+            return run_read(&readers, context).await;
         }
-        // Another one of its name may have been created since.
+        // A database with the same name may have been created since.
         let again = async {
             let database = open(node, &options.database, deadline).await?;
-            fresh(asked, &database).await?;
+            wait_until_fresh(context, &database).await?;
             Ok(self.entry(node, &database).readers)
         };
         match Box::pin(again).await {
-            Ok(readers) => answer(&readers, asked).await,
+            Ok(readers) => run_read(&readers, context).await,
             Err(reply) => Ok(reply),
         }
     }
 
-    async fn read_past(&self, asked: Serving<'_>, moment: Moment) -> Reply {
+    async fn read_historical(&self, context: RequestContext<'_>, moment: Moment) -> Reply {
         const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
-        let Serving { node, request, options, .. } = asked;
+        let RequestContext { node, request, options, .. } = context;
         if request.kind == Kind::Execute {
-            return Reply::bad(READ_ONLY);
+            return Reply::bad_request(READ_ONLY);
         }
         let get = |moment| self.pasts.get(node, &options.database, moment, options.timeout);
         let found = async {
@@ -633,15 +653,15 @@ impl Service {
             }
             Err(error) => return Reply::unavailable(format!("the archive: {error}")),
         };
-        answer(&Readers::new(Source::Past(past, other), self.crew.clone(), false), asked)
+        run_read(&Readers::new(Source::Past(past, other), self.reader_pool.clone(), false), context)
             .await
-            .unwrap_or_else(|Writes| Reply::bad(READ_ONLY))
+            .unwrap_or_else(|Writes| Reply::bad_request(READ_ONLY))
     }
 }
 
-async fn answer(readers: &Arc<Readers>, asked: Serving<'_>) -> Result<Reply, Writes> {
-    Ok(match readers.read(asked.request.clone(), asked.deadline).await {
-        Ok(Results::Whole(all)) => Reply::Results(all),
+async fn run_read(readers: &Arc<Readers>, context: RequestContext<'_>) -> Result<Reply, Writes> {
+    Ok(match readers.read(context.request.clone(), context.deadline).await {
+        Ok(Results::Complete(all)) => Reply::Results(all),
         Ok(Results::Stream(first, rest)) => Reply::Stream(first, rest),
         Err(ReadError::Writes) => return Err(Writes),
         Err(error @ ReadError::TimedOut) => {
@@ -654,38 +674,38 @@ async fn answer(readers: &Arc<Readers>, asked: Serving<'_>) -> Result<Reply, Wri
     })
 }
 
-/// Waits for the writer's answer. A request that hasn't begun by the deadline is cancelled.
-async fn result(
-    mut answer: oneshot::Receiver<Result<LocalResults, WriteError>>,
+/// Waits for the writer's response. A request that hasn't begun by the deadline is cancelled.
+async fn await_results(
+    mut response: oneshot::Receiver<Result<LocalResults, WriteError>>,
     deadline: Instant,
-    start: &Start,
+    start: &StartClaim,
 ) -> Result<LocalResults, WriteError> {
-    let said = match tokio::time::timeout_at(deadline.into(), &mut answer).await {
-        Err(_) if start.take() => {
-            return Err(WriteError::TimedOut(start.reason()));
+    let message = match tokio::time::timeout_at(deadline.into(), &mut response).await {
+        Err(_) if start.claim() => {
+            return Err(WriteError::TimedOut(start.wait_reason()));
         }
-        Err(_) => tokio::time::timeout_at((deadline + GRACE).into(), answer).await,
-        said => said,
+        Err(_) => tokio::time::timeout_at((deadline + OUTCOME_GRACE_PERIOD).into(), response).await,
+        message => message,
     };
-    match said {
+    match message {
         Ok(Ok(written)) => written,
         Ok(Err(_)) => Err(WriteError::Unknown("the writer failed by a bug".into())),
         Err(_) => Err(WriteError::Unknown("no answer from the writer in time".into())),
     }
 }
 
-/// A request that came as a read writes.
+/// A request that was tried as a read turns out to write.
 struct Writes;
 
-impl From<Reply> for ForwardAnswer {
-    fn from(reply: Reply) -> ForwardAnswer {
+impl From<Reply> for ForwardResponse {
+    fn from(reply: Reply) -> ForwardResponse {
         let (status, retry, body) = match reply {
             Reply::Results(body) => (200, false, body),
             Reply::Failed { status, message, retry } => (status, retry, message.into()),
-            // Writes never have these answers.
+            // Writes are never streamed, and forwarded ones never redirected.
             Reply::Stream(..) | Reply::Redirect(_) => (500, false, "a write has no such answer".into()),
         };
-        ForwardAnswer::Response { status, retry, body }
+        ForwardResponse::Response { status, retry, body }
     }
 }
 
@@ -706,7 +726,7 @@ fn certainly_writes(sql: &str) -> bool {
     WORDS.iter().any(|word| sql.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word)))
 }
 
-/// A request from statements, to be sent to another node.
+/// Encodes statements as a JSON body for another node.
 fn encode(statements: &[Statement]) -> Bytes {
     let mut json = super::json::Json::new(false);
     json.begin_array();
@@ -736,7 +756,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_survive_being_sent() {
+    fn statements_round_trip() {
         let body = br#"["A",["B",1,1.5,null,"x",[0,255]],["C",{"n":true}]]"#;
         let statements = parse_json(body).unwrap();
         assert_eq!(parse_json(&encode(&statements)).unwrap(), statements);
@@ -749,7 +769,7 @@ mod tests {
                 statements: parse_json(br#"[["A","x'00'"]]"#).unwrap(),
                 transaction,
                 db_timeout: Some(Duration::from_secs(30)),
-                ..Request::nothing(Kind::Execute)
+                ..Request::empty(Kind::Execute)
             };
             let call = Call::from_queued("app", &queued);
             let options = Options::new(&Params::parse(&call.query)).unwrap();
@@ -760,7 +780,7 @@ mod tests {
     }
 
     #[test]
-    fn what_certainly_writes() {
+    fn obvious_writes_are_recognized() {
         assert!(certainly_writes(" insert INTO t VALUES(1)") && certainly_writes("CREATE TABLE t(x)"));
         assert!(!certainly_writes("SELECT 1") && !certainly_writes("WITH a AS (SELECT 1) SELECT 1"));
         assert!(!certainly_writes("é") && !certainly_writes(""));

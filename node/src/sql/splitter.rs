@@ -1,15 +1,15 @@
 //! Finds the ends of statements in an SQL text, byte by byte, by the rules of `sqlite3_complete`: at
 //! semicolons outside of strings, names, comments and the bodies of triggers.
 
-/// Tells where statements end.
+/// Finds the ends of statements.
 #[derive(Debug)]
 pub struct Splitter {
     /// The state for the next byte.
     lex: Lex,
     /// The state after the last token.
-    seen: Seen,
+    syntax: Syntax,
     word: Vec<u8>,
-    hides: bool,
+    has_bare_cr: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ enum Lex {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
+enum Syntax {
     Nothing,
     Normal,
     Explain,
@@ -48,12 +48,12 @@ fn is_word(byte: u8) -> bool {
 
 impl Default for Splitter {
     fn default() -> Splitter {
-        Splitter { lex: Lex::Plain, seen: Seen::Nothing, word: Vec::new(), hides: false }
+        Splitter { lex: Lex::Plain, syntax: Syntax::Nothing, word: Vec::new(), has_bare_cr: false }
     }
 }
 
 impl Splitter {
-    /// Takes a byte, and tells whether a statement ends with it.
+    /// Consumes a byte, and returns whether a statement ends with it.
     pub fn take(&mut self, byte: u8) -> bool {
         match self.lex {
             Lex::Word if is_word(byte) => {
@@ -76,9 +76,10 @@ impl Splitter {
                 return false;
             }
             Lex::Dash | Lex::Slash => self.token(b"-"),
-            Lex::Line(is_returned) => {
+            Lex::Line(after_cr) => {
                 self.lex = if byte == b'\n' { Lex::Plain } else { Lex::Line(byte == b'\r') };
-                self.hides |= is_returned && !matches!(byte, b'\r' | b'\n') && self.seen == Seen::Nothing;
+                self.has_bare_cr |=
+                    after_cr && !matches!(byte, b'\r' | b'\n') && self.syntax == Syntax::Nothing;
                 return false;
             }
             Lex::Block(star) => {
@@ -114,13 +115,13 @@ impl Splitter {
 
     /// Whether a comment between two statements contains a `\r`. For the text's author, that may have ended
     /// the line, and statements may follow.
-    pub fn hides(&self) -> bool {
-        self.hides
+    pub fn may_hide_statements(&self) -> bool {
+        self.has_bare_cr
     }
 
     /// Whether nothing but space and comments has come since the last statement, and no comment is open.
     pub fn is_between(&self) -> bool {
-        self.seen == Seen::Nothing && matches!(self.lex, Lex::Plain | Lex::Line(_))
+        self.syntax == Syntax::Nothing && matches!(self.lex, Lex::Plain | Lex::Line(_))
     }
 
     /// The text that has to precede a semicolon that ends the statement, as a comment may be open.
@@ -146,34 +147,34 @@ impl Splitter {
 
     /// The table of `sqlite3_complete` (complete.c), but for semicolons and white space.
     fn token(&mut self, word: &[u8]) {
-        self.seen = match (self.seen, word) {
-            (Seen::Nothing, b"explain") => Seen::Explain,
-            (Seen::Nothing | Seen::Explain, b"create") => Seen::Create,
-            (Seen::Explain, b"explain" | b"temp" | b"temporary" | b"trigger" | b"end") => Seen::Normal,
-            (Seen::Explain, _) => Seen::Explain,
-            (Seen::Create, b"temp" | b"temporary") => Seen::Create,
-            (Seen::Create, b"trigger") => Seen::Trigger,
-            (Seen::Semicolon, b"end") => Seen::End,
-            (Seen::Trigger | Seen::Semicolon | Seen::End, _) => Seen::Trigger,
-            _ => Seen::Normal,
+        self.syntax = match (self.syntax, word) {
+            (Syntax::Nothing, b"explain") => Syntax::Explain,
+            (Syntax::Nothing | Syntax::Explain, b"create") => Syntax::Create,
+            (Syntax::Explain, b"explain" | b"temp" | b"temporary" | b"trigger" | b"end") => Syntax::Normal,
+            (Syntax::Explain, _) => Syntax::Explain,
+            (Syntax::Create, b"temp" | b"temporary") => Syntax::Create,
+            (Syntax::Create, b"trigger") => Syntax::Trigger,
+            (Syntax::Semicolon, b"end") => Syntax::End,
+            (Syntax::Trigger | Syntax::Semicolon | Syntax::End, _) => Syntax::Trigger,
+            _ => Syntax::Normal,
         };
     }
 
     fn semicolon(&mut self) -> bool {
-        let inside = matches!(self.seen, Seen::Trigger | Seen::Semicolon);
-        self.seen = if inside { Seen::Semicolon } else { Seen::Nothing };
+        let inside = matches!(self.syntax, Syntax::Trigger | Syntax::Semicolon);
+        self.syntax = if inside { Syntax::Semicolon } else { Syntax::Nothing };
         !inside
     }
 }
 
 /// The statements of a text, in order, each with its semicolon. The last may lack one.
 pub fn split(sql: &str) -> impl Iterator<Item = &str> {
-    let mut left = sql;
+    let mut rest = sql;
     std::iter::from_fn(move || {
         let mut splitter = Splitter::default();
-        let end = left.bytes().position(|byte| splitter.take(byte)).map_or(left.len(), |at| at + 1);
+        let end = rest.bytes().position(|byte| splitter.take(byte)).map_or(rest.len(), |at| at + 1);
         let statement;
-        (statement, left) = left.split_at(end);
+        (statement, rest) = rest.split_at(end);
         Some(statement.trim()).filter(|statement| !statement.is_empty())
     })
 }
@@ -205,7 +206,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever SQLite takes for complete, this takes for complete, and the other way round.
+        /// The splitter agrees with `sqlite3_complete`.
         #[test]
         fn as_sqlite3_complete(parts in proptest::collection::vec(proptest::sample::select(vec![
             "CREATE ", "TRIGGER ", "END", ";", " ", "TEMP ", "EXPLAIN ", "'a;'", "\"", "--", "\n", "/*", "*/", "x", "-",
@@ -218,7 +219,7 @@ mod tests {
             let complete = unsafe { rusqlite::ffi::sqlite3_complete(c.as_ptr()) } != 0;
             let mut splitter = Splitter::default();
             let ended = sql.bytes().filter(|byte| splitter.take(*byte)).count() > 0;
-            let ours = ended && splitter.seen == Seen::Nothing && splitter.lex == Lex::Plain;
+            let ours = ended && splitter.syntax == Syntax::Nothing && splitter.lex == Lex::Plain;
             prop_assert_eq!(ours, complete, "{:?}", sql);
         }
     }

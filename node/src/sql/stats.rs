@@ -33,7 +33,7 @@ impl Default for Stats {
 
 impl Stats {
     /// Counts a committed transaction with this many requests.
-    pub fn committed(&self, requests: usize, changed: bool, time: Duration) {
+    pub fn record_commit(&self, requests: usize, changed: bool, time: Duration) {
         if !changed {
             self.empty.fetch_add(1, Relaxed);
             return;
@@ -42,7 +42,7 @@ impl Stats {
         self.batch.add(requests as u64);
     }
 
-    pub fn unknown(&self) {
+    pub fn record_unknown(&self) {
         self.unknown.fetch_add(1, Relaxed);
     }
 }

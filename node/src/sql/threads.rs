@@ -1,15 +1,15 @@
 //! The threads that serve HTTP, each with a runtime of its own. A connection stays on one of them.
 //!
-//! In a runtime of several threads, an answer from Raft or a writer wakes one thread, which wakes another one to look for
-//! work. That costs about as much as a read.
+//! In a runtime of several threads, a response from Raft or a writer wakes one thread, which wakes another
+//! one to look for work. That costs about as much as a read.
 
 use std::io;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
 
-/// More threads aren't started, as each takes four descriptors. SQL that takes long has other threads.
-const MOST: usize = 32;
+/// Each thread takes four file descriptors. Slow SQL runs on other threads.
+const MAX_THREADS: usize = 32;
 
 /// The threads, which run until the process ends.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ fn start_one() -> io::Result<Handle> {
 impl HttpThreads {
     /// Starts this many, and at least one.
     pub fn start(count: usize) -> io::Result<HttpThreads> {
-        let others = (1..count.min(MOST)).map(|_| start_one()).collect::<io::Result<_>>()?;
+        let others = (1..count.min(MAX_THREADS)).map(|_| start_one()).collect::<io::Result<_>>()?;
         Ok(HttpThreads { first: start_one()?, others })
     }
 
@@ -59,17 +59,17 @@ mod tests {
     use std::sync::mpsc::channel;
 
     #[test]
-    fn tasks_that_stay_are_spread_evenly() {
-        let (threads, (tell, told)) = (HttpThreads::start(3).unwrap(), channel());
+    fn long_lived_tasks_are_spread_evenly() {
+        let (threads, (sender, receiver)) = (HttpThreads::start(3).unwrap(), channel());
         for _ in 0..12 {
-            let tell = tell.clone();
+            let sender = sender.clone();
             threads.spawn(async move {
-                tell.send(std::thread::current().id()).unwrap();
+                sender.send(std::thread::current().id()).unwrap();
                 pending::<()>().await;
             });
         }
         let mut tasks = HashMap::new();
-        told.iter().take(12).for_each(|thread| *tasks.entry(thread).or_insert(0) += 1);
+        receiver.iter().take(12).for_each(|thread| *tasks.entry(thread).or_insert(0) += 1);
         assert_eq!(tasks.into_values().collect::<Vec<_>>(), [4, 4, 4]);
     }
 }

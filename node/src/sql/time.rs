@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Datelike as _, SecondsFormat};
 
-/// A text that is a time, in RFC 3339: `2024-05-01`, `2024-05-01 10:20`, `2024-05-01T10:20:30.5+02:00`, …
+/// Converts a time such as `2024-05-01`, `2024-05-01 10:20` or `2024-05-01T10:20:30.5+02:00` to RFC 3339.
 pub fn normalize(text: &str) -> Option<String> {
     let (date, rest) = text.split_at_checked(10)?;
     let (time, zone) = match rest {
@@ -14,7 +14,7 @@ pub fn normalize(text: &str) -> Option<String> {
     };
     let zone = if matches!(zone, "" | "+00:00" | "-00:00") { "Z" } else { zone };
     let seconds = if time.len() == 5 { ":00" } else { "" };
-    // Others would refuse a leap second, and what is shorter than a nanosecond.
+    // Other parsers reject leap seconds, and more than nine decimals.
     let (clock, fraction) = time.split_once('.').unwrap_or((time, ""));
     DateTime::parse_from_rfc3339(&format!("{date}T{time}{seconds}{zone}"))
         .ok()

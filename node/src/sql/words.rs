@@ -1,6 +1,6 @@
 //! Splits SQL into words, for checks before SQLite parses it.
 
-/// A piece of SQL that isn't space or comment.
+/// A token: anything but white space and comments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Word<'a> {
     Plain(&'a [u8]),
@@ -15,7 +15,7 @@ impl Word<'_> {
     }
 
     /// Whether a statement that begins with it begins or ends transactions.
-    pub(super) fn is_transactions(self) -> bool {
+    pub(super) fn is_transaction_control(self) -> bool {
         const WORDS: [&str; 6] = ["begin", "commit", "end", "rollback", "savepoint", "release"];
         WORDS.iter().any(|word| self.is(word))
     }
@@ -40,7 +40,7 @@ pub(crate) fn words(sql: &str) -> impl Iterator<Item = Word<'_>> {
 pub(super) struct Words<'a>(pub(super) &'a [u8]);
 
 impl<'a> Words<'a> {
-    fn cut(&mut self, at: usize) -> &'a [u8] {
+    fn advance(&mut self, at: usize) -> &'a [u8] {
         let (head, tail) = self.0.split_at(at.min(self.0.len()));
         self.0 = tail;
         head
@@ -56,18 +56,18 @@ impl<'a> Iterator for Words<'a> {
             let text = self.0;
             match *text {
                 [] => return None,
-                [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => drop(self.cut(1)),
-                [b'-', b'-', ..] => drop(self.cut(find(text, b"\n").unwrap_or(text.len()))),
+                [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => drop(self.advance(1)),
+                [b'-', b'-', ..] => drop(self.advance(find(text, b"\n").unwrap_or(text.len()))),
                 [b'/', b'*', ..] => {
                     let end = find(text.get(2..).unwrap_or_default(), b"*/");
-                    self.cut(end.map_or(text.len(), |end| end + 4));
+                    self.advance(end.map_or(text.len(), |end| end + 4));
                 }
                 // A doubled quote splits a name into pieces, which match none of the names that are searched
                 // here.
                 [quote @ (b'\'' | b'"' | b'`' | b'['), ref rest @ ..] => {
                     let quote = if quote == b'[' { b']' } else { quote };
                     let end = rest.iter().position(|&byte| byte == quote).unwrap_or(rest.len());
-                    self.cut(end + 2);
+                    self.advance(end + 2);
                     return rest.get(..end).map(Word::Quoted);
                 }
                 [first, ..] => {
@@ -75,10 +75,10 @@ impl<'a> Iterator for Words<'a> {
                         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 128..);
                     let end = text.iter().position(|&byte| !belongs(byte)).unwrap_or(text.len());
                     if end == 0 {
-                        self.cut(1);
+                        self.advance(1);
                         return Some(Word::Sign(first));
                     }
-                    return Some(Word::Plain(self.cut(end)));
+                    return Some(Word::Plain(self.advance(end)));
                 }
             }
         }
@@ -86,9 +86,9 @@ impl<'a> Iterator for Words<'a> {
 }
 
 /// Whether a request with this statement needs a connection of its own, without a transaction around it,
-/// because it can't run in one or would affect later requests. A wrong no makes the guard refuse the
-/// statement; a wrong yes only makes the request slower.
-pub fn needs_a_connection(sql: &str) -> bool {
+/// because it can't run in one or would affect later requests. A false negative makes the guard deny the
+/// statement; a false positive only makes the request slower.
+pub fn needs_own_connection(sql: &str) -> bool {
     let mut words = Words(sql.as_bytes()).peekable();
     let mut before: Option<Word<'_>> = None;
     while let Some(word) = words.next() {
@@ -106,7 +106,7 @@ pub fn needs_a_connection(sql: &str) -> bool {
 }
 
 /// Whether the `IN` lists of a statement have more than `max` items together.
-pub(super) fn has_lists_beyond(sql: &str, max: usize) -> bool {
+pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
     // Whether each open parenthesis follows `IN`.
     let (mut open, mut is_after_in, mut items) = (Vec::new(), false, 0);
     for word in Words(sql.as_bytes()) {
@@ -126,7 +126,7 @@ pub(super) fn has_lists_beyond(sql: &str, max: usize) -> bool {
 }
 
 /// Whether it is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
-pub(super) fn asks_journal_mode(sql: &str) -> bool {
+pub(super) fn queries_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();
     match words.as_slice() {
         [pragma, name] | [pragma, _, Word::Sign(b'.'), name] => {
@@ -137,7 +137,7 @@ pub(super) fn asks_journal_mode(sql: &str) -> bool {
 }
 
 /// Whether a statement may read what the connection did before, such as `changes()`.
-pub(super) fn looks_back(sql: &str) -> bool {
+pub(super) fn reads_connection_state(sql: &str) -> bool {
     let names = ["last_insert_rowid", "changes", "total_changes"];
     Words(sql.as_bytes()).any(|word| names.iter().any(|name| word.names(name)))
 }
@@ -147,27 +147,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_that_look_back() {
+    fn statements_that_read_connection_state() {
         assert!(
-            looks_back("INSERT INTO t VALUES(last_insert_rowid ())") && looks_back("SELECT \"Changes\"()")
+            reads_connection_state("INSERT INTO t VALUES(last_insert_rowid ())")
+                && reads_connection_state("SELECT \"Changes\"()")
         );
-        assert!(!looks_back("INSERT INTO exchanges VALUES('last insert_rowid')"));
+        assert!(!reads_connection_state("INSERT INTO exchanges VALUES('last insert_rowid')"));
     }
 
     #[test]
-    fn the_journal_mode_can_be_asked() {
+    fn journal_mode_queries_are_recognized() {
         for sql in ["PRAGMA journal_mode", "pragma main.journal_mode; -- x", "PRAGMA/**/\"journal_mode\";"] {
-            assert!(asks_journal_mode(sql), "{sql}");
+            assert!(queries_journal_mode(sql), "{sql}");
         }
         for sql in
             ["PRAGMA journal_mode=wal", "PRAGMA journal_mode(wal)", "PRAGMA optimize", "journal_mode", ""]
         {
-            assert!(!asks_journal_mode(sql), "{sql}");
+            assert!(!queries_journal_mode(sql), "{sql}");
         }
     }
 
     #[test]
-    fn words_not_letters_need_a_connection() {
+    fn only_keywords_require_an_own_connection() {
         for sql in [
             "PRAGMA foreign_keys=ON",
             "/* x */ pragma user_version",
@@ -181,7 +182,7 @@ mod tests {
             "CREATE TRIGGER [Temp].x AFTER INSERT ON y BEGIN SELECT 1; END",
             "SELECT * FROM t; INSERT INTO 'temp'.x VALUES(1)",
         ] {
-            assert!(needs_a_connection(sql), "{sql}");
+            assert!(needs_own_connection(sql), "{sql}");
         }
         for sql in [
             "",
@@ -199,7 +200,7 @@ mod tests {
             "SELECT * FROM pragma_table_info('t')",
             "SELECT ':temp', :temp, \"temp\"\".x\", é",
         ] {
-            assert!(!needs_a_connection(sql), "{sql}");
+            assert!(!needs_own_connection(sql), "{sql}");
         }
     }
 }

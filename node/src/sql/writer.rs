@@ -1,7 +1,7 @@
 //! Group commit: one thread for each database that is being written over HTTP.
 //!
 //! ```text
-//! requests ──► queue ──► BEGIN IMMEDIATE · request · request · … · COMMIT ──► one entry ──► answers
+//! requests ──► queue ──► BEGIN IMMEDIATE · request · request · … · COMMIT ──► one entry ──► responses
 //!                ▲                                            │
 //!                └── what arrives while the entry is in flight ◄
 //! ```
@@ -10,23 +10,23 @@
 //!
 //! - A statement that fails is undone by SQLite's own statement journal; a request with `transaction` has a savepoint.
 //! - Some failures end the whole transaction: an interrupt at `db_timeout`, a full disk, `ON CONFLICT
-//!   ROLLBACK`. No client has an answer by then. So the batch begins again, without the statement that
-//!   failed, whose error is known.
+//!   ROLLBACK`. No client has a response by then. So the batch restarts, without the statement that failed,
+//!   whose error is known.
 //! - If nobody waits for a request any more, it is interrupted in the same way, and doesn't run again.
 //! - A statement that can't run in a transaction, or would affect later requests, gets a connection of its
 //!   own, which is closed after it.
-//! - Clients get answers only after the outcome is known. If the commit was refused, nothing has changed, and
-//!   the batch runs again, or each request alone if the transaction itself was refused. If the outcome is
+//! - Clients get responses only after the outcome is known. If the commit was refused, nothing has changed,
+//!   and the batch runs again, or each request alone if the transaction itself was refused. If the outcome is
 //!   unknown, all senders search the log.
 //! - Before a transaction is proposed, the nodes that wait for its requests have to consent
 //!   ([`super::consent`]).
 
 use super::batch::BatchRunner;
-use super::consent::{Origin, Sent};
-use super::guard::Gone;
-use super::line::Line;
+use super::consent::{Origin, PendingRequests};
+use super::guard::Cancellation;
 use super::request::Request;
 use super::results::LocalResults;
+use super::write_queue::WriteQueue;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::node::Node;
@@ -41,44 +41,44 @@ use tracing::error;
 pub struct Job {
     pub request: Arc<Request>,
     /// Whether it needs a connection of its own.
-    pub alone: bool,
-    /// Shows whether somebody still waits for it.
+    pub exclusive: bool,
+    /// When the request times out.
     pub deadline: Instant,
-    /// The node to ask before it is committed.
+    /// The node that must consent before it is committed.
     pub origin: Option<Origin>,
-    /// Whether anybody waits.
-    pub gone: Gone,
+    /// Set once nobody waits for it.
+    pub cancellation: Cancellation,
     /// Whether it has begun to run, or never will.
-    pub start: Start,
+    pub start: StartClaim,
     pub reply: oneshot::Sender<Result<LocalResults, WriteError>>,
 }
 
-/// The right to decide about a request. The writer takes it before it runs the request, and the client when
-/// its time is over. So a request behind a long transaction is refused in time, and never runs later. Clones
-/// share it.
+/// Decides the race between starting a request and timing it out. The writer claims it before it runs the
+/// request, and the client at its deadline. So a request behind a long transaction fails on time, and never
+/// runs later. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Start(Arc<Begins>);
+pub struct StartClaim(Arc<ClaimState>);
 
 #[derive(Debug, Default)]
-struct Begins {
-    is_taken: AtomicBool,
+struct ClaimState {
+    is_claimed: AtomicBool,
     /// The reason for the wait.
     why: Mutex<Option<String>>,
 }
 
-impl Start {
-    /// Takes it; true only for the first caller.
-    pub fn take(&self) -> bool {
-        !self.0.is_taken.swap(true, AcqRel)
+impl StartClaim {
+    /// True only for the first caller.
+    pub fn claim(&self) -> bool {
+        !self.0.is_claimed.swap(true, AcqRel)
     }
 
-    /// Notes why it waits.
-    pub(super) fn waits(&self, why: &str) {
+    /// Records why the request is waiting.
+    pub(super) fn set_wait_reason(&self, why: &str) {
         *lock(&self.0.why) = Some(why.to_owned());
     }
 
-    /// Why it waits; before its turn, for other requests.
-    pub(super) fn reason(&self) -> String {
+    /// Why the request is waiting; by default, for the requests ahead of it.
+    pub(super) fn wait_reason(&self) -> String {
         let why = lock(&self.0.why).clone();
         why.unwrap_or_else(|| "other requests write this database".into())
     }
@@ -114,22 +114,22 @@ pub struct WriterSettings {
     /// Notified of each commit.
     pub stats: Arc<super::stats::Stats>,
     /// The requests that this node waits for.
-    pub sent: Arc<Sent>,
-    /// Sends questions to other nodes.
+    pub pending: Arc<PendingRequests>,
+    /// Sends consent requests to other nodes.
     pub runtime: Handle,
 }
 
 #[derive(Debug)]
 pub struct Writer {
     pub(super) database: Arc<Database>,
-    pub(super) place: WriterSettings,
-    pub(super) line: Line,
+    pub(super) settings: WriterSettings,
+    pub(super) queue: WriteQueue,
 }
 
 impl Writer {
     /// A writer; its thread starts with the first request.
-    pub fn new(database: Arc<Database>, place: WriterSettings) -> Arc<Writer> {
-        Arc::new(Writer { database, place, line: Line::default() })
+    pub fn new(database: Arc<Database>, settings: WriterSettings) -> Arc<Writer> {
+        Arc::new(Writer { database, settings, queue: WriteQueue::default() })
     }
 
     /// Whether it writes to this database, and not to an earlier one with the same name.
@@ -141,28 +141,28 @@ impl Writer {
     pub fn is_unused(self: &Arc<Self>) -> bool {
         // Checked first, as a caller with a reference may still submit a request.
         let references = Arc::strong_count(self);
-        self.line.idle_threads().is_some_and(|threads| references == 1 + threads)
+        self.queue.idle_threads().is_some_and(|threads| references == 1 + threads)
     }
 
     pub fn submit(self: &Arc<Self>, job: Job) -> Result<(), WriteError> {
-        self.line.join(job, || {
+        self.queue.push(job, || {
             let writer = self.clone();
             std::thread::Builder::new().name(super::THREAD.into()).spawn(move || writer.work()).map(drop)
         })
     }
 
     fn work(self: Arc<Self>) {
-        let mut session = BatchRunner::new(&self);
-        let mut took = Duration::ZERO;
-        while let Some(batch) = self.line.next_batch(took) {
+        let mut runner = BatchRunner::new(&self);
+        let mut last_duration = Duration::ZERO;
+        while let Some(batch) = self.queue.next_batch(last_duration) {
             let began = Instant::now();
             // A panic fails only the requests of this batch.
-            let run = std::panic::AssertUnwindSafe(|| session.run(batch));
+            let run = std::panic::AssertUnwindSafe(|| runner.run(batch));
             if std::panic::catch_unwind(run).is_err() {
                 error!(database = self.database.name, "a batch of requests failed by a bug");
-                session.open = None;
+                runner.open = None;
             }
-            took = began.elapsed();
+            last_duration = began.elapsed();
         }
     }
 }

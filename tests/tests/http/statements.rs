@@ -136,7 +136,7 @@ pub(super) fn batched_requests_keep_their_results(scene: &Scene) {
     assert_eq!(scene.rows("PRAGMA integrity_check"), json!([["ok"]]));
 }
 
-/// Group commit. Which requests form a batch has unit tests in `sql/line.rs`.
+/// Group commit. Which requests form a batch has unit tests in `sql/write_queue.rs`.
 pub(super) fn queued_requests_share_log_entries(scene: &Scene) {
     const CLIENTS: u64 = 40;
     scene.execute(&["CREATE TABLE grouped(x)"]);

@@ -1,4 +1,5 @@
-//! Opens the API's own connections. A writer passes the node's gate, as any app; a reader writes nothing.
+//! Opens the API's own connections. A writer goes through the node's gate, like any app; a reader writes
+//! nothing.
 
 use crate::db::database::Database;
 pub use crate::db::own_writer::{Answers, GateLog};
@@ -39,7 +40,7 @@ pub fn open_reader(database: &Database) -> Result<Connection, ConnectError> {
 /// Whether an older connection can still read the database. A loaded file may have another text encoding,
 /// which SQLite doesn't change in an open connection.
 pub fn is_current(connection: &Connection) -> bool {
-    let look = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
+    let probe = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
     // The next statement reports other failures.
-    look().map_or_else(|error| error.sqlite_error_code() != Some(ErrorCode::Unknown), |_| true)
+    probe().map_or_else(|error| error.sqlite_error_code() != Some(ErrorCode::Unknown), |_| true)
 }

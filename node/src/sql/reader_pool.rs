@@ -1,5 +1,6 @@
-//! Threads for reads. A read takes some ten microseconds, and waking a thread takes as long. So a working thread takes the next
-//! read when it is done. A read that has waited for [`SOON`] gets another thread: slow reads don't delay fast ones.
+//! A thread pool for reads. A read takes tens of microseconds, and waking a thread takes as long. So a
+//! working thread takes the next read when it is done. A read that has waited for [`MAX_QUEUE_DELAY`] gets
+//! another thread: slow reads don't delay fast ones.
 
 use crate::core::lock::lock;
 use std::collections::VecDeque;
@@ -9,26 +10,27 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// A thread that has worked on one job for longer counts as busy.
-const SOON: Duration = Duration::from_millis(1);
+/// A job that has waited for this long gets another thread. A thread that has run one job for longer counts
+/// as busy.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(1);
 /// An idle thread ends after this time.
-const IDLE: Duration = Duration::from_secs(10);
-/// Threads at most.
-const MOST: usize = 512;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit for the pool's size.
+const MAX_THREADS: usize = 512;
 
 type Job = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct State {
     jobs: VecDeque<(Instant, Job)>,
-    /// When each thread at work began its job, by the number of the thread.
+    /// Each busy thread's number, and when it began its job.
     working: Vec<(u64, Instant)>,
     idle: usize,
     /// Idle threads that were woken, but haven't taken a job yet.
-    called: usize,
+    woken: usize,
     threads: u64,
     /// Whether a task is checking for jobs that wait too long.
-    is_watched: bool,
+    is_monitored: bool,
     is_closed: bool,
 }
 
@@ -38,13 +40,13 @@ struct Shared {
     runtime: Handle,
 }
 
-/// The threads. Those without work end when this is dropped, the others after their jobs.
-pub(super) struct Crew(Arc<Shared>);
+/// When the pool is dropped, idle threads exit at once, and the others after their jobs.
+pub(super) struct ReaderPool(Arc<Shared>);
 
-impl Crew {
-    /// Begins without threads. `runtime` runs the tasks that wait for jobs.
-    pub(super) fn new(runtime: Handle) -> Crew {
-        Crew(Arc::new(Shared { state: Mutex::default(), wake: Condvar::new(), runtime }))
+impl ReaderPool {
+    /// Begins without threads. `runtime` runs the task that monitors the backlog.
+    pub(super) fn new(runtime: Handle) -> ReaderPool {
+        ReaderPool(Arc::new(Shared { state: Mutex::default(), wake: Condvar::new(), runtime }))
     }
 
     /// Queues a job. Fails if the system can't start a thread.
@@ -52,14 +54,15 @@ impl Crew {
         let now = Instant::now();
         let mut state = lock(&self.0.state);
         state.jobs.push_back((now, Box::new(job)));
-        let is_soon = state.working.iter().any(|(_, began)| now.saturating_duration_since(*began) < SOON);
-        if is_soon || state.called > 0 {
-            if !std::mem::replace(&mut state.is_watched, true) {
+        let may_finish_soon =
+            state.working.iter().any(|(_, began)| now.saturating_duration_since(*began) < MAX_QUEUE_DELAY);
+        if may_finish_soon || state.woken > 0 {
+            if !std::mem::replace(&mut state.is_monitored, true) {
                 let shared = self.0.clone();
                 self.0.runtime.spawn(async move {
                     loop {
-                        tokio::time::sleep(SOON).await;
-                        if !shared.relieve() {
+                        tokio::time::sleep(MAX_QUEUE_DELAY).await;
+                        if !shared.check_backlog() {
                             return;
                         }
                     }
@@ -67,19 +70,19 @@ impl Crew {
             }
             return Ok(());
         }
-        let called = self.0.call(&mut state);
-        if called.is_err() && !state.working.is_empty() {
+        let added = self.0.add_worker(&mut state);
+        if added.is_err() && !state.working.is_empty() {
             // A busy thread takes it later.
             return Ok(());
         }
-        if called.is_err() {
+        if added.is_err() {
             state.jobs.pop_back();
         }
-        called
+        added
     }
 }
 
-impl Drop for Crew {
+impl Drop for ReaderPool {
     fn drop(&mut self) {
         lock(&self.0.state).is_closed = true;
         self.0.wake.notify_all();
@@ -88,13 +91,13 @@ impl Drop for Crew {
 
 impl Shared {
     /// Wakes a thread, or starts one.
-    fn call(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
-        if state.idle > state.called {
-            state.called += 1;
+    fn add_worker(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        if state.idle > state.woken {
+            state.woken += 1;
             self.wake.notify_one();
             return Ok(());
         }
-        if state.working.len() >= MOST {
+        if state.working.len() >= MAX_THREADS {
             return Ok(());
         }
         state.threads += 1;
@@ -106,15 +109,15 @@ impl Shared {
     }
 
     /// Starts a thread for a job that has waited too long. False if none is waiting.
-    fn relieve(self: &Arc<Self>) -> bool {
+    fn check_backlog(self: &Arc<Self>) -> bool {
         let mut state = lock(&self.state);
         let Some((since, _)) = state.jobs.front() else {
-            state.is_watched = false;
+            state.is_monitored = false;
             return false;
         };
-        if since.elapsed() >= SOON {
+        if since.elapsed() >= MAX_QUEUE_DELAY {
             // If the system can't start a thread, a busy one takes the job later.
-            let _ = self.call(&mut state);
+            let _ = self.add_worker(&mut state);
         }
         true
     }
@@ -130,22 +133,24 @@ impl Shared {
                     None => state.working.push((number, now)),
                 }
                 drop(state);
-                // The job's channels close, which tells its callers; the log has the panic.
+                // After a panic, callers see the job's channels close; the panic hook logs it.
                 let _ = catch_unwind(AssertUnwindSafe(job));
                 state = lock(&self.state);
                 continue;
             }
             state.working.retain(|(other, _)| *other != number);
             state.idle += 1;
-            let is_called = |state: &mut State| state.called == 0 && !state.is_closed;
-            let (after, _) =
-                self.wake.wait_timeout_while(state, IDLE, is_called).unwrap_or_else(PoisonError::into_inner);
+            let keeps_waiting = |state: &mut State| state.woken == 0 && !state.is_closed;
+            let (after, _) = self
+                .wake
+                .wait_timeout_while(state, IDLE_TIMEOUT, keeps_waiting)
+                .unwrap_or_else(PoisonError::into_inner);
             state = after;
             state.idle -= 1;
-            if state.called == 0 {
+            if state.woken == 0 {
                 return;
             }
-            state.called -= 1;
+            state.woken -= 1;
         }
     }
 }
@@ -155,21 +160,22 @@ mod tests {
     use super::*;
     use std::sync::mpsc;
 
-    /// Short reads behind one that takes long are done before it.
+    /// Short reads queued behind a slow one finish first.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_slow_job_holds_up_nobody() {
-        let crew = Crew::new(Handle::current());
+    async fn a_slow_job_does_not_delay_others() {
+        let reader_pool = ReaderPool::new(Handle::current());
         let (release, released) = mpsc::channel::<()>();
         let (done, all) = mpsc::channel();
         let slow = done.clone();
-        crew.submit(move || {
-            let _ = released.recv();
-            let _ = slow.send(0);
-        })
-        .unwrap();
+        reader_pool
+            .submit(move || {
+                let _ = released.recv();
+                let _ = slow.send(0);
+            })
+            .unwrap();
         for n in 1..=100 {
             let done = done.clone();
-            crew.submit(move || done.send(n).unwrap()).unwrap();
+            reader_pool.submit(move || done.send(n).unwrap()).unwrap();
         }
         drop(done);
         let mut order: Vec<i32> = tokio::task::spawn_blocking(move || {
@@ -186,13 +192,13 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_thread_survives_a_job_that_fails() {
-        let crew = Crew::new(Handle::current());
+        let reader_pool = ReaderPool::new(Handle::current());
         let (done, wait) = mpsc::channel();
-        crew.submit(|| panic!("as it should")).unwrap();
-        crew.submit(move || done.send(std::thread::current().id()).unwrap()).unwrap();
+        reader_pool.submit(|| panic!("as it should")).unwrap();
+        reader_pool.submit(move || done.send(std::thread::current().id()).unwrap()).unwrap();
         assert!(tokio::task::spawn_blocking(move || wait.recv()).await.unwrap().is_ok());
-        let threads = crew.0.clone();
-        drop(crew);
+        let threads = reader_pool.0.clone();
+        drop(reader_pool);
         tokio::task::spawn_blocking(move || {
             // All of them end.
             while Arc::strong_count(&threads) > 1 {

@@ -1,8 +1,8 @@
-//! Prepares a read: opens the database, and waits until this node's copy is fresh enough.
+//! Prepares a read: opens the database, and waits until the local replica satisfies the consistency level.
 
 use super::options::{Level, Options};
 use super::run;
-use super::service::{ELECTION, NO_LEADER, Reply, Serving};
+use super::service::{LEADER_TIMEOUT, NO_LEADER, Reply, RequestContext};
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
 use crate::db::database::Database;
@@ -29,90 +29,100 @@ pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Res
         Ok(Err(error @ OpenError::NotFound(_))) => {
             Err(Reply::Failed { status: 404, message: error.to_string(), retry: false })
         }
-        Ok(Err(error @ OpenError::Invalid(_))) => Err(Reply::bad(error.to_string())),
+        Ok(Err(error @ OpenError::Invalid(_))) => Err(Reply::bad_request(error.to_string())),
         Ok(Err(error)) => Err(Reply::unavailable(error.to_string())),
         Err(_) => Err(Reply::unavailable(format!("{name} can't be opened in time"))),
     }
 }
 
-/// Waits until this node can answer a read at its level.
-pub(super) async fn fresh(asked: Serving<'_>, database: &Arc<Database>) -> Result<(), Reply> {
-    let Serving { node, options, deadline, .. } = asked;
+/// Waits until this node can serve a read at its level.
+pub(super) async fn wait_until_fresh(
+    context: RequestContext<'_>,
+    database: &Arc<Database>,
+) -> Result<(), Reply> {
+    let RequestContext { node, options, deadline, .. } = context;
     let level = match options.level {
         Level::Auto if node.raft_status().voters.contains(&node.id()) => Level::Weak,
         Level::Auto => Level::None,
         level => level,
     };
     if matches!(level, Level::None | Level::Auto) {
-        return fresh_enough(node, database, options).await;
+        return check_staleness(node, database, options).await;
     }
     // Also on the leader, which may not have applied an app's commit on another node yet.
     if level == Level::Weak && node.leadership().leading().is_ok() {
-        return reached(asked, database, node.raft().told()).await;
+        return wait_applied(context, database, node.raft().told()).await;
     }
-    let left = deadline.saturating_duration_since(Instant::now());
+    let remaining = deadline.saturating_duration_since(Instant::now());
     if options.redirect
         && let Some((_, peer)) = leader::elsewhere(node)
     {
         return Err(Reply::Redirect(peer.http_addr));
     }
-    let told = async {
+    let leader_index = async {
         match level {
-            Level::Strong => ask(node, PeerRequest::Barrier, left).await,
+            Level::Strong => ask_for_index(node, PeerRequest::Barrier, remaining).await,
             Level::Linearizable => {
-                // Requests at the same time, and apps, share a confirmation by the quorum.
-                let until = Instant::now() + left.min(options.linearizable_timeout);
+                // Concurrent requests and apps share one quorum confirmation.
+                let until = Instant::now() + remaining.min(options.linearizable_timeout);
                 confirmed::newest(node, read_index, until.into()).await
             }
-            _ => ask(node, PeerRequest::ReadIndex { confirm: false }, left.min(ELECTION)).await,
+            _ => {
+                ask_for_index(node, PeerRequest::ReadIndex { confirm: false }, remaining.min(LEADER_TIMEOUT))
+                    .await
+            }
         }
     };
     let index = tokio::select! {
         biased;
         () = leader::given_up(node) => return Err(Reply::unavailable(NO_LEADER)),
-        index = told => index,
+        index = leader_index => index,
     };
     let index = index.map_err(|why| match leader::current(node) {
         None => Reply::unavailable(format!("{NO_LEADER}: {why}")),
         Some(_) => Reply::unavailable(why),
     })?;
-    reached(asked, database, index).await
+    wait_applied(context, database, index).await
 }
 
 /// Waits until readers here see everything up to an entry.
-async fn reached(asked: Serving<'_>, database: &Arc<Database>, index: u64) -> Result<(), Reply> {
-    let Serving { node, deadline, .. } = asked;
+async fn wait_applied(
+    context: RequestContext<'_>,
+    database: &Arc<Database>,
+    index: u64,
+) -> Result<(), Reply> {
+    let RequestContext { node, deadline, .. } = context;
     let applied = async {
         if node.taken() < index {
             node.wait_taken(index).await;
         }
         database.fresh().await;
     };
-    let is_late = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
-    // While the database gets new files, its entries wait elsewhere.
+    let is_past_deadline = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
+    // While the database's files are being replaced, its entries are queued elsewhere.
     if let Some(why) = database.retired() {
         return Err(Reply::unavailable(format!("{why}; try again")));
     }
     if let Some(why) = database.fenced() {
         return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
     }
-    if is_late && database.is_unverified() {
+    if is_past_deadline && database.is_unverified() {
         return Err(Reply::unavailable(format!("{} {UNVERIFIED}", database.name)));
     }
-    if is_late {
+    if is_past_deadline {
         return Err(Reply::unavailable(format!("this node has not applied entry {index} in time")));
     }
     Ok(())
 }
 
-async fn ask(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, String> {
+async fn ask_for_index(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, String> {
     ask_leader(node, request, limit).await.map_err(|error| error.to_string())
 }
 
-/// Whether this node has heard from the leader recently enough for a read at level none.
-async fn fresh_enough(node: &Arc<Node>, database: &Database, options: &Options) -> Result<(), Reply> {
+/// Fails a read at level `none` if this node has not heard from the leader within `freshness`.
+async fn check_staleness(node: &Arc<Node>, database: &Database, options: &Options) -> Result<(), Reply> {
     let Some(freshness) = options.freshness.filter(|freshness| !freshness.is_zero()) else { return Ok(()) };
-    let stale = Err(Reply::beside(run::begin(&options.output), "stale read"));
+    let stale = Err(Reply::request_error(run::begin(&options.output), "stale read"));
     if node.leadership().leading().is_ok() {
         return Ok(());
     }
