@@ -5,7 +5,7 @@ use crate::cluster::{PeerResponse, serve};
 use crate::feed::keep::Feeds;
 use crate::feed::member;
 use crate::node::Node;
-use crate::sql::forward::{self as statements, Forward, ForwardResponse};
+use crate::sql::forward::{self, Forward, ForwardResponse};
 use crate::sql::service::Service;
 use crate::transfer;
 use bytes::Bytes;
@@ -43,10 +43,10 @@ impl RequestHandler for PeerHandler {
         let node = self.node.get().and_then(Weak::upgrade);
         let sql = self.sql.get().cloned();
         Box::pin(async move {
-            if statements::is_request(&request) {
-                return answer_sql(node, sql, from, &request).await.encode();
+            if forward::is_request(&request) {
+                return serve_sql(node, sql, from, &request).await.encode();
             }
-            if statements::is_consent_request(&request) {
+            if forward::is_consent_request(&request) {
                 // A node that is starting has no open requests of an earlier run.
                 return sql.map_or_else(Bytes::new, |sql| sql.consent(from, &request));
             }
@@ -67,9 +67,9 @@ impl RequestHandler for PeerHandler {
         })
     }
 
-    /// What a client of another node waited for.
+    /// A forwarded SQL request is cancelled when the node that sent it stops waiting.
     fn ends_with_caller(&self, request: &[u8]) -> bool {
-        statements::is_request(request)
+        forward::is_request(request)
     }
 
     fn bulk(&self, from: NodeId, mut stream: Bulk) -> BoxFuture<'static, ()> {
@@ -78,11 +78,11 @@ impl RequestHandler for PeerHandler {
         Box::pin(async move {
             let Some(node) = node else { return };
             match stream.recv().await {
-                Ok(Some(ask)) if member::is_ask(&ask) => {
-                    member::serve(&node, feeds, from, &ask, &mut stream).await;
+                Ok(Some(request)) if member::is_ask(&request) => {
+                    member::serve(&node, feeds, from, &request, &mut stream).await;
                 }
-                Ok(Some(ask)) => {
-                    transfer::serve(node.registry(), node.machine().taken(), from, ask, stream).await;
+                Ok(Some(request)) => {
+                    transfer::serve(node.registry(), node.machine().taken(), from, request, stream).await;
                 }
                 // The client is gone.
                 Ok(None) | Err(_) => {}
@@ -92,7 +92,7 @@ impl RequestHandler for PeerHandler {
 }
 
 /// Runs another member's SQL request on the runtime for HTTP, not on Raft's.
-async fn answer_sql(
+async fn serve_sql(
     node: Option<Arc<Node>>,
     sql: Option<Arc<Service>>,
     from: NodeId,
@@ -111,16 +111,16 @@ async fn answer_sql(
     };
     let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
     // The request is cancelled with this future.
-    let _end = EndWithMe(work.abort_handle());
+    let _abort = AbortOnDrop(work.abort_handle());
     work.await.unwrap_or_else(|error| {
         let body = format!("outcome unknown: the request failed by a bug: {error}").into();
         ForwardResponse::Response { status: 500, retry: false, body }
     })
 }
 
-struct EndWithMe(tokio::task::AbortHandle);
+struct AbortOnDrop(tokio::task::AbortHandle);
 
-impl Drop for EndWithMe {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

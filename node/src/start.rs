@@ -18,7 +18,7 @@
 
 use crate::api;
 use crate::api::auth::Auth;
-use crate::api::door::Door;
+use crate::api::middleware::Middleware;
 use crate::api::server::Tls;
 use crate::archive::store::{Archive, abort_unfinished};
 use crate::archive::{ArchiveError, bootstrap, ending, task as archive_task};
@@ -175,8 +175,8 @@ fn serve_http(node: &Arc<Node>, peers: &PeerHandler, feeds: Arc<Feeds>, http: Ht
     if auth.is_none() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: whoever reaches it can read and write; see --auth");
     }
-    let door = Door::new(node.clone(), sql.clone(), feeds, auth.clone());
-    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(door), tls.clone()));
+    let middleware = Middleware::new(node.clone(), sql.clone(), feeds, auth.clone());
+    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(middleware), tls.clone()));
     runtime.spawn(api::server::watch(auth, tls));
     Ok(())
 }

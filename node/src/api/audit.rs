@@ -1,4 +1,4 @@
-//! Logs who has asked to destroy data or to change the cluster, from where, and with what result.
+//! The audit log: who requested to destroy data or change the cluster, from where, and with what result.
 
 use super::auth::Auth;
 use super::{Params, sender};
@@ -23,7 +23,7 @@ const PATHS: [&str; 11] = [
 
 /// A request's line in the log. It is written on drop, so also if the client leaves before the response.
 pub(super) struct AuditRecord {
-    /// Only a name whose password is right.
+    /// Set only if the password was correct.
     user: Option<String>,
     from: IpAddr,
     path: &'static str,

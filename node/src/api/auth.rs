@@ -1,12 +1,11 @@
 //! Checks users, passwords and permissions before every request. They come from a file (`api/users.rs`), as
 //! in rqlite.
 //!
-//! - Passwords are compared by their digests under a key of this process, so that the time doesn't reveal
-//!   anything about them. If any user has a hash, every wrong name or password costs a check of one, so that
-//!   both take the same time.
-//! - A hash is slow to check by design, so the result is remembered for right passwords. Two are checked at a
-//!   time, and few requests wait; others get the answer to try again later. That bounds the processor time
-//!   that strangers can use.
+//! - Passwords are compared as keyed digests, so that timing reveals nothing about them. If any user has a
+//!   hashed password, every failed login costs one hash check, so that unknown names and wrong passwords take
+//!   the same time.
+//! - Hashes are slow by design, so correct passwords are cached. Two checks run at a time and a few more may
+//!   wait; other requests are told to retry later. That bounds the CPU time of unauthenticated clients.
 //! - After many failures, a client's passwords aren't checked for a while, right or wrong
 //!   (`api/throttle.rs`).
 
@@ -25,13 +24,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::sync::{Semaphore, watch};
 
-const MAX_FILE: u64 = 1 << 20;
-/// Passwords that are known to be right.
-const MAX_KNOWN: usize = 1024;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Size of the cache of verified passwords.
+const MAX_CACHED: usize = 1024;
 /// Hashes that are checked at the same time.
-const CHECKS: usize = 2;
-/// Requests that have a hash checked, or wait for it.
-const MAX_CHECKING: usize = 64;
+const MAX_CONCURRENT_HASHES: usize = 2;
+/// Hash checks that are running or waiting.
+const MAX_PENDING_HASHES: usize = 64;
 
 /// The decision about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,10 +47,10 @@ pub struct Auth {
     path: PathBuf,
     key: [u8; 32],
     users: Mutex<Arc<Users>>,
-    known: Mutex<HashSet<[u8; 32]>>,
+    verified: Mutex<HashSet<[u8; 32]>>,
     throttle: Mutex<Throttle>,
-    checking: Semaphore,
-    checks: Semaphore,
+    pending_hashes: Semaphore,
+    running_hashes: Semaphore,
     reloads: watch::Sender<()>,
 }
 
@@ -67,10 +66,10 @@ impl Auth {
             path: path.to_owned(),
             key,
             users,
-            known: Mutex::default(),
+            verified: Mutex::default(),
             throttle: Mutex::default(),
-            checking: Semaphore::new(MAX_CHECKING),
-            checks: Semaphore::new(CHECKS),
+            pending_hashes: Semaphore::new(MAX_PENDING_HASHES),
+            running_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
             reloads: watch::Sender::default(),
         })
     }
@@ -79,7 +78,7 @@ impl Auth {
     pub fn reload(&self) -> anyhow::Result<()> {
         let users = Arc::new(read(&self.path, &self.key)?);
         *lock(&self.users) = users;
-        lock(&self.known).clear();
+        lock(&self.verified).clear();
         *lock(&self.throttle) = Throttle::default();
         self.reloads.send_replace(());
         Ok(())
@@ -99,10 +98,11 @@ impl Auth {
     }
 
     /// Whether a request with these headers, from this address, has all these permissions.
-    pub async fn check(&self, from: IpAddr, headers: &HeaderMap, needed: &[&str]) -> Authorization {
+    pub async fn check(&self, from: IpAddr, headers: &HeaderMap, required: &[&str]) -> Authorization {
         let users = self.users();
-        let has =
-            |perms: &HashSet<String>| perms.contains("all") || needed.iter().all(|perm| grants(perms, perm));
+        let has = |perms: &HashSet<String>| {
+            perms.contains("all") || required.iter().all(|perm| grants(perms, perm))
+        };
         if has(&users.everyone) {
             return Authorization::Allowed;
         }
@@ -112,7 +112,7 @@ impl Auth {
         };
         let all = |user: &User| {
             has(&user.perms)
-                || needed.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
+                || required.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
         };
         if all(user) { Authorization::Allowed } else { Authorization::Denied }
     }
@@ -145,66 +145,66 @@ impl Auth {
             return Err(Authorization::Denied);
         };
         let throttle = || lock(&self.throttle);
-        let who = digest(&self.key, &[&name]);
-        if let Some(seconds) = throttle().put_off(from, who, Instant::now()) {
+        let name_digest = digest(&self.key, &[&name]);
+        if let Some(seconds) = throttle().retry_after(from, name_digest, Instant::now()) {
             return Err(Authorization::Later(seconds));
         }
         let user = users.users.iter().find(|user| user.name == name);
-        let Some(right) = self.is_right(users, user, &name, password).await else {
+        let Some(is_valid) = self.verify_password(users, user, &name, password).await else {
             return Err(Authorization::Later(1));
         };
-        user.filter(|_| right).ok_or_else(|| {
-            throttle().failed(from, who, Instant::now());
+        user.filter(|_| is_valid).ok_or_else(|| {
+            throttle().record_failure(from, name_digest, Instant::now());
             Authorization::Denied
         })
     }
 
-    /// `None`: too many are being checked.
-    async fn is_right(
+    /// Whether the password is correct; `None` if too many checks are pending.
+    async fn verify_password(
         &self,
         users: &Users,
         user: Option<&User>,
         name: &str,
         password: String,
     ) -> Option<bool> {
-        let (hash, may_be_right) = match user.map(|user| &user.secret) {
+        let (hash, can_match) = match user.map(|user| &user.secret) {
             Some(Secret::Plain(expected)) if digest(&self.key, &[&password]) == *expected => {
                 return Some(true);
             }
             Some(Secret::Hash(hash)) => (hash.clone(), true),
-            // The password is wrong already; this only takes the same time.
+            // The login has failed already; the check only equalizes timing.
             _ => match users.any_hash() {
                 Some(hash) => (hash.to_owned(), false),
                 None => return Some(false),
             },
         };
         let id = digest(&self.key, &[name, &hash, &password]);
-        let known = || lock(&self.known);
-        if may_be_right && known().contains(&id) {
+        let verified = || lock(&self.verified);
+        if can_match && verified().contains(&id) {
             return Some(true);
         }
-        let _place = self.checking.try_acquire().ok()?;
-        let _turn = self.checks.acquire().await.ok()?;
+        let _pending = self.pending_hashes.try_acquire().ok()?;
+        let _running = self.running_hashes.acquire().await.ok()?;
         let check = move || {
             let parsed = PasswordHash::new(&hash);
             parsed.is_ok_and(|h| Argon2::default().verify_password(password.as_bytes(), &h).is_ok())
         };
-        let right = tokio::task::spawn_blocking(check).await.unwrap_or(false) && may_be_right;
-        if right {
-            let mut known = known();
-            if known.len() >= MAX_KNOWN {
-                known.clear();
+        let is_valid = tokio::task::spawn_blocking(check).await.unwrap_or(false) && can_match;
+        if is_valid {
+            let mut verified = verified();
+            if verified.len() >= MAX_CACHED {
+                verified.clear();
             }
-            known.insert(id);
+            verified.insert(id);
         }
-        Some(right)
+        Some(is_valid)
     }
 }
 
 fn read(path: &Path, key: &[u8; 32]) -> anyhow::Result<Users> {
     let read = || {
         let size = path.metadata()?.len();
-        ensure!(size <= MAX_FILE, "{size} bytes; more than {MAX_FILE} are not read");
+        ensure!(size <= MAX_FILE_BYTES, "{size} bytes; more than {MAX_FILE_BYTES} are not read");
         users::parse(&crate::core::text::read(path)?, key).map_err(anyhow::Error::msg)
     };
     read().with_context(|| format!("--auth {}", path.display()))
@@ -217,13 +217,13 @@ pub fn hash(password: &str) -> Result<String, String> {
         .map_err(|e| e.to_string())
 }
 
-/// Whether there is one of the `needed` permissions, as in `one or another`.
-fn grants(perms: &HashSet<String>, needed: &str) -> bool {
-    needed.split(" or ").any(|perm| perms.contains(perm))
+/// Whether `perms` satisfies `required`, which may list alternatives: `one or another`.
+fn grants(perms: &HashSet<String>, required: &str) -> bool {
+    required.split(" or ").any(|perm| perms.contains(perm))
 }
 
 /// The permissions that a request needs. Unknown requests need `all`.
-pub fn needed(method: &Method, path: &str) -> &'static [&'static str] {
+pub fn required_permissions(method: &Method, path: &str) -> &'static [&'static str] {
     let reads = matches!(*method, Method::GET | Method::HEAD);
     match path {
         "/db/execute" | "/db/create" | "/db/drop" | "/db/load/rows" => &["execute"],
@@ -236,7 +236,7 @@ pub fn needed(method: &Method, path: &str) -> &'static [&'static str] {
         "/readyz" => &["ready"],
         "/status" | "/metrics" | "/debug/vars" => &["status"],
         "/config" if reads => &["status"],
-        // `quire leader` and `quire verify` need no more than what they do.
+        // `quire leader` and `quire verify` work with `leader-ops` alone.
         "/db/list" => &["query or leader-ops"],
         "/nodes" => &["status or leader-ops"],
         "/leader" | "/verify" if reads => &["status or leader-ops"],
@@ -258,10 +258,10 @@ mod tests {
         Auth::load(file.path())
     }
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    async fn allows(auth: &Auth, headers: &HeaderMap, needed: &[&str]) -> bool {
-        auth.check(HERE, headers, needed).await == Authorization::Allowed
+    async fn allows(auth: &Auth, headers: &HeaderMap, required: &[&str]) -> bool {
+        auth.check(LOCALHOST, headers, required).await == Authorization::Allowed
     }
 
     fn basic(name: &str, password: &str) -> HeaderMap {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_file_of_rqlite_s_and_of_windows_is_read() {
+    async fn an_rqlite_file_with_a_byte_order_mark_is_accepted() {
         let text = r#"[{"username":"bob","password":"plain","perms":["join-read-replica","query"]}]"#;
         let auth = auth(&format!("\u{feff}{text}")).unwrap();
         assert!(allows(&auth, &basic("bob", "plain"), &["query"]).await);
@@ -315,7 +315,7 @@ mod tests {
         )
         .unwrap();
         let rights = async |headers: &HeaderMap| {
-            let (user, perms) = auth.rights(HERE, headers).await.unwrap();
+            let (user, perms) = auth.rights(LOCALHOST, headers).await.unwrap();
             (user, perms.into_iter().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(rights(&basic("bob", "plain")).await, (Some("bob".into()), "query ui".into()));
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn whoever_guesses_is_put_off_whether_right_or_wrong() {
+    async fn a_throttled_client_is_rejected_even_with_the_right_password() {
         let auth = auth(
             r#"[{"username":"bob","password":"plain","perms":["query"]},{"username":"ann","password":"x","perms":["query"]},
                 {"username":"*","perms":["ready"]}]"#,
@@ -333,54 +333,52 @@ mod tests {
         .unwrap();
         let mut later = 0;
         for n in 0..30 {
-            match auth.check(HERE, &basic("bob", &format!("guess {n}")), &["query"]).await {
+            match auth.check(LOCALHOST, &basic("bob", &format!("guess {n}")), &["query"]).await {
                 Authorization::Later(_) => later += 1,
                 verdict => assert_eq!((verdict, later), (Authorization::Denied, 0), "guess {n}"),
             }
         }
-        assert!(later >= 10, "{later} of 30 guesses were put off");
+        assert!(later >= 10, "{later} of 30 guesses were throttled");
         assert!(matches!(
-            auth.check(HERE, &basic("bob", "plain"), &["query"]).await,
+            auth.check(LOCALHOST, &basic("bob", "plain"), &["query"]).await,
             Authorization::Later(1..)
         ));
         let elsewhere = "192.0.2.1".parse().unwrap();
         assert_eq!(auth.check(elsewhere, &basic("bob", "plain"), &["query"]).await, Authorization::Allowed);
         assert!(allows(&auth, &basic("ann", "x"), &["query"]).await, "another user");
-        assert!(
-            allows(&auth, &basic("bob", "no"), &["ready"]).await,
-            "what everybody may is not asked about"
-        );
+        assert!(allows(&auth, &basic("bob", "no"), &["ready"]).await, "public routes need no password");
     }
 
-    /// However many come at once, few hashes are checked, and nobody waits in a long line.
+    /// However many logins arrive at once, few hashes are checked, and the queue stays short.
     #[tokio::test(flavor = "current_thread")]
-    async fn checks_of_hashes_are_bounded() {
+    async fn concurrent_hash_checks_are_bounded() {
         let text =
             format!(r#"[{{"username":"ann","password":"{}","perms":["all"]}}]"#, hash("right").unwrap());
         let auth = auth(&text).unwrap();
         assert!(allows(&auth, &basic("ann", "right"), &["all"]).await);
         let from = |n: u32| IpAddr::V4(n.into());
-        let asked: Vec<_> =
-            (0..MAX_CHECKING as u32 + 20).map(|n| (from(n), basic("ann", &format!("wrong {n}")))).collect();
+        let requests: Vec<_> = (0..MAX_PENDING_HASHES as u32 + 20)
+            .map(|n| (from(n), basic("ann", &format!("wrong {n}"))))
+            .collect();
         let verdicts = futures_util::future::join_all(
-            asked.iter().map(|(from, headers)| auth.check(*from, headers, &["all"])),
+            requests.iter().map(|(from, headers)| auth.check(*from, headers, &["all"])),
         );
-        // A password that is known to be right needs no check, and so no place.
-        let known = basic("ann", "right");
-        let known = async {
+        // A cached password needs no check, and so no permit.
+        let verified = basic("ann", "right");
+        let verified = async {
             tokio::task::yield_now().await;
-            (auth.checking.available_permits(), auth.check(from(7777), &known, &["all"]).await)
+            (auth.pending_hashes.available_permits(), auth.check(from(7777), &verified, &["all"]).await)
         };
-        let (verdicts, known) = futures_util::future::join(verdicts, known).await;
-        assert_eq!(known, (0, Authorization::Allowed));
-        let put_off = verdicts.iter().filter(|verdict| **verdict == Authorization::Later(1)).count();
-        assert_eq!((put_off, verdicts.len() - put_off), (20, MAX_CHECKING));
+        let (verdicts, verified) = futures_util::future::join(verdicts, verified).await;
+        assert_eq!(verified, (0, Authorization::Allowed));
+        let throttled = verdicts.iter().filter(|verdict| **verdict == Authorization::Later(1)).count();
+        assert_eq!((throttled, verdicts.len() - throttled), (20, MAX_PENDING_HASHES));
         assert!(!verdicts.contains(&Authorization::Allowed));
     }
 
-    /// Where a check has no place, what would cost one is put off.
+    /// Without a free permit, every login that needs a hash check is deferred.
     #[tokio::test(flavor = "current_thread")]
-    async fn whatever_is_wrong_costs_a_check() {
+    async fn every_failed_login_costs_a_hash_check() {
         let text = format!(
             r#"[{{"username":"bob","password":"plain","perms":["all"]}},
                 {{"username":"ann","password":"{}","perms":["all"]}}]"#,
@@ -389,27 +387,27 @@ mod tests {
         let mixed = auth(&text).unwrap();
         for (name, password) in [("eve", "right"), ("eve", "plain"), ("bob", "right")] {
             assert_eq!(
-                mixed.check(HERE, &basic(name, password), &["all"]).await,
+                mixed.check(LOCALHOST, &basic(name, password), &["all"]).await,
                 Authorization::Denied,
                 "{name}"
             );
         }
-        let _places = mixed.checking.acquire_many(MAX_CHECKING as u32).await.unwrap();
+        let _permits = mixed.pending_hashes.acquire_many(MAX_PENDING_HASHES as u32).await.unwrap();
         for (name, password) in [("eve", "right"), ("bob", "wrong"), ("ann", "wrong")] {
             assert_eq!(
-                mixed.check(HERE, &basic(name, password), &["all"]).await,
+                mixed.check(LOCALHOST, &basic(name, password), &["all"]).await,
                 Authorization::Later(1),
                 "{name}"
             );
         }
         assert!(allows(&mixed, &basic("bob", "plain"), &["all"]).await);
         let plain = auth(r#"[{"username":"bob","password":"plain","perms":["all"]}]"#).unwrap();
-        let _places = plain.checking.acquire_many(MAX_CHECKING as u32).await.unwrap();
-        assert_eq!(plain.check(HERE, &basic("eve", "plain"), &["all"]).await, Authorization::Denied);
+        let _permits = plain.pending_hashes.acquire_many(MAX_PENDING_HASHES as u32).await.unwrap();
+        assert_eq!(plain.check(LOCALHOST, &basic("eve", "plain"), &["all"]).await, Authorization::Denied);
     }
 
     #[test]
-    fn files_that_can_not_be_used() {
+    fn invalid_files_are_rejected() {
         for bad in [
             "",
             "{}",
@@ -428,10 +426,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_needs_all() {
-        assert_eq!(needed(&Method::GET, "/something"), ["all"]);
-        assert_eq!(needed(&Method::GET, "/leader"), ["status or leader-ops"]);
-        assert_eq!(needed(&Method::POST, "/leader"), ["leader-ops"]);
-        assert_eq!(needed(&Method::POST, "/db/request"), ["query", "execute"]);
+    fn unknown_routes_require_all() {
+        assert_eq!(required_permissions(&Method::GET, "/something"), ["all"]);
+        assert_eq!(required_permissions(&Method::GET, "/leader"), ["status or leader-ops"]);
+        assert_eq!(required_permissions(&Method::POST, "/leader"), ["leader-ops"]);
+        assert_eq!(required_permissions(&Method::POST, "/db/request"), ["query", "execute"]);
     }
 }

@@ -1,5 +1,6 @@
 //! `GET /db/backup`: a database as a file, or as an SQL script, while apps read and write. Any node sends it
-//! from its own copy, once that has everything that was committed before the request (`noleader`: at once).
+//! from its own replica, once that has everything that was committed before the request (`noleader`: at
+//! once).
 //!
 //! `docs/http.md` has the parameters.
 //!
@@ -41,15 +42,15 @@ use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
-/// Limit for the node to have everything that was committed before the request.
-const CATCH_UP: Duration = Duration::from_secs(10);
+/// Timeout for the node to apply everything that was committed before the request.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Free disk space that a compacted copy leaves for the node's own writes.
-const SPARE: u64 = 64 << 20;
+const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Wanted {
+struct BackupOptions {
     name: String,
-    form: Form,
+    format: Format,
     vacuum: bool,
     compress: bool,
     grace: Duration,
@@ -57,31 +58,31 @@ struct Wanted {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Form {
+enum Format {
     File(JournalMode),
     Sql(Vec<String>),
 }
 
-impl Wanted {
-    fn new(params: &Params) -> Result<Wanted, String> {
+impl BackupOptions {
+    fn new(params: &Params) -> Result<BackupOptions, String> {
         let tables = params.get("tables").map(|text| text.split(',').map(str::to_owned).collect::<Vec<_>>());
-        let form = match params.get("fmt").unwrap_or("binary") {
-            "binary" | "" => Form::File(JournalMode::Wal),
-            "delete" => Form::File(JournalMode::Delete),
-            "sql" => Form::Sql(tables.clone().unwrap_or_default()),
+        let format = match params.get("fmt").unwrap_or("binary") {
+            "binary" | "" => Format::File(JournalMode::Wal),
+            "delete" => Format::File(JournalMode::Delete),
+            "sql" => Format::Sql(tables.clone().unwrap_or_default()),
             other => return Err(format!("fmt={other}: give binary, delete or sql")),
         };
-        if tables.is_some() && !matches!(form, Form::Sql(_)) {
+        if tables.is_some() && !matches!(format, Format::Sql(_)) {
             return Err("tables: goes with fmt=sql only".into());
         }
         let vacuum = params.flag("vacuum");
-        if vacuum && matches!(form, Form::Sql(_)) {
+        if vacuum && matches!(format, Format::Sql(_)) {
             return Err("vacuum: an SQL script has nothing to pack".into());
         }
         let at = params.get("at").map(str::parse).transpose().map_err(|why| format!("at: {why}"))?;
-        Ok(Wanted {
+        Ok(BackupOptions {
             name: common::database_name(params)?,
-            form,
+            format,
             vacuum,
             compress: params.flag("compress"),
             grace: params.duration("timeout")?.unwrap_or(sink::GRACE).min(sink::MAX_GRACE),
@@ -90,41 +91,41 @@ impl Wanted {
     }
 
     fn file_name(&self) -> String {
-        let ending = if matches!(self.form, Form::Sql(_)) { "sql" } else { "db" };
-        format!("{}.{ending}{}", self.name, if self.compress { ".gz" } else { "" })
+        let extension = if matches!(self.format, Format::Sql(_)) { "sql" } else { "db" };
+        format!("{}.{extension}{}", self.name, if self.compress { ".gz" } else { "" })
     }
 }
 
 /// The requested state.
 #[derive(Clone)]
 enum Origin {
-    Now(Arc<Database>),
-    Then(Arc<Past>),
+    Current(Arc<Database>),
+    Historical(Arc<Past>),
 }
 
 impl Origin {
     fn name(&self) -> &str {
         match self {
-            Origin::Now(database) => &database.name,
-            Origin::Then(past) => past.database(),
+            Origin::Current(database) => &database.name,
+            Origin::Historical(past) => past.database(),
         }
     }
 
     fn bytes(&self) -> u64 {
         match self {
-            Origin::Now(database) => u64::from(database.pages()) * u64::from(database.page_size.get()),
-            Origin::Then(past) => past.size(),
+            Origin::Current(database) => u64::from(database.pages()) * u64::from(database.page_size.get()),
+            Origin::Historical(past) => past.size(),
         }
     }
 
     fn connect(&self) -> anyhow::Result<Connection> {
         match self {
-            Origin::Now(database) => {
+            Origin::Current(database) => {
                 let connection = sql::checkpointer(database.path())?;
                 database.still_there()?;
                 Ok(connection)
             }
-            Origin::Then(past) => Ok(past.connect().map_err(dump::DumpError::from)?),
+            Origin::Historical(past) => Ok(past.connect().map_err(dump::DumpError::from)?),
         }
     }
 }
@@ -134,13 +135,13 @@ enum Source {
     View(Arc<Database>, Box<View>),
     Past(Arc<Past>),
     /// A compacted copy, and its size.
-    Packed(TempDir, File, u64),
+    Vacuumed(TempDir, File, u64),
     /// A connection in a read transaction.
     Sql(Connection, Vec<String>),
 }
 
 pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> HttpResult {
-    let wanted = Wanted::new(&params)?;
+    let options = BackupOptions::new(&params)?;
     if params.flag("redirect")
         && !params.flag("noleader")
         && let Some((_, peer)) = leader::elsewhere(&api.node)
@@ -148,44 +149,46 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         let to = format!("{}://{}{uri}", api.node.config().http_scheme(), peer.http_addr);
         return Ok((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response());
     }
-    let place = api.place_to_back_up()?;
-    let origin = match wanted.at {
-        Some(moment) => Origin::Then(Box::pin(api.past(&wanted.name, moment)).await?),
-        None => Origin::Now(Box::pin(present(&api, &wanted.name, params.flag("noleader"))).await?),
+    let permit = api.backup_permit()?;
+    let origin = match options.at {
+        Some(moment) => Origin::Historical(Box::pin(api.past(&options.name, moment)).await?),
+        None => Origin::Current(Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?),
     };
-    let (ours, asked, staging) = (origin.clone(), wanted.clone(), api.staging.clone());
+    let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
     let stop = Stop::after(sink::LONGEST);
-    let asker = stop.asker();
-    // The threads keep the place, even if the client is gone.
-    let opened = spawn_blocking(move || anyhow::Ok((open(&ours, &asked, &staging, &stop)?, place))).await;
-    drop(asker);
-    let ((source, headers), place) = match opened {
+    let cancel = stop.asker();
+    // The threads keep the permit, even if the client disconnects.
+    let opened =
+        spawn_blocking(move || anyhow::Ok((open(&owned_origin, &owned_options, &staging, &stop)?, permit)))
+            .await;
+    drop(cancel);
+    let ((source, headers), permit) = match opened {
         Ok(opened) => opened?,
         Err(_) => return Err(Refused(StatusCode::INTERNAL_SERVER_ERROR, "the backup failed".into())),
     };
-    let (sink, body) = sink::sink(wanted.grace);
+    let (sink, body) = sink::sink(options.grace);
     spawn_blocking(move || {
-        match send(source, &wanted, sink) {
+        match send(source, &options, sink) {
             Ok(()) => info!(database = origin.name(), "backup sent"),
             Err(why) => warn!(database = origin.name(), "backup not completed: {why}"),
         }
-        drop(place);
+        drop(permit);
     });
     Ok((headers, body).into_response())
 }
 
 /// The database, with everything that was committed before the request.
-async fn present(api: &Arc<Api>, name: &str, as_it_is: bool) -> Result<Arc<Database>, Refused> {
+async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result<Arc<Database>, Refused> {
     let node = &api.node;
-    if !as_it_is {
+    if !skip_catch_up {
         let up_to_date = Box::pin(async {
-            let index = cluster::ask_leader(node, PeerRequest::Barrier, CATCH_UP).await.ok()?;
+            let index = cluster::ask_leader(node, PeerRequest::Barrier, CATCH_UP_TIMEOUT).await.ok()?;
             node.wait_taken(index).await;
             node.registry().find(name).await.ok()??.fresh().await;
             Some(())
         });
         let known = node.registry().id_of(name).is_some();
-        let caught_up = tokio::time::timeout(CATCH_UP, up_to_date).await;
+        let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, up_to_date).await;
         if !matches!(caught_up, Ok(Some(()))) && known {
             let why = "this node can't tell whether it has everything that is committed: leader not found, or it \
                        lags; add noleader for its state as it is";
@@ -198,9 +201,9 @@ async fn present(api: &Arc<Api>, name: &str, as_it_is: bool) -> Result<Arc<Datab
     })
 }
 
-/// Whether the disk has room for a compacted copy of a database with this size.
-fn check_room(staging: &Path, bytes: u64) -> anyhow::Result<()> {
-    let (need, free) = (bytes.saturating_add(SPARE), load::free(staging)?);
+/// Fails unless the disk has space for a vacuumed copy of a database of this size.
+fn check_free_space(staging: &Path, bytes: u64) -> anyhow::Result<()> {
+    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), load::free(staging)?);
     if need <= free {
         return Ok(());
     }
@@ -214,7 +217,7 @@ fn check_room(staging: &Path, bytes: u64) -> anyhow::Result<()> {
 /// Takes the snapshot, and returns its description.
 fn open(
     origin: &Origin,
-    wanted: &Wanted,
+    options: &BackupOptions,
     staging: &Path,
     stop: &Stop,
 ) -> anyhow::Result<(Source, HeaderMap)> {
@@ -224,18 +227,18 @@ fn open(
             headers.insert(name, value);
         }
     };
-    let kind = match wanted.form {
-        _ if wanted.compress => "application/gzip",
-        Form::File(_) => "application/vnd.sqlite3",
-        Form::Sql(_) => "application/sql",
+    let kind = match options.format {
+        _ if options.compress => "application/gzip",
+        Format::File(_) => "application/vnd.sqlite3",
+        Format::Sql(_) => "application/sql",
     };
     put("content-type", kind);
-    put("content-disposition", &format!("attachment; filename=\"{}\"", wanted.file_name()));
-    if let Origin::Then(past) = origin {
+    put("content-disposition", &format!("attachment; filename=\"{}\"", options.file_name()));
+    if let Origin::Historical(past) = origin {
         put("x-quire-at", &rfc3339(past.time));
     }
-    let source = match &wanted.form {
-        Form::Sql(tables) => {
+    let source = match &options.format {
+        Format::Sql(tables) => {
             let connection = origin.connect()?;
             connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
             if let Some(table) = dump::missing(&connection, tables).map_err(dump::DumpError::from)? {
@@ -243,23 +246,23 @@ fn open(
             }
             Source::Sql(connection, tables.clone())
         }
-        Form::File(_) if wanted.vacuum => {
-            check_room(staging, origin.bytes())?;
+        Format::File(_) if options.vacuum => {
+            check_free_space(staging, origin.bytes())?;
             let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(staging)?;
             let path = dir.path().join("packed");
-            let packing = |why| anyhow!("packing it: {why}");
+            let vacuum_failed = |why| anyhow!("packing it: {why}");
             let mut connection = origin.connect()?;
-            stop.watch(&mut connection).map_err(packing)?;
+            stop.watch(&mut connection).map_err(vacuum_failed)?;
             // Uses the default VFS, as ours would consider it a replicated database.
             let into = format!("file:{}?vfs=unix", sql::uri_path(&path));
-            connection.execute("VACUUM INTO ?", [into]).map_err(packing)?;
+            connection.execute("VACUUM INTO ?", [into]).map_err(vacuum_failed)?;
             let file = File::open(&path)?;
             let size = file.metadata()?.len();
             put("x-quire-size", &size.to_string());
-            Source::Packed(dir, file, size)
+            Source::Vacuumed(dir, file, size)
         }
-        Form::File(_) => match origin {
-            Origin::Now(database) => {
+        Format::File(_) => match origin {
+            Origin::Current(database) => {
                 let view = database.wait_view()?;
                 if !view.consistent {
                     bail!("{} is reading its log again after a start; try again", database.name);
@@ -269,26 +272,26 @@ fn open(
                 put("x-quire-checksum", &view.checksum.to_string());
                 Source::View(database.clone(), Box::new(view))
             }
-            Origin::Then(past) => {
+            Origin::Historical(past) => {
                 put("x-quire-size", &past.size().to_string());
                 put("x-quire-index", &past.index.to_string());
                 Source::Past(past.clone())
             }
         },
     };
-    if let (false, Some(size)) = (wanted.compress, headers.get("x-quire-size").cloned()) {
+    if let (false, Some(size)) = (options.compress, headers.get("x-quire-size").cloned()) {
         headers.insert(header::CONTENT_LENGTH, size);
     }
     Ok((source, headers))
 }
 
-fn send(source: Source, wanted: &Wanted, mut sink: BodySink) -> anyhow::Result<()> {
-    let (sink, sent) = if wanted.compress {
+fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> anyhow::Result<()> {
+    let (sink, sent) = if options.compress {
         let mut gzip = GzEncoder::new(sink, Compression::fast());
-        let written = write(source, wanted, &mut gzip);
+        let written = write(source, options, &mut gzip);
         (gzip.finish()?, written)
     } else {
-        let written = write(source, wanted, &mut sink);
+        let written = write(source, options, &mut sink);
         (sink, written)
     };
     match sent {
@@ -300,13 +303,13 @@ fn send(source: Source, wanted: &Wanted, mut sink: BodySink) -> anyhow::Result<(
     }
 }
 
-fn write(source: Source, wanted: &Wanted, out: &mut impl Write) -> anyhow::Result<()> {
-    let journal = if let Form::File(journal) = wanted.form { journal } else { JournalMode::Wal };
+fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> anyhow::Result<()> {
+    let journal = if let Format::File(journal) = options.format { journal } else { JournalMode::Wal };
     match source {
         Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
         Source::View(database, view) => view.write_file(&database, journal, out)?,
         Source::Past(past) => write_past(&past, journal, out)?,
-        Source::Packed(_dir, file, size) => {
+        Source::Vacuumed(_dir, file, size) => {
             let mut file = file.take(size);
             let mut head = vec![0; 512];
             file.read_exact(&mut head)?;
@@ -344,12 +347,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packed_copy_must_have_room() {
+    fn vacuum_requires_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let free = load::free(dir.path()).unwrap();
-        check_room(dir.path(), 0).unwrap();
+        check_free_space(dir.path(), 0).unwrap();
         for bytes in [free, u64::MAX] {
-            let why = check_room(dir.path(), bytes).unwrap_err().to_string();
+            let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();
             assert!(why.starts_with("not enough room to pack it"), "{why}");
         }
     }

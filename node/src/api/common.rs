@@ -1,4 +1,4 @@
-//! What the routes have in common: the node, and parameters that mean the same in several of them.
+//! State and parameters that several routes share.
 //!
 //! | parameter | meaning |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `at=MOMENT`, `from=MOMENT`, `to=MOMENT` | an entry's index, a time, or `-10m`; `to` is now by default |
 //! | `tables=a,b` | only these tables |
 //! | `key=42` | only the row with this primary key; given once for each of its columns |
-//! | `timeout=1h` | how long work on a whole database may take |
+//! | `timeout=1h` | timeout of an operation on an entire database |
 
 use super::Params;
 use super::auth::Auth;
@@ -30,12 +30,13 @@ use tracing::error;
 const MAX_BACKUPS: usize = 8;
 /// Loads that it handles at once.
 const MAX_LOADS: usize = 4;
-/// How long the archive may take to have past states or transactions.
+/// How long to wait for the archive to have a requested state or transaction.
 pub(super) const ARCHIVE: Duration = Duration::from_secs(30);
-/// How long work on a whole database may take, if the client says nothing else, and at most.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(60 * 60), Duration::from_secs(24 * 60 * 60));
+/// Default timeout of an operation on an entire database.
+const DEFAULT_OPERATION_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const MAX_OPERATION_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The node, and what requests may use of it.
+/// The state that all handlers share.
 pub(super) struct Api {
     pub(super) node: Arc<Node>,
     pub(super) sql: Arc<Service>,
@@ -64,24 +65,24 @@ impl Api {
     }
 
     /// Permits a backup, unless too many are running.
-    pub(super) fn place_to_back_up(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        place(&self.backups, "backups")
+    pub(super) fn backup_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
+        try_acquire(&self.backups, "backups")
     }
 
-    /// Permits a comparison of two moments, which counts as a backup.
+    /// Permits a comparison of two points in time, which counts as a backup.
     pub(super) fn place_to_compare(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        place(&self.backups, "backups and comparisons")
+        try_acquire(&self.backups, "backups and comparisons")
     }
 
     /// Permits a load, unless too many are running.
-    pub(super) fn place_to_load(&self) -> Result<LoadPermit, Refused> {
-        Ok(LoadPermit::new(place(&self.loads, "loads")?, self.node.clone()))
+    pub(super) fn load_permit(&self) -> Result<LoadPermit, Refused> {
+        Ok(LoadPermit::new(try_acquire(&self.loads, "loads")?, self.node.clone()))
     }
 }
 
-fn place(of: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, Refused> {
+fn try_acquire(permits: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, Refused> {
     let busy = |_| Refused::unavailable(format!("too many {what} are under way on this node; try again"));
-    of.clone().try_acquire_owned().map_err(busy)
+    permits.clone().try_acquire_owned().map_err(busy)
 }
 
 /// The tables that a request names; empty for all.
@@ -89,7 +90,7 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
     params.get("tables").into_iter().flat_map(|text| text.split(',')).map(str::to_owned).collect()
 }
 
-/// The two moments of a request: `from`, and `to`, which is now by default.
+/// The two points in time of a request: `from`, and `to`, which is now by default.
 pub(super) fn moments(params: &Params) -> Result<(Moment, Moment), String> {
     Ok((moment(params, "from")?, moment(params, "to")?))
 }
@@ -109,7 +110,7 @@ pub(super) fn database_name(params: &Params) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// How long work on a whole database may take.
-pub(super) fn patience(params: &Params) -> Result<Duration, String> {
-    Ok(params.duration("timeout")?.unwrap_or(PATIENCE.0).min(PATIENCE.1))
+/// The timeout of an operation on an entire database.
+pub(super) fn operation_timeout(params: &Params) -> Result<Duration, String> {
+    Ok(params.duration("timeout")?.unwrap_or(DEFAULT_OPERATION_TIMEOUT).min(MAX_OPERATION_TIMEOUT))
 }

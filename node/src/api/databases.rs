@@ -16,8 +16,8 @@ use quire_vfs::format::PageSize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long dropping a database may take.
-const DROP: Duration = Duration::from_secs(20);
+/// Timeout for dropping a database.
+const DROP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
     let mut databases = api.node.registry().statuses();
@@ -59,8 +59,8 @@ pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
         _ => why.into(),
     });
     let (id, page_size) = created?;
-    let answer = json!({ "name": name, "id": id.0, "page_size": page_size.get() });
-    Ok(body(&answer, params.flag("pretty")))
+    let response = json!({ "name": name, "id": id.0, "page_size": page_size.get() });
+    Ok(body(&response, params.flag("pretty")))
 }
 
 pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
@@ -72,10 +72,10 @@ pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
         let why = format!("there is no database {name}: `quire db list` lists them");
         return Err(Refused(StatusCode::NOT_FOUND, why));
     };
-    if params.get("id").is_some_and(|asked| asked.parse() != Ok(id.0)) {
+    if params.get("id").is_some_and(|requested| requested.parse() != Ok(id.0)) {
         let why = format!("{name} is another database by now: its id is {id}");
         return Err(Refused(StatusCode::CONFLICT, why));
     }
-    catalog::drop_database(&api.node, id, DROP).await?;
+    catalog::drop_database(&api.node, id, DROP_TIMEOUT).await?;
     Ok(body(&json!({ "name": name, "id": id.0 }), params.flag("pretty")))
 }

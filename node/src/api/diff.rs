@@ -1,11 +1,12 @@
-//! `GET /db/diff`: what differs between two moments of a database, from the archive.
+//! `GET /db/diff`: what differs between two points in time of a database, from the archive.
 //!
-//! `limit=1000`: so many rows of each table; one more says that there are others. `paired`: each changed row once, with its values before and
-//! after, see [`Diff::paired`]; `tables` and `key` go with that.
+//! `limit=1000`: the limit of rows for each table; one extra row signals that there are more. `paired`: each
+//! changed row once, with its values before and after, see [`Diff::paired`]; `tables` and `key` go with that.
 //!
-//! The answer is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME, "was": SQL, "is": SQL}]}`: rows
-//! with their values as SQL writes them, and each table, index, view and trigger that has another SQL. With `paired`, it also has the
-//! moments, `"from": {"index", "time"}` and `"to"`.
+//! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
+//! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and
+//! trigger whose SQL differs. With `paired`, it also has the points in time, `"from": {"index", "time"}` and
+//! `"to"`.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
@@ -19,29 +20,29 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 /// Rows of each table: by default, and at most.
-const LIMIT: usize = 1000;
-const MOST: usize = 1_000_000;
+const DEFAULT_LIMIT: usize = 1000;
+const MAX_LIMIT: usize = 1_000_000;
 
 pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (from, to) = common::moments(&params)?;
     let limit = match params.get("limit") {
-        None => LIMIT,
+        None => DEFAULT_LIMIT,
         Some(text) => text.parse().map_err(|_| format!("limit={text}: give a whole number"))?,
     };
-    let patience = common::patience(&params)?;
-    let place = api.place_to_compare()?;
+    let timeout = common::operation_timeout(&params)?;
+    let permit = api.place_to_compare()?;
     let diff = Diff::new(api.past(&name, from).await?, api.past(&name, to).await?).await?;
-    let stop = Stop::after(patience);
-    let _asker = stop.asker();
+    let stop = Stop::after(timeout);
+    let _cancel = stop.asker();
     let wanted = params.flag("paired").then(|| common::wanted(&params));
-    let mut answer = json!({});
+    let mut response = json!({});
     if wanted.is_some() {
-        let told = |past: &Past| json!({ "index": past.index, "time": rfc3339(past.time) });
-        answer = json!({ "from": told(diff.from()), "to": told(diff.to()) });
+        let describe = |past: &Past| json!({ "index": past.index, "time": rfc3339(past.time) });
+        response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
     }
     let compared = spawn_blocking(move || {
-        let (_place, limit) = (place, limit.min(MOST));
+        let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
         let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
         match wanted {
             Some(wanted) => diff.paired(&wanted, limit, &may_go_on),
@@ -50,6 +51,6 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     });
     let found =
         compared.await?.map_err(|why| Refused::unavailable(format!("{name} can't be compared: {why}")))?;
-    answer["differences"] = found.into();
-    Ok(body(&answer, params.flag("pretty")))
+    response["differences"] = found.into();
+    Ok(body(&response, params.flag("pretty")))
 }

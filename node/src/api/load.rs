@@ -1,11 +1,11 @@
 //! `POST /db/load`: a SQLite file or an SQL script, of any size, becomes the content of a database, in one
 //! transaction, on any node. It may be compressed by gzip. Its first bytes show what it is.
 //!
-//! `docs/http.md` has the parameters. `redirect` is accepted: there is nowhere to go, as any node writes.
+//! `docs/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
 //!
-//! The answer is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
+//! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
 //! committed; the results are rqlite's: for a script what its last statement that writes did, for a file
-//! none. Earlier failures change nothing. With `replace`, a database that is damaged on all nodes is dropped
+//! none. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
 //! and created again. 504 says that the outcome is unknown. A database that doesn't exist is created once the
 //! file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
 //! 100-continue`, a client needn't send a body that is refused.
@@ -32,10 +32,10 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 /// How long a load waits for the repair of a fenced database, before it replaces that.
-const REPAIR: Duration = Duration::from_secs(10);
-const REPAIR_POLL: Duration = Duration::from_millis(200);
-/// Limit for dropping it.
-const DROP: Duration = Duration::from_secs(10);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for dropping that database.
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn load(State(api): ApiState, params: Params, request: Request) -> HttpResult {
     serve(api, params, request, false).await
@@ -57,10 +57,10 @@ async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -
     if leader::is_given_up(&api.node) {
         return Err(Refused::unavailable("leader not found"));
     }
-    let patience = common::patience(&params)?;
-    let place = api.place_to_load()?;
-    match Box::pin(take(&api, &place, &name, &params, (patience, is_boot), request)).await {
-        Ok(answer) => Ok(body(&answer, params.flag("pretty"))),
+    let timeout = common::operation_timeout(&params)?;
+    let permit = api.load_permit()?;
+    match Box::pin(run_load(&api, &permit, &name, &params, (timeout, is_boot), request)).await {
+        Ok(response) => Ok(body(&response, params.flag("pretty"))),
         Err(Refused(code, why)) => {
             warn!(database = name, "not loaded: {why}");
             // rqlite's tools look for errors in the results.
@@ -69,19 +69,19 @@ async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -
     }
 }
 
-/// A database that couldn't be repaired, for this reason, and that the load replaces as a whole.
-type Lost = (DbId, String);
+/// A database that couldn't be repaired, for this reason, and that the load drops and recreates.
+type Unrepairable = (DbId, String);
 
-/// The database that has the name already.
-async fn there(
+/// Finds the existing database of this name, if any.
+async fn find_existing(
     node: &Arc<Node>,
     name: &str,
     replaces: bool,
-) -> Result<(Option<Arc<Database>>, Option<Lost>), Refused> {
+) -> Result<(Option<Arc<Database>>, Option<Unrepairable>), Refused> {
     let known = node.registry().id_of(name);
     let known = if known.is_some() { known } else { catalog::find(node, name).await? };
     let Some(id) = known else { return Ok((None, None)) };
-    let deadline = Instant::now() + REPAIR;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
     loop {
         let error = match catalog::open(node, name, false, None).await {
             Ok(database) => return Ok((Some(database), None)),
@@ -91,49 +91,49 @@ async fn there(
         let fault = node.registry().faults().into_iter().find(|(faulty, _)| faulty == name);
         match fault.filter(|_| replaces) {
             Some((_, why)) if Instant::now() >= deadline => return Ok((None, Some((id, why)))),
-            Some(_) => sleep(REPAIR_POLL).await,
+            Some(_) => sleep(REPAIR_POLL_INTERVAL).await,
             None => return Err(error.into()),
         }
     }
 }
 
-async fn take(
+async fn run_load(
     api: &Arc<Api>,
-    place: &LoadPermit,
+    permit: &LoadPermit,
     name: &str,
     params: &Params,
-    (patience, is_boot): (Duration, bool),
+    (timeout, is_boot): (Duration, bool),
     request: Request,
 ) -> Result<Value, Refused> {
     let node = &api.node;
-    // Refused before the body is sent, if it can't be written.
-    let (found, lost) = there(node, name, params.flag("replace") || is_boot).await?;
+    // Fail before the body is sent, if the database can't be written.
+    let (found, unrepairable) = find_existing(node, name, params.flag("replace") || is_boot).await?;
     if params.flag("noreplace") && found.as_ref().is_some_and(|database| database.pages() > 1) {
         return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
     }
     let idle = params.duration("idle")?;
-    let staged = upload::receive(api, place, idle, request).await?;
+    let staged = upload::receive(api, permit, idle, request).await?;
     let kind = staged.kind()?;
     if is_boot && kind != UploadKind::File {
         return Err("/boot takes a SQLite file; POST a script to /db/load".into());
     }
-    let stop = Stop::after(patience);
-    let _asker = stop.asker();
+    let stop = Stop::after(timeout);
+    let _cancel = stop.asker();
     let bytes = staged.bytes;
     info!(database = name, bytes, ?kind, "received what is to be loaded");
     // A failed script must not leave an empty database.
     let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
         let database = catalog::open(node, name, false, None).await?;
-        let at = place.target(&database);
-        let written = place.blocking(move || load::add(&staged, &at, &stop)).await??;
+        let target = permit.target(&database);
+        let written = permit.blocking(move || load::add(&staged, &target, &stop)).await??;
         (database, Some(written))
     } else {
         let page_size = found.as_ref().map(|database| database.page_size);
         let preparing = stop.clone();
-        let ready = place.blocking(move || load::prepare(staged, page_size, &preparing)).await??;
-        if let Some((id, why)) = lost {
+        let ready = permit.blocking(move || load::prepare(staged, page_size, &preparing)).await??;
+        if let Some((id, why)) = unrepairable {
             warn!(database = name, "dropped and made anew for what is loaded: {why}");
-            let dropped = catalog::drop_database(node, id, DROP).await;
+            let dropped = catalog::drop_database(node, id, DROP_TIMEOUT).await;
             dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
         }
         let database = catalog::open(node, name, true, Some(ready.page_size)).await?;
@@ -141,9 +141,9 @@ async fn take(
         if (found.is_none() || params.flag("noreplace")) && database.pages() > 1 {
             return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
         }
-        let at = place.target(&database);
+        let target = permit.target(&database);
         let written = ready.written;
-        let replaced = place.blocking(move || load::replace(&ready, &at, &stop)).await?;
+        let replaced = permit.blocking(move || load::replace(&ready, &target, &stop)).await?;
         replaced.map_err(|error| match (&error, &found) {
             (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
             // Not dropped: an app may have opened it by now, and be writing.

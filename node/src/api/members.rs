@@ -1,9 +1,9 @@
-//! `/leader`, `/remove` and `/rotate-key`: show the leader, transfer the lead, remove members, and rotate the cluster
-//! key. Any node serves them, and asks the leader for the client.
+//! `/leader`, `/remove` and `/rotate-key`: show the leader, transfer leadership, remove members, and rotate
+//! the cluster key. Any node serves them, and forwards to the leader.
 
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
-use super::status::{REACH, probe};
+use super::status::{PROBE_TIMEOUT, probe};
 use super::{Params, body};
 use crate::cluster::{membership, names, rotation};
 use crate::node::leader;
@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tracing::info;
 
-/// Default limit for a transfer of the lead.
-const STEP_DOWN: Duration = Duration::from_secs(10);
-/// Default limit for a removal.
-const REMOVE: Duration = Duration::from_secs(30);
+/// Default timeout of a leadership transfer.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default timeout of a removal.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn leader(State(api): ApiState, params: Params) -> HttpResult {
-    let timeout = params.duration("timeout")?.unwrap_or(REACH);
+    let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
     let (id, peer) = leader::current(&api.node).ok_or_else(|| Refused::unavailable("leader not found"))?;
     let entry = probe(&api.node, &api.node.raft_status(), id, &peer, timeout).await;
     Ok(body(&entry, params.flag("pretty")))
@@ -27,20 +27,20 @@ pub(super) async fn leader(State(api): ApiState, params: Params) -> HttpResult {
 
 pub(super) async fn step_down(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
     let to = read_id(&request, true)?.map(|to| names::resolve(&api.node, &to)).transpose()?;
-    let deadline = params.duration("timeout")?.unwrap_or(STEP_DOWN);
+    let timeout = params.duration("timeout")?.unwrap_or(STEP_DOWN_TIMEOUT);
     let wait = params.flag("wait");
-    // The only voter can't transfer the lead. That is an error only for clients that wait for a new leader.
+    // The only voter can't transfer leadership. That is an error only for clients that wait for a new leader.
     if to.is_some() || wait || api.node.raft_status().voters != [api.node.id()].into() {
-        membership::step_down(&api.node, to, wait, deadline).await?;
+        membership::step_down(&api.node, to, wait, timeout).await?;
     }
     Ok(body(&json!({}), false))
 }
 
 pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
-    let id = names::resolve(&api.node, &read_id(&request, false)?.ok_or(EXPECTED)?)?;
-    let deadline = params.duration("timeout")?.unwrap_or(REMOVE);
+    let id = names::resolve(&api.node, &read_id(&request, false)?.ok_or(EXPECTED_BODY)?)?;
+    let timeout = params.duration("timeout")?.unwrap_or(REMOVE_TIMEOUT);
     info!(node = id, name = api.node.names.get(id), "removing a member");
-    membership::remove(&api.node, id, deadline).await?;
+    membership::remove(&api.node, id, timeout).await?;
     Ok(body(&json!({}), false))
 }
 
@@ -48,23 +48,23 @@ pub(super) async fn rotate_key(State(api): ApiState) -> HttpResult {
     Ok(body(&json!({ "key_generation": rotation::rotate(&api.node).await? }), false))
 }
 
-const EXPECTED: &str = "the body must name a node: {\"id\":\"2\"}";
+const EXPECTED_BODY: &str = "the body must name a node: {\"id\":\"2\"}";
 
-/// The id or name in a body `{"id":"2"}`; `None` for an empty body or an empty object, where there may be one.
+/// The id or name in a body such as `{"id":"2"}`. If `optional`, an empty body or object gives `None`.
 fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, String> {
     if request.trim_ascii().is_empty() {
-        return if optional { Ok(None) } else { Err(EXPECTED.into()) };
+        return if optional { Ok(None) } else { Err(EXPECTED_BODY.into()) };
     }
     let value: Value =
         serde_json::from_slice(request).map_err(|why| format!("the body is no JSON: {why}"))?;
-    let Some(object) = value.as_object() else { return Err(EXPECTED.into()) };
+    let Some(object) = value.as_object() else { return Err(EXPECTED_BODY.into()) };
     if optional && object.is_empty() {
         return Ok(None);
     }
     if let Some(other) = object.keys().find(|key| *key != "id") {
-        return Err(format!("unknown key {other:?}; {EXPECTED}"));
+        return Err(format!("unknown key {other:?}; {EXPECTED_BODY}"));
     }
-    match object.get("id").ok_or(EXPECTED)? {
+    match object.get("id").ok_or(EXPECTED_BODY)? {
         Value::String(text) => Ok(Some(text.clone())),
         Value::Number(id) if id.is_u64() => Ok(Some(id.to_string())),
         other => Err(format!("{other} is no node id; ids are whole numbers from 1")),
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies() {
+    fn node_ids_are_read_from_bodies() {
         assert_eq!(read_id(br#"{"id":"2"}"#, false), Ok(Some("2".into())));
         assert_eq!(read_id(br#" {"id": 2} "#, false), Ok(Some("2".into())));
         assert_eq!(read_id(b"", true), Ok(None));

@@ -18,7 +18,7 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-/// Numbers of one name.
+/// A metric family: all samples with one name.
 struct Family {
     name: &'static str,
     help: &'static str,
@@ -83,14 +83,14 @@ fn render(families: &[Family]) -> String {
     out
 }
 
-/// Numbers that a label tells apart.
+/// A gauge with one sample for each value of a label.
 fn gauges(
     name: &'static str,
     help: &'static str,
     label: &str,
     values: impl IntoIterator<Item = (impl Display, f64)>,
 ) -> Family {
-    // What is in labels needs no escaping: see `crate::core::name` for databases.
+    // Label values need no escaping: see `crate::core::name` for databases.
     let sample = |(of, value)| ("", format!("{label}=\"{of}\""), value);
     Family { name, help, kind: "gauge", samples: values.into_iter().map(sample).collect() }
 }
@@ -103,14 +103,19 @@ fn counter(name: &'static str, help: &'static str, value: f64) -> Family {
     Family { kind: "counter", ..gauge(name, help, value) }
 }
 
-fn histogram<const N: usize>(name: &'static str, help: &'static str, per: f64, of: &Histogram<N>) -> Family {
+fn histogram<const N: usize>(
+    name: &'static str,
+    help: &'static str,
+    divisor: f64,
+    of: &Histogram<N>,
+) -> Family {
     let (buckets, count, sum) = of.snapshot();
     let mut samples: Vec<_> = buckets
         .into_iter()
-        .map(|(bound, n)| ("_bucket", format!("le=\"{}\"", bound as f64 / per), n as f64))
+        .map(|(bound, n)| ("_bucket", format!("le=\"{}\"", bound as f64 / divisor), n as f64))
         .collect();
     samples.push(("_bucket", "le=\"+Inf\"".into(), count as f64));
-    samples.push(("_sum", String::new(), sum as f64 / per));
+    samples.push(("_sum", String::new(), sum as f64 / divisor));
     samples.push(("_count", String::new(), count as f64));
     Family { name, help, kind: "histogram", samples }
 }
@@ -142,7 +147,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let number = |value: Option<u64>| value.unwrap_or(0) as f64;
     let last = status.last_log_index.unwrap_or(0);
     let archive = node.archive().status().unwrap_or_default();
-    // A new leader knows nothing of a member's log until that answers.
+    // A new leader knows nothing of a member's log until the member responds.
     let known = status.replication.iter().filter(|(_, at)| **at > 0);
     let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
     let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
@@ -346,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_what_prometheus_reads() {
+    fn output_is_in_prometheus_text_format() {
         let stats = crate::sql::stats::Stats::default();
         stats.record_commit(3, true, std::time::Duration::from_millis(2));
         let text = render(&[

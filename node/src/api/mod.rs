@@ -2,29 +2,29 @@
 //! `/readyz`, `/status`, `/nodes`, `/leader` and `/remove` are those of rqlite v10, so that its tools can
 //! read them.
 //!
-//! | path | method | answer |
+//! | path | method | response |
 //! |---|---|---|
 //! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see [`sql`] |
 //! | `/tx` | | transactions over several requests, see [`tx`] |
 //! | `/readyz` | GET | 200 or 503, lines such as `[+]leader ok`, which a quorum confirms within `timeout=2s`; `noleader` leaves the leader out, `sync` waits until it has what the leader has, `timeout=10s` |
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
-//! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds how far the databases of each are |
+//! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
-//! | `/leader` | POST | has it step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
+//! | `/leader` | POST | makes it step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
-//! | `/metrics`, `/debug/vars` | GET | numbers, for Prometheus and as JSON |
-//! | `/outcome?id=ID` | GET | what became of a transaction; `db=NAME` |
+//! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
+//! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
 //! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
 //! | `/verify?index=N` | GET | what this node's databases were at that entry; with `nodes`, those of each member |
 //! | `/db/backup` | GET | a database as a file or a script, see [`backup`] |
 //! | `/db/changes` | GET, POST | the rows that each transaction has changed, see [`changes`] |
-//! | `/db/diff` | GET, POST | what differs between two moments of a database, see [`diff`] |
+//! | `/db/diff` | GET, POST | what differs between two points in time of a database, see [`diff`] |
 //! | `/db/load` | POST | a file or a script becomes a database, see [`load`] |
 //! | `/boot` | POST | as `/db/load`, of a file, while the cluster has one node |
 //! | `/snapshot`, `/reap` | POST | purges the log, see [`snapshot`] |
-//! | `/`, `/console/`, `/console/{file}` | GET | a page for people, see [`console`] |
+//! | `/`, `/console/`, `/console/{file}` | GET | the web console, see [`console`] |
 //! | `/db/list` | GET | JSON list of the databases, see [`databases`] |
 //! | `/db/create` | POST | creates the database `db=NAME`, with `page_size=N` |
 //! | `/db/drop` | POST | drops the database `db=NAME` |
@@ -38,11 +38,11 @@ pub mod console;
 mod counts;
 pub mod databases;
 pub mod diff;
-pub mod door;
 mod live;
 pub mod load;
 pub mod members;
 pub mod metrics;
+pub mod middleware;
 mod older;
 mod origin;
 pub mod outcome;
@@ -83,7 +83,7 @@ use std::sync::Arc;
 /// The rqlite version that clients get.
 pub const RQLITE_VERSION: &str = concat!("v10.0.0-quire-", env!("CARGO_PKG_VERSION"));
 
-/// The routes. [`door`] handles requests before them.
+/// The routes. [`middleware`] handles requests before them.
 fn routes(api: Arc<Api>) -> Router {
     let sql = |kind| move |api: ApiState, request: Request| sql::serve(api, kind, request);
     Router::new()
@@ -91,7 +91,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/db/query", get(sql(Kind::Query)).post(sql(Kind::Query)))
         .route("/db/request", post(sql(Kind::Request)))
         .route("/tx", post(tx::begin))
-        .route("/tx/{id}/{what}", post(tx::go_on))
+        .route("/tx/{id}/{what}", post(tx::step))
         .route("/readyz", get(status::readyz))
         .route("/status", get(status::status))
         .route("/nodes", get(status::nodes))

@@ -1,5 +1,5 @@
-//! Gets changes that this node's feed has removed: from another member that still has them, or else from the
-//! archive.
+//! Fetches changes that this node's feed no longer retains: from another member that still has them, or else
+//! from the archive.
 
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
@@ -37,7 +37,7 @@ pub(super) struct ArchivedChanges {
     api: Arc<Api>,
     changes: Changes,
     wanted: Wanted,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl ArchivedChanges {
@@ -46,14 +46,14 @@ impl ArchivedChanges {
             return Err(String::new());
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");
-        let place = api.place_to_compare().map_err(|Refused(_, why)| text(&why))?;
+        let permit = api.place_to_compare().map_err(|Refused(_, why)| text(&why))?;
         let moments = (Moment::Entry(from), Moment::Entry(to));
         let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
         let changes = changes.map_err(|why| text(&why))?;
-        Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _place: place })
+        Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _permit: permit })
     }
 
-    /// Delivers them. Blocks.
+    /// Passes the changes to `take`. Blocks.
     pub(super) fn read(&self, may_go_on: MayGoOn<'_>, take: TakeRecord<'_>) -> io::Result<()> {
         let mut events: Option<Events> = None;
         let read = self.changes.read(&self.wanted, &self.api.staging, may_go_on, &mut |at, event| {

@@ -1,4 +1,4 @@
-//! Protects against pages of other sites: a browser that is logged in to the console adds the name and
+//! Protects against cross-site request forgery: a browser that is logged in to the console adds the name and
 //! password to the requests of any page. So requests that may change something are checked for the page that
 //! has sent them.
 //!
@@ -14,11 +14,11 @@
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
 use std::net::{IpAddr, Ipv6Addr};
 
-pub(super) const REFUSED: &str = "a page of another site sent this request; only pages of this node may, and behind a proxy \
+pub(super) const CROSS_SITE: &str = "a page of another site sent this request; only pages of this node may, and behind a proxy \
      that must pass the Host header on";
 
 /// The error for a browser that uses another host name than the node's.
-pub(super) const NOT_OURS: &str = "this node has no users (--auth), and so serves pages only under its own names: use its IP \
+pub(super) const UNKNOWN_HOST: &str = "this node has no users (--auth), and so serves pages only under its own names: use its IP \
      address, localhost, or the host of --http-adv-addr";
 
 /// Whether a browser uses a host name that somebody else may own. `is_own` knows the names of the cluster's
@@ -46,17 +46,17 @@ pub(super) fn allowed<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'
     sites.iter().any(|known| known.eq_ignore_ascii_case(text)).then_some(site)
 }
 
-/// Permits a page of this site to read the answer, and to send its request.
-pub(super) fn allow(site: HeaderValue, answer: &mut HeaderMap) {
-    answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, site);
-    answer.append(header::VARY, HeaderValue::from_static("origin"));
+/// Permits a page of this site to read the response, and to send its request.
+pub(super) fn allow(site: HeaderValue, response: &mut HeaderMap) {
+    response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, site);
+    response.append(header::VARY, HeaderValue::from_static("origin"));
     for (name, value) in [
         (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, DELETE"),
         (header::ACCESS_CONTROL_ALLOW_HEADERS, "authorization, content-type"),
         (header::ACCESS_CONTROL_EXPOSE_HEADERS, "x-rqlite-version, x-rqlite-served-by, retry-after"),
         (header::ACCESS_CONTROL_MAX_AGE, "600"),
     ] {
-        answer.insert(name, HeaderValue::from_static(value));
+        response.insert(name, HeaderValue::from_static(value));
     }
 }
 
@@ -107,7 +107,7 @@ mod tests {
     use axum::http::HeaderName;
 
     #[test]
-    fn pages_of_other_sites() {
+    fn cross_site_requests_are_detected() {
         let foreign = |method: Method, lines: &[(&'static str, &'static str)]| {
             let lines = lines
                 .iter()
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_the_nodes_own() {
+    fn dns_rebinding_is_detected() {
         let rebound = |lines: &[(&'static str, &'static str)]| {
             let lines = lines
                 .iter()
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_of_http_2() {
+    fn the_host_may_be_in_the_uri() {
         let headers = HeaderMap::from_iter([(header::ORIGIN, HeaderValue::from_static("https://node"))]);
         assert!(!is_foreign(&Method::POST, &Uri::from_static("https://node/db/execute"), &headers));
         assert!(is_foreign(&Method::POST, &Uri::from_static("https://other/db/execute"), &headers));

@@ -52,49 +52,50 @@ mod tests {
     use crate::cluster::outcome::{Evidence, look_up};
     use crate::core::heads::Fate;
 
-    fn told(fate: Option<Fate>) -> Value {
-        told_with(None, fate)
+    fn response(fate: Option<Fate>) -> Value {
+        response_with(None, fate)
     }
 
-    fn told_with(reaches: Option<bool>, fate: Option<Fate>) -> Value {
+    fn response_with(reaches: Option<bool>, fate: Option<Fate>) -> Value {
         let other = Evidence { db: "other".into(), fate: Some(Fate::Absent(Some(3))), reaches: Some(true) };
         let seen = [other, Evidence { db: "a".into(), fate, reaches }];
         json(TxnId::default(), look_up(seen.into_iter()))
     }
 
     #[test]
-    fn what_is_found_is_told() {
+    fn a_known_outcome_is_reported() {
         for (fate, outcome) in [(Fate::Committed(7), "committed"), (Fate::Refused(7), "refused")] {
-            let told = told(Some(fate));
+            let response = response(Some(fate));
             assert_eq!(
-                (&told["outcome"], &told["index"], &told["db"]),
+                (&response["outcome"], &response["index"], &response["db"]),
                 (&json!(outcome), &json!(7), &json!("a"))
             );
         }
-        let told = told(Some(Fate::Absent(Some(5))));
-        assert_eq!(told["outcome"], "not in the log");
-        assert_eq!(told["databases"], json!([{ "db": "other", "since": 3 }, { "db": "a", "since": 5 }]));
+        let response = response(Some(Fate::Absent(Some(5))));
+        assert_eq!(response["outcome"], "not in the log");
+        assert_eq!(response["databases"], json!([{ "db": "other", "since": 3 }, { "db": "a", "since": 5 }]));
     }
 
     #[test]
-    fn a_node_that_remembers_nothing_does_not_call_it_absent() {
-        let told = told(Some(Fate::Absent(None)));
-        assert_eq!(told["outcome"], "unknown", "{told}");
-        assert!(told["why"].as_str().unwrap().contains("since its start"), "{told}");
+    fn a_node_without_history_reports_unknown() {
+        let response = response(Some(Fate::Absent(None)));
+        assert_eq!(response["outcome"], "unknown", "{response}");
+        assert!(response["why"].as_str().unwrap().contains("since its start"), "{response}");
     }
 
     #[test]
-    fn the_base_tells_whether_the_memory_reaches_far_enough() {
+    fn the_base_decides_whether_the_history_is_long_enough() {
         for since in [None, Some(8)] {
-            let outcome = |reaches| told_with(Some(reaches), Some(Fate::Absent(since)))["outcome"].clone();
+            let outcome =
+                |reaches| response_with(Some(reaches), Some(Fate::Absent(since)))["outcome"].clone();
             assert_eq!((outcome(true), outcome(false)), (json!("not in the log"), json!("unknown")));
         }
     }
 
     #[test]
-    fn an_entry_that_cannot_be_judged_here_is_not_called_absent() {
-        let told = told(None);
-        assert_eq!(told["outcome"], "unknown", "{told}");
-        assert!(told["why"].as_str().unwrap().contains("ask another node"), "{told}");
+    fn an_entry_that_cannot_be_evaluated_is_unknown() {
+        let response = response(None);
+        assert_eq!(response["outcome"], "unknown", "{response}");
+        assert!(response["why"].as_str().unwrap().contains("ask another node"), "{response}");
     }
 }

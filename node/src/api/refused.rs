@@ -14,7 +14,7 @@ use tokio::task::JoinError;
 #[error("{1}")]
 pub struct Refused(pub StatusCode, pub String);
 
-/// The answer to a request, or its refusal.
+/// A handler's result.
 pub(super) type HttpResult = Result<Response, Refused>;
 
 impl Refused {

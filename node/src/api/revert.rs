@@ -32,13 +32,13 @@ use tracing::info;
 /// Reverts a database, or makes another one from a past state.
 pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
-    let (at, timeout) = (common::moment(&params, "at")?, common::patience(&params)?);
+    let (at, timeout) = (common::moment(&params, "at")?, common::operation_timeout(&params)?);
     if params.flag("preview") || params.get("tables").is_some() {
         return Err("this route reverts the entire database at once; use /db/diff for a preview, or /db/revert/tables".into());
     }
     let target = params.get("to").unwrap_or(&name).to_owned();
     crate::core::name::check(&target).map_err(|why| why.to_string())?;
-    let permit = api.place_to_load()?;
+    let permit = api.load_permit()?;
     let past = Box::pin(api.past(&name, at)).await?;
     let database = catalog::open(&api.node, &target, true, Some(past.page_size())).await?;
     if target != name && database.pages() > 1 {
@@ -76,8 +76,8 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
         return Err("name the tables with tables=a,b; they are reverted within their database".into());
     }
     let name = common::database_name(params)?;
-    let (at, timeout) = (common::moment(params, "at")?, common::patience(params)?);
-    let permit = api.place_to_load()?;
+    let (at, timeout) = (common::moment(params, "at")?, common::operation_timeout(params)?);
+    let permit = api.load_permit()?;
     let past = api.past(&name, at).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let policy = Policy { force: params.flag("force"), ..Policy::default() };

@@ -18,7 +18,7 @@ pub(super) struct Credentials {
     reloads: watch::Receiver<()>,
     from: IpAddr,
     headers: HeaderMap,
-    needed: &'static [&'static str],
+    required_permissions: &'static [&'static str],
 }
 
 impl Credentials {
@@ -30,7 +30,7 @@ impl Credentials {
             reloads: auth.reloads(),
             from: sender(&request.extensions),
             headers: password.map(|value| (header::AUTHORIZATION, value)).into_iter().collect(),
-            needed: auth::needed(&request.method, request.uri.path()),
+            required_permissions: auth::required_permissions(&request.method, request.uri.path()),
         }
     }
 
@@ -51,7 +51,7 @@ impl Credentials {
     async fn revoked(mut self) {
         // The sender lives as long as `auth`.
         while self.reloads.changed().await.is_ok() {
-            match self.auth.check(self.from, &self.headers, self.needed).await {
+            match self.auth.check(self.from, &self.headers, self.required_permissions).await {
                 Authorization::Allowed => {}
                 Authorization::Denied => return,
                 Authorization::Later(seconds) => {

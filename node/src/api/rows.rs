@@ -1,10 +1,12 @@
 //! `POST /db/load/rows`: inserts the rows of a text file, such as CSV, into a table, all or none. The body is
 //! the file, of any size.
 //!
-//! What isn't given of `encoding`, `separator`, `skip`, `header` and `commas`, the flags of `quire db import`, is found out. `preview` changes
-//! nothing, and says what would be done. `replace`: the rows that the table has go.
+//! `encoding`, `separator`, `skip`, `header` and `commas` are the flags of `quire db import`; those not given
+//! are detected. `preview` changes nothing, and reports what would be done. `replace` deletes the table's
+//! existing rows.
 //!
-//! The answer is `{"database", "index", "table", "new", "rows", "columns": [{"name", "type", "commas"}], "doubts"}`.
+//! The response is `{"database", "index", "table", "new", "rows", "columns": [{"name", "type", "commas"}],
+//! "doubts"}`.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
@@ -25,25 +27,25 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     if !is_preview && leader::is_given_up(node) {
         return Err(Refused::unavailable("leader not found"));
     }
-    let work = ImportJob { options: options(&params)?, is_preview, foreign_keys: node.config().foreign_keys };
-    let patience = common::patience(&params)?;
-    let place = api.place_to_load()?;
+    let job = ImportJob { options: options(&params)?, is_preview, foreign_keys: node.config().foreign_keys };
+    let timeout = common::operation_timeout(&params)?;
+    let permit = api.load_permit()?;
     let database = catalog::open(node, &name, false, None).await?;
-    let staged = upload::receive(&api, &place, params.duration("idle")?, request).await?;
+    let staged = upload::receive(&api, &permit, params.duration("idle")?, request).await?;
     if matches!(staged.kind(), Ok(UploadKind::File)) {
         return Err("this is a SQLite database, and no text with rows: POST it to /db/load".into());
     }
-    let table = work.options.table.clone();
-    let import = move |at: &_, stop: &_| import::import(&staged, &work, at, stop);
-    let (done, status) = place.write(&database, patience, import).await?;
+    let table = job.options.table.clone();
+    let import = move |at: &_, stop: &_| import::import(&staged, &job, at, stop);
+    let (done, status) = permit.write(&database, timeout, import).await?;
     let index = status.index;
     if !is_preview {
         info!(database = name, table, rows = done.rows, index, "imported");
     }
     let columns: Vec<Value> = done.columns.iter().map(column).collect();
-    let answer = json!({ "database": name, "index": index, "table": table, "new": done.is_new, "rows": done.rows,
+    let response = json!({ "database": name, "index": index, "table": table, "new": done.is_new, "rows": done.rows,
         "columns": columns, "doubts": done.doubts });
-    Ok(body(&answer, params.flag("pretty")))
+    Ok(body(&response, params.flag("pretty")))
 }
 
 fn column(column: &ImportColumn) -> Value {
@@ -55,7 +57,8 @@ fn column(column: &ImportColumn) -> Value {
 }
 
 fn options(params: &Params) -> Result<ImportOptions, String> {
-    let wrong = |key: &str, value: &str, ways: &str| Err(format!("{key}={value:?}; it can be {ways}"));
+    let invalid =
+        |key: &str, value: &str, choices: &str| Err(format!("{key}={value:?}; it can be {choices}"));
     Ok(ImportOptions {
         table: params
             .get("table")
@@ -67,7 +70,7 @@ fn options(params: &Params) -> Result<ImportOptions, String> {
             None => None,
             Some("yes") => Some(true),
             Some("no") => Some(false),
-            Some(other) => return wrong("header", other, "yes or no"),
+            Some(other) => return invalid("header", other, "yes or no"),
         },
         skip: params
             .get("skip")
@@ -77,7 +80,7 @@ fn options(params: &Params) -> Result<ImportOptions, String> {
             None => None,
             Some("decimal") => Some(Commas::Decimal),
             Some("thousands") => Some(Commas::Thousands),
-            Some(other) => return wrong("commas", other, "decimal or thousands"),
+            Some(other) => return invalid("commas", other, "decimal or thousands"),
         },
         does_replace: params.flag("replace"),
         ..ImportOptions::default()

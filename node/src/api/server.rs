@@ -3,7 +3,7 @@
 //! or at SIGHUP.
 
 use super::auth::Auth;
-use super::door::Door;
+use super::middleware::Middleware;
 use crate::core::lock::lock;
 use crate::sql::service::Service;
 use anyhow::{Context as _, anyhow};
@@ -25,14 +25,14 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
-/// Connections at the same time, at most.
+/// Limit for concurrent connections.
 const MAX_CONNECTIONS: usize = 8192;
 /// A TLS handshake must be over within this time.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The head of a request must be there within this time, counted from the end of the last one.
-const HEAD: Duration = Duration::from_secs(300);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the files are checked.
-const LOOK: Duration = Duration::from_secs(5);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A certificate with its key, from files.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Tls {
     }
 }
 
-/// The certificates of a file in PEM, of which there must be one.
+/// Reads the certificates of a PEM file, which must have at least one.
 pub fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let certs = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certs {
@@ -95,16 +95,21 @@ fn read(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
 
 /// The number of connections that leaves enough descriptors for the log, databases and other nodes.
 fn connection_limit() -> usize {
-    const OTHERS: u64 = 512;
+    const RESERVED_FDS: u64 = 512;
     // At most half of what is left: a reader or a writer may need files for its request.
-    let connections = crate::node::limits::open_files().saturating_sub(OTHERS) / 2;
+    let connections = crate::node::limits::open_files().saturating_sub(RESERVED_FDS) / 2;
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
 }
 
 /// Serves until the runtime ends.
-pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tls: Option<Arc<Tls>>) {
+pub async fn serve(
+    listener: TcpListener,
+    sql: Arc<Service>,
+    middleware: Arc<Middleware>,
+    tls: Option<Arc<Tls>>,
+) {
     let limit = connection_limit();
-    let places = Arc::new(Semaphore::new(limit));
+    let permits = Arc::new(Semaphore::new(limit));
     loop {
         let (stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, Remote(from.ip())),
@@ -114,14 +119,14 @@ pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tl
                 continue;
             }
         };
-        // Less than apps leave, so that an operator can still ask for the status.
+        // A smaller reserve than for apps, so that an operator can still request the status.
         let has_descriptor = crate::node::limits::leaves_descriptors(&stream, 8);
-        let Some(place) = places.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
+        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
             debug!("more than {limit} HTTP connections, or too few file descriptors; one refused");
             continue;
         };
         let _ = stream.set_nodelay(true);
-        let (door, acceptor) = (door.clone(), tls.as_ref().map(|tls| tls.acceptor()));
+        let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
         // It moves to the runtime of its thread.
         let Ok(stream) = stream.into_std() else { continue };
         sql.threads.spawn(async move {
@@ -130,14 +135,16 @@ pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tl
                 Err(error) => return warn!("HTTP: {error}"),
             };
             match acceptor {
-                None => connection(stream, from, door).await,
-                Some(acceptor) => match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
-                    Ok(Ok(stream)) => connection(stream, from, door).await,
-                    Ok(Err(error)) => debug!("TLS: {error}"),
-                    Err(_) => debug!("TLS: no handshake within {HANDSHAKE:?}"),
-                },
+                None => connection(stream, from, middleware).await,
+                Some(acceptor) => {
+                    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                        Ok(Ok(stream)) => connection(stream, from, middleware).await,
+                        Ok(Err(error)) => debug!("TLS: {error}"),
+                        Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
+                    }
+                }
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -149,15 +156,15 @@ pub(super) struct Remote(pub(super) IpAddr);
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: Remote,
-    door: Arc<Door>,
+    middleware: Arc<Middleware>,
 ) {
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
-        let door = door.clone();
-        async move { Ok::<_, Infallible>(door.answer(request.map(Body::new)).await) }
+        let middleware = middleware.clone();
+        async move { Ok::<_, Infallible>(middleware.handle(request.map(Body::new)).await) }
     });
     let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         debug!("HTTP: {error}");
     }
@@ -174,19 +181,19 @@ pub async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
         .map(|auth| auth.path().to_owned())
         .chain(tls.iter().flat_map(|tls| [tls.cert.clone(), tls.key.clone()]))
         .collect();
-    let stamp = || -> Vec<Option<(SystemTime, u64)>> {
+    let file_versions = || -> Vec<Option<(SystemTime, u64)>> {
         let of =
             |path: &PathBuf| std::fs::metadata(path).ok().and_then(|m| Some((m.modified().ok()?, m.len())));
         files.iter().map(of).collect()
     };
-    let mut seen = stamp();
+    let mut seen = file_versions();
     loop {
-        let asked = tokio::select! {
+        let is_sighup = tokio::select! {
             _ = hangup.recv() => true,
-            () = tokio::time::sleep(LOOK) => false,
+            () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,
         };
-        let now = stamp();
-        if !asked && now == seen {
+        let now = file_versions();
+        if !is_sighup && now == seen {
             continue;
         }
         seen = now;

@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-/// Says that there was nothing to delete.
+/// Reports that there was nothing to delete.
 pub(super) async fn reap() -> Json<Value> {
     Json(json!({ "snapshots_reaped": 0, "wals_checkpointed": 0 }))
 }

@@ -13,26 +13,26 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// A body must be complete within this time.
-const BODY_DEADLINE: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bodies that are being received or handled, in KiB.
-const BODIES_KIB: usize = 256 << 10;
-static BODIES: Semaphore = Semaphore::const_new(BODIES_KIB);
+const MAX_BODIES_KIB: usize = 256 << 10;
+static BODY_MEMORY: Semaphore = Semaphore::const_new(MAX_BODIES_KIB);
 
 pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default().to_owned();
-    // Bodies count until their answer.
-    let mut room = None;
+    // A body's memory is accounted for until the response.
+    let mut permit = None;
     let (text, body) = if parts.method == Method::GET {
         let bad = |why| failed(StatusCode::BAD_REQUEST, why, false);
         match super::Params::parse(&query).get("q").filter(|sql| !sql.trim().is_empty()) {
-            Some(sql) if is_text_as_sent(sql, &query) => (true, Bytes::copy_from_slice(sql.as_bytes())),
+            Some(sql) if was_valid_utf8(sql, &query) => (true, Bytes::copy_from_slice(sql.as_bytes())),
             Some(_) => return bad("the SQL is not UTF-8"),
             None => return bad("bad query GET request: the parameter q is missing"),
         }
     } else {
         let text = is_text(&parts.headers);
-        match read_body(&parts.headers, body, &mut room).await {
+        match read_body(&parts.headers, body, &mut permit).await {
             Ok(body) => (text, body),
             Err(response) => return response,
         }
@@ -50,9 +50,11 @@ pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) ->
 
 /// Whether SQL from a URL is valid UTF-8. Invalid bytes were replaced by U+FFFD, which may also have been
 /// sent.
-fn is_text_as_sent(sql: &str, query: &str) -> bool {
-    const LOST: char = '\u{fffd}';
-    !sql.contains(LOST) || query.contains(LOST) || query.to_ascii_uppercase().contains("%EF%BF%BD")
+fn was_valid_utf8(sql: &str, query: &str) -> bool {
+    const REPLACEMENT: char = '\u{fffd}';
+    !sql.contains(REPLACEMENT)
+        || query.contains(REPLACEMENT)
+        || query.to_ascii_uppercase().contains("%EF%BF%BD")
 }
 
 /// Whether a body is plain SQL.
@@ -61,20 +63,24 @@ pub(super) fn is_text(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.trim_start().to_ascii_lowercase().starts_with("text/plain"))
 }
 
-/// A body's share of the room for all bodies, until it is dropped.
-pub(super) type Room = Option<tokio::sync::SemaphorePermit<'static>>;
+/// A body's share of the memory budget for all bodies, until it is dropped.
+pub(super) type BodyPermit = Option<tokio::sync::SemaphorePermit<'static>>;
 
-/// Receives a body, in time.
-pub(super) async fn read_body(headers: &HeaderMap, body: Body, room: &mut Room) -> Result<Bytes, Response> {
+/// Receives a body, with a timeout.
+pub(super) async fn read_body(
+    headers: &HeaderMap,
+    body: Body,
+    permit: &mut BodyPermit,
+) -> Result<Bytes, Response> {
     let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-    match tokio::time::timeout(BODY_DEADLINE, receive(body, declared.unwrap_or(0), room)).await {
+    match tokio::time::timeout(BODY_TIMEOUT, receive(body, declared.unwrap_or(0), permit)).await {
         Ok(received) => received,
         Err(_) => Err(failed(StatusCode::REQUEST_TIMEOUT, "the body took too long", false)),
     }
 }
 
-/// Receives a body, within a bound for it and one for all.
-async fn receive(body: Body, declared: usize, room: &mut Room) -> Result<Bytes, Response> {
+/// Receives a body, within the size limit and the shared memory budget.
+async fn receive(body: Body, declared: usize, permit: &mut BodyPermit) -> Result<Bytes, Response> {
     let too_large = || {
         let message = format!("the body exceeds {} MiB; load large databases with /db/load", MAX_BODY >> 20);
         failed(StatusCode::PAYLOAD_TOO_LARGE, &message, false)
@@ -95,13 +101,13 @@ async fn receive(body: Body, declared: usize, room: &mut Room) -> Result<Bytes, 
         }
         let kib = (len >> 10) + 1;
         if kib > reserved {
-            let more = BODIES.try_acquire_many((kib - reserved) as u32).map_err(|_| {
+            let more = BODY_MEMORY.try_acquire_many((kib - reserved) as u32).map_err(|_| {
                 failed(StatusCode::SERVICE_UNAVAILABLE, "too many large requests at once", true)
             })?;
             reserved = kib;
-            match room {
-                Some(permit) => permit.merge(more),
-                None => *room = Some(more),
+            match permit {
+                Some(held) => held.merge(more),
+                None => *permit = Some(more),
             }
         }
         all.push(frame);
@@ -129,7 +135,7 @@ pub(super) fn respond(reply: Reply, scheme: &str, path: &str, query: &str) -> Re
             let rest = futures_util::stream::unfold(reading, |mut reading| async {
                 reading.next().await.map(|chunk| (chunk, reading))
             });
-            // An error ends the connection: the client sees that the answer is incomplete.
+            // An error ends the connection: the client sees that the response is incomplete.
             (JSON, Body::from_stream(futures_util::stream::once(async { Ok(first) }).chain(rest)))
                 .into_response()
         }

@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// How long `/readyz?sync` waits by default for this node to have the leader's state.
-const SYNC: Duration = Duration::from_secs(10);
-/// Default limit for another node to answer: for `/nodes`, and for the leader in `/readyz`.
-pub(super) const REACH: Duration = Duration::from_secs(2);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the node serves: 200, or 503 and what is missing.
 ///
@@ -32,17 +32,17 @@ pub(super) const REACH: Duration = Duration::from_secs(2);
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
-    let patience = params.duration("timeout")?.unwrap_or(if sync { SYNC } else { REACH });
-    let deadline = tokio::time::Instant::now() + patience;
+    let timeout = params.duration("timeout")?.unwrap_or(if sync { SYNC_TIMEOUT } else { PROBE_TIMEOUT });
+    let deadline = tokio::time::Instant::now() + timeout;
     let confirmed = match noleader && !sync {
         true => None,
         false => Some(confirmed(node, sync, deadline).await),
     };
     let behind = match &confirmed {
         Some(Ok(index)) if sync => {
-            let late = || format!("is not there within {patience:?}");
-            let done = tokio::time::timeout_at(deadline, in_sync(node, *index)).await;
-            Some(done.unwrap_or_else(|_| Err(late())).err())
+            let timed_out = || format!("is not there within {timeout:?}");
+            let done = tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await;
+            Some(done.unwrap_or_else(|_| Err(timed_out())).err())
         }
         Some(Err(why)) if sync => Some(Some(why.clone())),
         _ => None,
@@ -98,20 +98,20 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
 /// wait for one.
 async fn confirmed(
     node: &Arc<Node>,
-    is_patient: bool,
+    waits_for_leader: bool,
     deadline: tokio::time::Instant,
 ) -> Result<u64, String> {
-    if !is_patient && !node.leadership().leads_alone() && leader::current(node).is_none() {
+    if !waits_for_leader && !node.leadership().leads_alone() && leader::current(node).is_none() {
         return Err("not known".to_owned());
     }
-    if !is_patient && node.leadership().leads_alone() {
+    if !waits_for_leader && node.leadership().leads_alone() {
         return Err(NO_QUORUM.to_owned());
     }
     confirmed::newest(node, read_index, deadline).await
 }
 
-/// Waits until this node has all up to an entry.
-async fn in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
+/// Waits until this node has applied everything up to an entry.
+async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
     node.wait_taken(index).await;
     // A closed database has all its entries.
     for id in node.registry().in_use() {
@@ -244,7 +244,7 @@ fn raft(status: &RaftStatus) -> Value {
 /// databases, and with `ver=2` also of the cluster's apps.
 pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
-    let timeout = params.duration("timeout")?.unwrap_or(REACH);
+    let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
     let status = node.raft_status();
     let members =
         status.peers.iter().filter(|(id, _)| params.flag("nonvoters") || status.voters.contains(id));
@@ -293,7 +293,7 @@ pub(super) async fn probe(
     timeout: Duration,
 ) -> Value {
     let began = Instant::now();
-    let reached = if id == status.node_id { Ok(()) } else { reach(node, id, peer, timeout).await };
+    let reached = if id == status.node_id { Ok(()) } else { check_reachable(node, id, peer, timeout).await };
     let scheme = node.config().http_scheme();
     let mut entry = json!({
         "id": id.to_string(),
@@ -312,9 +312,9 @@ pub(super) async fn probe(
     entry
 }
 
-/// Checks that a member answers, and that its HTTP accepts a connection. The latter isn't enough, as the
-/// kernel accepts connections for a stalled process.
-async fn reach(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), String> {
+/// Checks that a member responds, and that its HTTP port accepts a connection. The latter isn't enough, as
+/// the kernel accepts connections for a stalled process.
+async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), String> {
     // Each machine has a 127.0.0.1 of its own.
     if peer.http_addr == node.peer.http_addr {
         return Err(format!(

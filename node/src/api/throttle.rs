@@ -12,15 +12,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// The allowance of one user at one address, and how soon it recovers by one.
-const OF_USER: Allowance = Allowance { burst: 10, each: Duration::from_secs(1) };
+const PER_USER: Allowance = Allowance { burst: 10, refill_interval: Duration::from_secs(1) };
 /// The same for one address.
-const AT_ADDRESS: Allowance = Allowance { burst: 100, each: Duration::from_millis(100) };
+const PER_ADDRESS: Allowance = Allowance { burst: 100, refill_interval: Duration::from_millis(100) };
 const MAX_ENTRIES: usize = 16_384;
 
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
     burst: u32,
-    each: Duration,
+    refill_interval: Duration,
 }
 
 /// A name's digest; `None` for the whole address.
@@ -30,7 +30,7 @@ type Key = (u64, Option<[u8; 32]>);
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
     /// When each allowance has fully recovered.
-    whole: HashMap<Key, Instant>,
+    refilled_at: HashMap<Key, Instant>,
 }
 
 fn network(address: IpAddr) -> u64 {
@@ -42,33 +42,34 @@ fn network(address: IpAddr) -> u64 {
 }
 
 impl Throttle {
-    /// The seconds after which a client with the name `who` may try again, if it has to wait.
-    pub(crate) fn put_off(&self, from: IpAddr, who: [u8; 32], now: Instant) -> Option<u64> {
+    /// The seconds after which a client with this name may try again, if it has to wait.
+    pub(crate) fn retry_after(&self, from: IpAddr, name_digest: [u8; 32], now: Instant) -> Option<u64> {
         let network = network(from);
-        [((network, Some(who)), OF_USER), ((network, None), AT_ADDRESS)]
+        [((network, Some(name_digest)), PER_USER), ((network, None), PER_ADDRESS)]
             .into_iter()
             .filter_map(|(key, allowance)| {
-                let used = self.whole.get(&key)?.saturating_duration_since(now);
-                let over = (used + allowance.each).checked_sub(allowance.each * allowance.burst)?;
+                let used = self.refilled_at.get(&key)?.saturating_duration_since(now);
+                let over = (used + allowance.refill_interval)
+                    .checked_sub(allowance.refill_interval * allowance.burst)?;
                 (!over.is_zero()).then_some(over.as_millis().div_ceil(1000) as u64)
             })
             .max()
     }
 
-    /// A wrong password.
-    pub(crate) fn failed(&mut self, from: IpAddr, who: [u8; 32], now: Instant) {
-        if self.whole.len() >= MAX_ENTRIES {
-            self.whole.retain(|_, whole| *whole > now);
+    /// Records a failed login.
+    pub(crate) fn record_failure(&mut self, from: IpAddr, name_digest: [u8; 32], now: Instant) {
+        if self.refilled_at.len() >= MAX_ENTRIES {
+            self.refilled_at.retain(|_, refilled_at| *refilled_at > now);
         }
-        if self.whole.len() >= MAX_ENTRIES {
-            self.whole.clear();
+        if self.refilled_at.len() >= MAX_ENTRIES {
+            self.refilled_at.clear();
         }
         let network = network(from);
-        for (key, allowance) in [((network, Some(who)), OF_USER), ((network, None), AT_ADDRESS)] {
-            let whole = self.whole.entry(key).or_insert(now);
+        for (key, allowance) in [((network, Some(name_digest)), PER_USER), ((network, None), PER_ADDRESS)] {
+            let refilled_at = self.refilled_at.entry(key).or_insert(now);
             // Checks that were running when it was used up don't count further.
-            let most = now + allowance.each * allowance.burst;
-            *whole = ((*whole).max(now) + allowance.each).min(most);
+            let limit = now + allowance.refill_interval * allowance.burst;
+            *refilled_at = ((*refilled_at).max(now) + allowance.refill_interval).min(limit);
         }
     }
 }
@@ -77,51 +78,51 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     #[test]
-    fn a_user_is_put_off_where_he_fails_and_nowhere_else() {
+    fn a_user_is_throttled_only_at_the_failing_address() {
         let (mut throttle, start) = (Throttle::default(), Instant::now());
         let (bob, ann) = ([1; 32], [2; 32]);
-        for n in 0..OF_USER.burst {
-            assert_eq!(throttle.put_off(HERE, bob, start), None, "failure {n}");
-            throttle.failed(HERE, bob, start);
+        for n in 0..PER_USER.burst {
+            assert_eq!(throttle.retry_after(LOCALHOST, bob, start), None, "failure {n}");
+            throttle.record_failure(LOCALHOST, bob, start);
         }
-        assert_eq!(throttle.put_off(HERE, bob, start), Some(1));
-        assert_eq!(throttle.put_off(HERE, ann, start), None);
-        assert_eq!(throttle.put_off("10.0.0.1".parse().unwrap(), bob, start), None);
-        let later = start + OF_USER.each;
-        assert_eq!(throttle.put_off(HERE, bob, later), None, "one more");
-        throttle.failed(HERE, bob, later);
-        assert_eq!(throttle.put_off(HERE, bob, later), Some(1));
-        let whole = later + OF_USER.each * OF_USER.burst;
-        for _ in 0..OF_USER.burst {
-            assert_eq!(throttle.put_off(HERE, bob, whole), None);
-            throttle.failed(HERE, bob, whole);
+        assert_eq!(throttle.retry_after(LOCALHOST, bob, start), Some(1));
+        assert_eq!(throttle.retry_after(LOCALHOST, ann, start), None);
+        assert_eq!(throttle.retry_after("10.0.0.1".parse().unwrap(), bob, start), None);
+        let later = start + PER_USER.refill_interval;
+        assert_eq!(throttle.retry_after(LOCALHOST, bob, later), None, "one more");
+        throttle.record_failure(LOCALHOST, bob, later);
+        assert_eq!(throttle.retry_after(LOCALHOST, bob, later), Some(1));
+        let refilled_at = later + PER_USER.refill_interval * PER_USER.burst;
+        for _ in 0..PER_USER.burst {
+            assert_eq!(throttle.retry_after(LOCALHOST, bob, refilled_at), None);
+            throttle.record_failure(LOCALHOST, bob, refilled_at);
         }
     }
 
     #[test]
-    fn an_address_that_tries_many_names_is_put_off() {
+    fn an_address_that_tries_many_names_is_throttled() {
         let (mut throttle, now) = (Throttle::default(), Instant::now());
         let from = |n: u32| format!("2001:db8:0:1::{n:x}").parse::<IpAddr>().unwrap();
-        for n in 0..AT_ADDRESS.burst {
-            assert_eq!(throttle.put_off(from(n), [n as u8; 32], now), None);
-            throttle.failed(from(n), [n as u8; 32], now);
+        for n in 0..PER_ADDRESS.burst {
+            assert_eq!(throttle.retry_after(from(n), [n as u8; 32], now), None);
+            throttle.record_failure(from(n), [n as u8; 32], now);
         }
-        assert_eq!(throttle.put_off(from(7777), [255; 32], now), Some(1), "the network counts");
-        assert_eq!(throttle.put_off("2001:db8:0:2::1".parse().unwrap(), [255; 32], now), None);
+        assert_eq!(throttle.retry_after(from(7777), [255; 32], now), Some(1), "the network counts");
+        assert_eq!(throttle.retry_after("2001:db8:0:2::1".parse().unwrap(), [255; 32], now), None);
         let mapped = "::ffff:127.0.0.1".parse().unwrap();
-        (0..OF_USER.burst).for_each(|_| throttle.failed(mapped, [9; 32], now));
-        assert!(throttle.put_off(HERE, [9; 32], now).is_some(), "one machine");
+        (0..PER_USER.burst).for_each(|_| throttle.record_failure(mapped, [9; 32], now));
+        assert!(throttle.retry_after(LOCALHOST, [9; 32], now).is_some(), "one machine");
     }
 
     #[test]
     fn memory_is_bounded() {
         let (mut throttle, now) = (Throttle::default(), Instant::now());
         for n in 0..2 * MAX_ENTRIES as u32 {
-            throttle.failed(IpAddr::V4(n.into()), [0; 32], now);
+            throttle.record_failure(IpAddr::V4(n.into()), [0; 32], now);
         }
-        assert!(throttle.whole.len() <= MAX_ENTRIES + 2);
+        assert!(throttle.refilled_at.len() <= MAX_ENTRIES + 2);
     }
 }

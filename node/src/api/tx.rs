@@ -20,14 +20,14 @@ use axum::http::StatusCode;
 use serde_json::json;
 use std::time::Duration;
 
-/// Default time limit between two requests.
-const IDLE: Duration = Duration::from_secs(5);
-/// Longest such limit.
-const MAX_IDLE: Duration = Duration::from_secs(60);
+/// Default timeout between two requests.
+const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum timeout between two requests.
+const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn begin(State(api): ApiState, RawQuery(query): RawQuery) -> HttpResult {
     let query = query.unwrap_or_default();
-    let idle = Params::parse(&query).duration("idle")?.unwrap_or(IDLE).min(MAX_IDLE);
+    let idle = Params::parse(&query).duration("idle")?.unwrap_or(DEFAULT_IDLE_TIMEOUT).min(MAX_IDLE_TIMEOUT);
     match api.sql.begin(&api.node, &query, idle).await {
         Ok(id) => Ok(body(&json!({ "id": id }), false)),
         Err(Ok(reply)) => Ok(super::sql::respond(reply, api.node.config().http_scheme(), "/tx", &query)),
@@ -42,16 +42,16 @@ pub(super) async fn begin(State(api): ApiState, RawQuery(query): RawQuery) -> Ht
     }
 }
 
-pub(super) async fn go_on(
+pub(super) async fn step(
     State(api): ApiState,
-    Path((id, what)): Path<(String, String)>,
+    Path((id, action)): Path<(String, String)>,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> HttpResult {
     let ended = |index: Option<u64>| {
         Ok(body(&index.map_or(json!({}), |index| json!({ "raft_index": index })), false))
     };
-    let kind = match what.as_str() {
+    let kind = match action.as_str() {
         "commit" => return ended(api.sql.transactions.commit(&id).await?),
         "rollback" => return ended(api.sql.transactions.rollback(&id).await?),
         "execute" => Kind::Execute,
@@ -60,8 +60,8 @@ pub(super) async fn go_on(
         _ => return Err(Refused(StatusCode::NOT_FOUND, "there is no such path".into())),
     };
     let (parts, request) = request.into_parts();
-    let mut room = None;
-    let request = match super::sql::read_body(&parts.headers, request, &mut room).await {
+    let mut permit = None;
+    let request = match super::sql::read_body(&parts.headers, request, &mut permit).await {
         Ok(request) => request,
         Err(response) => return Ok(response),
     };

@@ -24,9 +24,9 @@ use tracing::info;
 pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (from, to) = common::moments(&params)?;
-    let (wanted, timeout) = (common::wanted(&params), common::patience(&params)?);
+    let (wanted, timeout) = (common::wanted(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
-    let permit = api.place_to_load()?;
+    let permit = api.load_permit()?;
     let (from, to) = (api.past(&name, from).await?, api.past(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());

@@ -18,18 +18,18 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
-/// Default limit for a client's silence, as it occupies a place that others may wait for.
-const IDLE: Duration = Duration::from_secs(30);
-/// The longest such limit.
-const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Bytes per second that the client must send, on average and after the time that it may be silent.
+/// Default idle timeout. An idle client holds a permit that others may need.
+const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum idle timeout.
+const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Bytes per second that the client must send, on average and after a grace period of one idle timeout.
 const MIN_RATE: u64 = 64 << 10;
-/// Pieces between the network and the disk.
-const BACKLOG: usize = 8;
+/// Chunks buffered between the network and the disk.
+const MAX_BUFFERED_CHUNKS: usize = 8;
 /// How long the rest of a refused body is read, so that the client gets the reason.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The place of a load on this node, until the last of its threads has ended, even if the client is gone.
+/// Counts a load against this node's limit until its last thread has ended, even if the client disconnects.
 pub(super) struct LoadPermit {
     permit: Arc<OwnedSemaphorePermit>,
     node: Arc<Node>,
@@ -56,16 +56,16 @@ impl LoadPermit {
         })
     }
 
-    /// Changes a database by work that ends when `patience` is over or the client leaves. Returns the database's
-    /// state after that, too.
+    /// Runs `work`, which writes to a database, and stops it at the timeout or when the client disconnects.
+    /// Also returns the database's status afterwards.
     pub(super) async fn write<T: Send + 'static>(
         &self,
         database: &Arc<Database>,
-        patience: Duration,
+        time_limit: Duration,
         work: impl FnOnce(&WriteTarget, &Stop) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<(T, DatabaseStatus), Refused> {
-        let stop = Stop::after(patience);
-        let _asker = stop.asker();
+        let stop = Stop::after(time_limit);
+        let _cancel = stop.asker();
         let at = self.target(database);
         let done = self.blocking(move || work(&at, &stop)).await??;
         database.settled().await;
@@ -74,79 +74,79 @@ impl LoadPermit {
 }
 
 /// The request's body, for the thread that writes it to the disk.
-struct Pieces {
+struct ChunkReader {
     ready: mpsc::Receiver<Bytes>,
-    piece: Bytes,
+    chunk: Bytes,
 }
 
-impl Read for Pieces {
+impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            let Some(piece) = self.ready.blocking_recv() else { return Ok(0) };
-            self.piece = piece;
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.ready.blocking_recv() else { return Ok(0) };
+            self.chunk = chunk;
         }
-        let n = self.piece.len().min(out.len());
-        self.piece.copy_to_slice(&mut out[..n]);
+        let n = self.chunk.len().min(out.len());
+        self.chunk.copy_to_slice(&mut out[..n]);
         Ok(n)
     }
 }
 
-/// Time limit for the next piece of a body, of which `sent` bytes came in the time `taken`; `None` if it
-/// comes too slowly.
-fn next_within(idle: Duration, taken: Duration, sent: u64) -> Option<Duration> {
+/// Timeout for the next chunk of a body, of which `sent` bytes arrived in `elapsed`; `None` if the average
+/// rate is too low.
+fn next_chunk_timeout(idle: Duration, elapsed: Duration, sent: u64) -> Option<Duration> {
     let average = idle + Duration::from_secs(sent / MIN_RATE);
-    average.checked_sub(taken).filter(|left| !left.is_zero()).map(|left| left.min(idle))
+    average.checked_sub(elapsed).filter(|left| !left.is_zero()).map(|left| left.min(idle))
 }
 
-/// Stages a body whose client may be silent for the time `idle`. The disk is written on a thread of its own.
+/// Writes the body to the staging directory, on a separate thread.
 pub(super) async fn receive(
     api: &Arc<Api>,
-    place: &LoadPermit,
+    permit: &LoadPermit,
     idle: Option<Duration>,
     request: Request,
 ) -> Result<Staged, Refused> {
-    let idle = idle.unwrap_or(IDLE).min(MAX_IDLE);
+    let idle = idle.unwrap_or(DEFAULT_IDLE_TIMEOUT).min(MAX_IDLE_TIMEOUT);
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    length.map_or(Ok(()), |length| load::check_room_to_stage(&api.staging, length))?;
-    let (pieces, ready) = mpsc::channel(BACKLOG);
+    length.map_or(Ok(()), |length| load::check_space_to_stage(&api.staging, length))?;
+    let (chunks, ready) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     let staging = api.staging.clone();
-    let staged = place.blocking(move || load::stage(&staging, Pieces { ready, piece: Bytes::new() }));
+    let staged = permit.blocking(move || load::stage(&staging, ChunkReader { ready, chunk: Bytes::new() }));
     let mut body = request.into_body().into_data_stream();
-    let broken = |code, why: &str| Err(Refused(code, format!("the upload was not completed: {why}")));
+    let incomplete = |code, why: &str| Err(Refused(code, format!("the upload was not completed: {why}")));
     // The disk's time doesn't count.
     let (mut waited, mut sent) = (Duration::ZERO, 0);
     loop {
-        let Some(patience) = next_within(idle, waited, sent) else {
+        let Some(time_limit) = next_chunk_timeout(idle, waited, sent) else {
             let why = format!(
                 "it comes too slowly: {sent} bytes in {waited:.0?}; the least is {MIN_RATE} per second"
             );
-            return broken(StatusCode::REQUEST_TIMEOUT, &why);
+            return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
         };
         let began = Instant::now();
-        let next = timeout(patience, body.next()).await;
+        let next = timeout(time_limit, body.next()).await;
         waited += began.elapsed();
         match next {
-            Err(_) if patience < idle => {}
+            Err(_) if time_limit < idle => {}
             Err(_) => {
                 let why = format!("nothing came for {idle:?}; idle=… allows for more");
-                return broken(StatusCode::REQUEST_TIMEOUT, &why);
+                return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
             }
             Ok(None) => break,
-            Ok(Some(Err(why))) => return broken(StatusCode::BAD_REQUEST, &why.to_string()),
-            Ok(Some(Ok(piece))) => {
-                sent += piece.len() as u64;
-                if pieces.send(piece).await.is_err() {
+            Ok(Some(Err(why))) => return incomplete(StatusCode::BAD_REQUEST, &why.to_string()),
+            Ok(Some(Ok(chunk))) => {
+                sent += chunk.len() as u64;
+                if chunks.send(chunk).await.is_err() {
                     break;
                 }
             }
         }
     }
-    drop(pieces);
+    drop(chunks);
     let staged = staged.await?;
     if staged.is_err() {
         let rest = async { while let Some(Ok(_)) = body.next().await {} };
-        let _ = timeout(DRAIN, rest).await;
+        let _ = timeout(DRAIN_TIMEOUT, rest).await;
     }
     Ok(staged?)
 }
@@ -156,13 +156,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_upload_has_an_end() {
+    fn a_slow_upload_times_out() {
         let s = Duration::from_secs;
-        assert_eq!(next_within(IDLE, s(0), 0), Some(IDLE));
-        assert_eq!(next_within(IDLE, s(20), 0), Some(s(10)));
-        assert_eq!(next_within(IDLE, s(30), 0), None, "nothing at all");
-        assert_eq!(next_within(IDLE, s(100), 99 * MIN_RATE), Some(s(29)));
-        assert_eq!(next_within(IDLE, s(100), 1000 * MIN_RATE), Some(IDLE), "however fast it was before");
-        assert_eq!(next_within(IDLE, s(1000), 900 * MIN_RATE), None, "a byte now and then");
+        assert_eq!(next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(0), 0), Some(DEFAULT_IDLE_TIMEOUT));
+        assert_eq!(next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(20), 0), Some(s(10)));
+        assert_eq!(next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(30), 0), None, "nothing at all");
+        assert_eq!(next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(100), 99 * MIN_RATE), Some(s(29)));
+        assert_eq!(
+            next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(100), 1000 * MIN_RATE),
+            Some(DEFAULT_IDLE_TIMEOUT),
+            "however fast it was before"
+        );
+        assert_eq!(
+            next_chunk_timeout(DEFAULT_IDLE_TIMEOUT, s(1000), 900 * MIN_RATE),
+            None,
+            "a byte now and then"
+        );
     }
 }

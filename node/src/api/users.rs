@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A password is plain, or a hash that `quire passwd` prints. User `*` says what everybody may do, without a
-//! password. A plain password is kept as its digest under a key of this process, so that the time of a
-//! comparison doesn't reveal anything about it.
+//! password. A plain password is kept as its digest under a key of this process, so that timing reveals
+//! nothing about it.
 
 use argon2::password_hash::phc::PasswordHash;
 use base64::Engine as _;
@@ -15,9 +15,9 @@ use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use std::collections::HashSet;
 
-/// The most memory, in KiB, and passes that the check of a hash may take, so that a typo in the file doesn't
-/// stop the node.
-const MAX_COST: (u32, u32) = (1 << 20, 64);
+/// Limits for the cost of checking a hash, so that a typo in the file can't stall the node.
+const MAX_HASH_MEMORY_KIB: u32 = 1 << 20;
+const MAX_HASH_PASSES: u32 = 64;
 /// Permissions, as rqlite names them.
 pub const PERMISSIONS: [&str; 14] = [
     "all",
@@ -110,7 +110,7 @@ pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, String> {
             let hash = PasswordHash::new(&password);
             let hash = hash.map_err(|why| format!("the password hash of {username} can't be used: {why}"))?;
             let cost = |name: &str| hash.params.get_decimal(name).unwrap_or(0);
-            if cost("m") > MAX_COST.0 || cost("t") > MAX_COST.1 {
+            if cost("m") > MAX_HASH_MEMORY_KIB || cost("t") > MAX_HASH_PASSES {
                 return Err(format!(
                     "the password hash of {username} takes too much to check; see quire passwd"
                 ));

@@ -3,7 +3,7 @@
 
 use super::common::ApiState;
 use super::refused::HttpResult;
-use super::status::REACH;
+use super::status::PROBE_TIMEOUT;
 use super::{Params, body};
 use crate::cluster::catalog;
 use crate::cluster::report;
@@ -11,11 +11,12 @@ use axum::extract::State;
 use serde_json::json;
 use std::time::Duration;
 
-/// Limit for the leader to append it.
-const APPEND: Duration = Duration::from_secs(10);
+/// Timeout for the leader to append the entry.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn start(State(api): ApiState, params: Params) -> HttpResult {
-    let index = catalog::verify(&api.node, params.flag("files"), params.flag("scrub"), APPEND).await?;
+    let index =
+        catalog::verify(&api.node, params.flag("files"), params.flag("scrub"), APPEND_TIMEOUT).await?;
     Ok(body(&json!({ "index": index }), params.flag("pretty")))
 }
 
@@ -27,7 +28,7 @@ pub(super) async fn result(State(api): ApiState, params: Params) -> HttpResult {
         return Ok(body(&report::verification(&api.node, index), params.flag("pretty")));
     }
     let members = api.node.raft_status().peers.into_keys();
-    let found = members.map(async |id| match report::of(&api.node, id, Some(index), REACH).await {
+    let found = members.map(async |id| match report::of(&api.node, id, Some(index), PROBE_TIMEOUT).await {
         Ok(found) => found,
         Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why }),
     });

@@ -20,7 +20,7 @@ pub enum DumpError {
     Io(#[from] io::Error),
 }
 
-/// The first of these names that is no table or view of the database.
+/// The first of these names that is not a table or view of the database.
 pub fn missing<'a>(connection: &Connection, tables: &'a [String]) -> rusqlite::Result<Option<&'a String>> {
     let find =
         "SELECT count(*) FROM sqlite_schema WHERE type IN ('table', 'view') AND lower(name) = lower(?)";
@@ -103,7 +103,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
     Ok(out.write_all(b"COMMIT;\n")?)
 }
 
-/// The tables where virtual ones of these keep their content, such as the five of a full-text index.
+/// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index.
 fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<String>> {
     let all =
         "SELECT name, type FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')";
@@ -115,7 +115,7 @@ fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<S
         let (start, rest) = shadow.split_at_checked(name.len()).unwrap_or_default();
         start.eq_ignore_ascii_case(name) && rest.starts_with('_')
     };
-    // Of `a` and `a_b`, the second has `a_b_data`.
+    // With virtual tables `a` and `a_b`, `a_b_data` belongs to the second.
     let owner = |shadow: &str| {
         let owners = virtuals.iter().map(|(name, _)| name).filter(|name| belongs(shadow, name));
         owners.max_by_key(|name| name.len())
@@ -225,7 +225,7 @@ fn quoted(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
 
 fn blob(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"X'")?;
-    bytes.chunks(1024).try_for_each(|piece| out.write_all(hex(piece).as_bytes()))?;
+    bytes.chunks(1024).try_for_each(|chunk| out.write_all(hex(chunk).as_bytes()))?;
     out.write_all(b"'")
 }
 
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_dumped_comes_back_the_same() {
+    fn a_dump_round_trips() {
         let from = Connection::open_in_memory().unwrap();
         from.execute_batch(SCHEMA).unwrap();
         let mut sql = Vec::new();
@@ -289,7 +289,7 @@ mod tests {
 
     /// Each of these made a dump that could not be restored, or that lost something silently.
     #[test]
-    fn what_a_schema_and_a_text_may_hold_comes_back() {
+    fn unusual_schemas_and_texts_round_trip() {
         let from = Connection::open_in_memory().unwrap();
         let run = |connection: &Connection, sql: &[u8]| {
             crate::sql::ffi::execute(connection, &std::ffi::CString::new(sql).unwrap()).unwrap();
@@ -311,13 +311,13 @@ mod tests {
         assert_eq!(contents(&to), contents(&from), "{}", String::from_utf8_lossy(&sql));
         let names = "SELECT group_concat(name) FROM (SELECT name FROM sqlite_schema ORDER BY name)";
         assert_eq!(to.query_row(names, [], |row| row.get(0)), Ok("by_x,seen,t".to_owned()));
-        // What SQLite's shell would make of the ends of lines.
+        // SQLite's shell would drop a CR at the end of a line.
         assert!(!sql.contains(&b'\r'));
     }
 
-    /// The script had the table, and none of its rows.
+    /// Regression: the script had the table, but none of its rows.
     #[test]
-    fn a_full_text_table_alone_has_its_rows() {
+    fn a_dump_of_a_full_text_table_includes_its_shadow_tables() {
         let from = Connection::open_in_memory().unwrap();
         from.execute_batch(SCHEMA).unwrap();
         from.execute_batch("CREATE VIRTUAL TABLE words_more USING fts5(body)").unwrap();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn some_tables() {
+    fn selected_tables_are_dumped() {
         let from = Connection::open_in_memory().unwrap();
         from.execute_batch(SCHEMA).unwrap();
         let mut sql = Vec::new();

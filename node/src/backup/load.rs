@@ -1,11 +1,11 @@
 //! Loads a database from a file: the file is staged, checked, and becomes the database's content in one
 //! transaction.
 //!
-//! 1. [`stage`]: the bytes go to a file in `DIR/staging`, never more of them than the disk has room for. A gzip stream
-//!    is unpacked on the way. What it is tells its beginning: a SQLite file, or else an SQL script.
-//! 2. [`prepare`]: a SQLite file is looked at as a whole (header, length, `PRAGMA quick_check`). A script that is to
-//!    replace a database is run into an empty file first. A file whose pages have another size than the database's is
-//!    rewritten by `VACUUM INTO`.
+//! 1. [`stage`]: the bytes go to a file in `DIR/staging`, as long as the disk has space. A gzip stream is
+//!    decompressed on the way. The first bytes identify the content: a SQLite file, or else an SQL script.
+//! 2. [`prepare`]: a SQLite file is validated (header, length, `PRAGMA quick_check`). A script that is to
+//!    replace a database is run into an empty file first. A file whose pages have another size than the
+//!    database's is rewritten by `VACUUM INTO`.
 //! 3. [`replace`] or [`add`]: through a connection like an app's, with SQLite's own backup API or the script's
 //!    statements. A large transaction travels in parts, as any app's does; readers see one switch, and whatever fails
 //!    before the end leaves nothing.
@@ -38,13 +38,13 @@ use tempfile::TempDir;
 pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
 /// A load needs this many times the file's size beside the staged file: in the log, in the WAL, and in the
 /// database file.
-const ROOM: u64 = 3;
+const SPACE_FACTOR: u64 = 3;
 /// Bytes between two checks of the disk.
-const LOOK: u64 = 16 << 20;
+const DISK_CHECK_BYTES: u64 = 16 << 20;
 /// How long a load waits for its turn to write.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pages that are copied at once.
-const STEP: i32 = 256;
+const PAGES_PER_STEP: i32 = 256;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
@@ -100,35 +100,36 @@ pub fn staging(data_dir: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-fn check_room(path: &Path, need: u64) -> Result<(), LoadError> {
+fn check_space(path: &Path, need: u64) -> Result<(), LoadError> {
     let free = free(path)?;
     if need > free { Err(LoadError::NoRoom { need, free }) } else { Ok(()) }
 }
 
-/// Refuses an upload of so many bytes before it comes.
-pub fn check_room_to_stage(staging: &Path, bytes: u64) -> Result<(), LoadError> {
-    check_room(staging, bytes.saturating_mul(ROOM + 1))
+/// Refuses an upload of this size in advance, if the disk lacks space to load it.
+pub fn check_space_to_stage(staging: &Path, bytes: u64) -> Result<(), LoadError> {
+    check_space(staging, bytes.saturating_mul(SPACE_FACTOR + 1))
 }
 
 /// Refuses a file that doesn't fit on the disk of `path` as a database's content.
 pub fn check_room_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
-    check_room(path, ROOM.saturating_mul(bytes))
+    check_space(path, SPACE_FACTOR.saturating_mul(bytes))
 }
 
-/// A file that may grow as long as the disk has room to load it.
+/// A file that may grow as long as the disk has space to load it.
 #[derive(Debug)]
-struct Growing {
+struct StagingFile {
     file: File,
     path: PathBuf,
     written: u64,
-    looked: u64,
+    next_check: u64,
 }
 
-impl Write for Growing {
+impl Write for StagingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.written >= self.looked {
-            check_room(&self.path, ROOM * self.written + LOOK).map_err(io::Error::other)?;
-            self.looked = self.written + LOOK;
+        if self.written >= self.next_check {
+            check_space(&self.path, SPACE_FACTOR * self.written + DISK_CHECK_BYTES)
+                .map_err(io::Error::other)?;
+            self.next_check = self.written + DISK_CHECK_BYTES;
         }
         let n = self.file.write(bytes)?;
         self.written += n as u64;
@@ -170,11 +171,11 @@ impl Staged {
     }
 }
 
-/// Puts what comes into a file in `staging`, unpacked.
+/// Writes an upload to a file in `staging`, decompressed.
 pub fn stage(staging: &Path, mut body: impl Read) -> Result<Staged, LoadError> {
     let dir = tempfile::Builder::new().prefix("load-").tempdir_in(staging)?;
     let path = dir.path().join("upload");
-    let mut file = Growing { file: File::create_new(&path)?, path, written: 0, looked: 0 };
+    let mut file = StagingFile { file: File::create_new(&path)?, path, written: 0, next_check: 0 };
     let mut head = Vec::new();
     body.by_ref().take(GZIP.len() as u64).read_to_end(&mut head)?;
     let is_gzip = head == GZIP;
@@ -184,14 +185,14 @@ pub fn stage(staging: &Path, mut body: impl Read) -> Result<Staged, LoadError> {
     } else {
         io::copy(&mut body, &mut file)
     };
-    match copied.map_err(unwrap_room)? {
+    match copied.map_err(staging_error)? {
         0 => Err(LoadError::Empty),
         bytes => Ok(Staged { dir, path: file.path, bytes }),
     }
 }
 
-/// The error of the disk, or another one inside it.
-fn unwrap_room(error: io::Error) -> LoadError {
+/// Classifies an error of [`stage`]: lack of space, a corrupt gzip stream, or other I/O.
+fn staging_error(error: io::Error) -> LoadError {
     match error.downcast::<LoadError>() {
         Ok(error) => error,
         Err(error) => match error.kind() {
@@ -234,14 +235,14 @@ pub(crate) fn sqlite(what: &'static str) -> impl FnOnce(rusqlite::Error) -> Load
 }
 
 /// The same for a connection with a [`Stop`].
-fn watched(what: &'static str, stop: &Stop) -> impl FnOnce(rusqlite::Error) -> LoadError {
+fn sqlite_or_stopped(what: &'static str, stop: &Stop) -> impl FnOnce(rusqlite::Error) -> LoadError {
     move |error| match stop.interrupted(&error) {
         Some(why) => LoadError::Stopped(format!("{what}: {why}")),
         None => LoadError::Sqlite { what, error },
     }
 }
 
-fn of_script(error: ScriptError) -> LoadError {
+fn script_error(error: ScriptError) -> LoadError {
     match error {
         ScriptError::Stopped { .. } => LoadError::Stopped(error.to_string()),
         other => LoadError::Script(other),
@@ -278,13 +279,13 @@ pub fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Resu
     let (path, found, written) = match kind {
         UploadKind::File => {
             let found = check_header(&path, bytes)?;
-            check_pages(&mut aside(&path)?, stop)?;
+            check_pages(&mut open_staged(&path)?, stop)?;
             (path, found, None)
         }
         UploadKind::Script => {
             let size = page_size.unwrap_or(PageSize::DEFAULT);
             let built = dir.path().join("built");
-            let written = run_aside(&path, &built, size, stop)?;
+            let written = build_from_script(&path, &built, size, stop)?;
             (built, size, Some(written))
         }
     };
@@ -292,9 +293,9 @@ pub fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Resu
     if wanted == found {
         return Ok(Ready { _dir: dir, path, page_size: found, written });
     }
-    check_room(dir.path(), (ROOM + 1) * bytes)?;
+    check_space(dir.path(), (SPACE_FACTOR + 1) * bytes)?;
     let converted = dir.path().join("converted");
-    let mut from = aside(&path)?;
+    let mut from = open_staged(&path)?;
     stop.watch(&mut from).map_err(sqlite("converting it"))?;
     convert(&from, wanted, &converted, stop)?;
     Ok(Ready { _dir: dir, path: converted, page_size: wanted, written })
@@ -304,12 +305,12 @@ pub fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Resu
 pub fn convert(from: &Connection, wanted: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
     from.pragma_update(None, "page_size", wanted.get()).map_err(sqlite("converting it"))?;
     let what = "converting it to the database's page size";
-    from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(watched(what, stop))?;
+    from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
     Ok(())
 }
 
 /// Opens a staged file, which nobody else uses.
-fn aside(path: &Path) -> Result<Connection, LoadError> {
+fn open_staged(path: &Path) -> Result<Connection, LoadError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX);
     let connection = connection.map_err(sqlite("opening it"))?;
@@ -327,7 +328,7 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut head = [0; DatabaseHeader::SIZE];
     file.read_exact_at(&mut head, 0)?;
-    let DatabaseHeader { page_size, pages: said, .. } = match DatabaseHeader::decode(&head) {
+    let DatabaseHeader { page_size, pages: header_pages, .. } = match DatabaseHeader::decode(&head) {
         Ok(header) => header,
         Err(error) => return damaged(format!("damaged: {}", error.reason)),
     };
@@ -336,9 +337,9 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     }
     let size = u64::from(page_size.get());
     let pages = bytes / size;
-    if u64::from(said) > pages {
+    if u64::from(header_pages) > pages {
         return damaged(format!(
-            "truncated: it has {pages} pages of {page_size} bytes, its header says {said}"
+            "truncated: it has {pages} pages of {page_size} bytes, its header says {header_pages}"
         ));
     }
     if !bytes.is_multiple_of(size) {
@@ -372,37 +373,39 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
                 tracing::warn!("a file that is loaded can't be checked completely: {error}");
                 Ok(())
             }
-            _ => Err(watched("checking it", stop)(error)),
+            _ => Err(sqlite_or_stopped("checking it", stop)(error)),
         },
     }
 }
 
 /// Runs a script into a new file.
-fn run_aside(
+fn build_from_script(
     script: &Path,
     into: &Path,
     page_size: PageSize,
     stop: &Stop,
 ) -> Result<ScriptResult, LoadError> {
-    let room = free(into.parent().unwrap_or(into))? / (ROOM + 1);
-    let mut connection = aside(into)?;
-    let most = room / u64::from(page_size.get()) + 1;
+    let available = free(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
+    let mut connection = open_staged(into)?;
+    let max_pages = available / u64::from(page_size.get()) + 1;
     // The file needn't survive a crash. But it needs a journal, as ROLLBACK TO has no effect without one.
     let setup =
-        format!("PRAGMA page_size={page_size}; PRAGMA synchronous=OFF; PRAGMA max_page_count={most};");
+        format!("PRAGMA page_size={page_size}; PRAGMA synchronous=OFF; PRAGMA max_page_count={max_pages};");
     connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
     let script = BufReader::new(File::open(script)?);
-    script::run(&mut connection, script, stop).map_err(of_script)?;
+    script::run(&mut connection, script, stop).map_err(script_error)?;
     let written = ScriptResult::by(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
     // SQLite hasn't written a file without tables yet.
-    connection.execute_batch("PRAGMA journal_mode=OFF; VACUUM").map_err(watched("writing a file", stop))?;
+    connection
+        .execute_batch("PRAGMA journal_mode=OFF; VACUUM")
+        .map_err(sqlite_or_stopped("writing a file", stop))?;
     Ok(written)
 }
 
 /// Makes the file the database's content, in one transaction.
 pub fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<(), LoadError> {
-    copy(&aside(&ready.path)?, at.connect()?, stop)
+    copy(&open_staged(&ready.path)?, at.connect()?, stop)
 }
 
 /// Copies what a connection reads into the database, in one transaction. Both have the same page size.
@@ -419,14 +422,14 @@ pub fn copy_if(
 ) -> Result<(), LoadError> {
     let mut check = Some(check);
     let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WRITE_LOCK_TIMEOUT;
     loop {
         if let Some(why) = stop.why() {
             return Err(LoadError::Stopped(why.into()));
         }
         // A step of no pages only takes the write lock.
-        let pages = if check.is_some() { 0 } else { STEP };
-        match backup.step(pages).map_err(|error| not_written(&error, gate_log.take()))? {
+        let pages = if check.is_some() { 0 } else { PAGES_PER_STEP };
+        match backup.step(pages).map_err(|error| write_failure(&error, gate_log.take()))? {
             StepResult::Done => return Ok(()),
             StepResult::More => check.take().map_or(Ok(()), |check| check())?,
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
@@ -442,23 +445,23 @@ pub fn copy_if(
 /// Runs the script on the present database, in one transaction.
 pub fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<ScriptResult, LoadError> {
     let (mut to, gate_log) = at.connect()?;
-    to.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
+    to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
     let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
     script::run(&mut to, script, stop).map_err(|error| match error {
-        ScriptError::Transaction { error, .. } => not_written(&error, gate_log.take()),
+        ScriptError::Transaction { error, .. } => write_failure(&error, gate_log.take()),
         // The node has refused a part of the transaction, though the script is valid.
         error @ ScriptError::Statement { .. } => match gate_log.take().outcome {
             Some(Outcome::Refused(why)) => LoadError::Refused(why),
             _ => LoadError::Script(error),
         },
-        other => of_script(other),
+        other => script_error(other),
     })?;
     Ok(ScriptResult::by(&to))
 }
 
 /// The outcome of a transaction that has failed with this error.
-pub(super) fn not_written(error: &rusqlite::Error, said: Answers) -> LoadError {
-    match (said.outcome, said.refusal) {
+pub(super) fn write_failure(error: &rusqlite::Error, responses: Answers) -> LoadError {
+    match (responses.outcome, responses.refusal) {
         (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),
         (Some(Outcome::Committed(index)), _) => LoadError::Unknown(format!(
             "it is committed at index {index}, but this node can't show it: {error}"
@@ -479,10 +482,10 @@ mod tests {
         super::prepare(staged, page_size, &Stop::after(Duration::from_secs(600)))
     }
 
-    fn upload(pieces: &[&[u8]]) -> Result<Staged, LoadError> {
+    fn upload(chunks: &[&[u8]]) -> Result<Staged, LoadError> {
         let dir = tempfile::tempdir().unwrap();
         let none: Box<dyn Read> = Box::new(io::empty());
-        let body = pieces.iter().fold(none, |body, piece| Box::new(body.chain(*piece)));
+        let body = chunks.iter().fold(none, |body, chunk| Box::new(body.chain(*chunk)));
         let staged = stage(dir.path(), body)?;
         // Not removed before the test ends.
         let _ = dir.keep();
@@ -501,12 +504,12 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_is_told_by_its_beginning() {
+    fn uploads_are_recognized_by_their_first_bytes() {
         let bytes = file(4096);
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         gzip.write_all(&bytes).unwrap();
         let gzip = gzip.finish().unwrap();
-        for (pieces, kind) in [
+        for (chunks, kind) in [
             (vec![&bytes[..1], &bytes[1..]], UploadKind::File),
             (vec![&gzip[..1], &gzip[1..9], &gzip[9..]], UploadKind::File),
             (vec![b"S".as_slice()], UploadKind::Script),
@@ -515,14 +518,14 @@ mod tests {
             (vec![b"INSERT INTO t VALUES('\x01')".as_slice()], UploadKind::Script),
             (vec![b"\xff\xfeS\0E\0".as_slice()], UploadKind::Script),
         ] {
-            let staged = upload(&pieces).unwrap();
+            let staged = upload(&chunks).unwrap();
             assert_eq!(staged.kind().unwrap(), kind);
             if kind == UploadKind::File {
                 assert_eq!(std::fs::read(&staged.path).unwrap(), bytes);
             }
         }
         let cut = &gzip[..gzip.len() / 2];
-        for (bad, said) in [
+        for (bad, expected) in [
             (vec![], "empty"),
             (vec![b"".as_slice()], "empty"),
             (vec![b"\x89PNG\r\n\x1a\n".as_slice()], "neither"),
@@ -533,7 +536,7 @@ mod tests {
             (vec![cut], "gzip"),
         ] {
             let why = upload(&bad).and_then(|staged| staged.kind()).unwrap_err().to_string();
-            assert!(why.contains(said), "{said}: {why}");
+            assert!(why.contains(expected), "{expected}: {why}");
         }
     }
 
@@ -544,32 +547,32 @@ mod tests {
             let wanted = PageSize::new(1024);
             assert_eq!(prepare(staged, None).unwrap().page_size.get(), size);
             let ready = prepare(upload(&[&file(size)]).unwrap(), wanted).unwrap();
-            let connection = aside(&ready.path).unwrap();
+            let connection = open_staged(&ready.path).unwrap();
             let pages = connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0));
             assert_eq!((pages, ready.page_size.get()), (Ok(1024), 1024));
             assert_eq!(connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(200));
         }
-        let whole = file(4096);
-        let mut damaged = whole.clone();
+        let valid = file(4096);
+        let mut damaged = valid.clone();
         damaged[4096..4200].fill(0xff);
-        let mut no_size = whole.clone();
+        let mut no_size = valid.clone();
         no_size[16..18].copy_from_slice(&[0, 3]);
-        for (bad, said) in [
-            (&whole[..whole.len() - 4096], "truncated"),
-            (&whole[..whole.len() - 1], "truncated"),
-            (&whole[..300], "truncated"),
+        for (bad, expected) in [
+            (&valid[..valid.len() - 4096], "truncated"),
+            (&valid[..valid.len() - 1], "truncated"),
+            (&valid[..300], "truncated"),
             (&damaged[..], "damaged"),
             (&no_size[..], "page size"),
         ] {
             let why = prepare(upload(&[bad]).unwrap(), None).unwrap_err().to_string();
-            assert!(why.contains(said), "{said}: {why}");
+            assert!(why.contains(expected), "{expected}: {why}");
         }
     }
 
     #[test]
-    fn more_than_the_disk_has_is_refused_before_it_comes() {
+    fn an_upload_that_cannot_fit_is_refused_in_advance() {
         let dir = tempfile::tempdir().unwrap();
-        let why = check_room_to_stage(dir.path(), 1 << 60).unwrap_err().to_string();
+        let why = check_space_to_stage(dir.path(), 1 << 60).unwrap_err().to_string();
         assert!(why.starts_with("not enough room"), "{why}");
     }
 
@@ -577,14 +580,14 @@ mod tests {
     fn a_script_makes_a_file() {
         let staged = upload(&[b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"]).unwrap();
         let ready = prepare(staged, PageSize::new(512)).unwrap();
-        let connection = aside(&ready.path).unwrap();
+        let connection = open_staged(&ready.path).unwrap();
         assert_eq!(connection.query_row("SELECT a FROM t", [], |row| row.get(0)), Ok(1));
         let ready = prepare(upload(&[b"-- nothing"]).unwrap(), None).unwrap();
         assert!(ready.path.metadata().unwrap().len() >= 4096);
     }
 
     #[test]
-    fn what_is_prepared_stops() {
+    fn preparation_can_be_cancelled() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         let rows = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 5000)";
@@ -598,20 +601,21 @@ mod tests {
         }
     }
 
-    /// What may have been written is never said to have changed nothing.
+    /// A load that may have committed is never reported as having changed nothing.
     #[test]
-    fn an_unknown_outcome_is_no_refusal() {
+    fn an_unknown_outcome_is_not_a_refusal() {
         let error = || rusqlite::Error::InvalidQuery;
-        let said = |outcome| not_written(&error(), Answers { outcome: Some(outcome), ..Answers::default() });
+        let failure =
+            |outcome| write_failure(&error(), Answers { outcome: Some(outcome), ..Answers::default() });
         for outcome in [Outcome::Unknown("the leader is gone".into()), Outcome::Committed(7)] {
-            let why = said(outcome);
+            let why = failure(outcome);
             assert!(matches!(why, LoadError::Unknown(_)), "{why}");
             assert!(why.to_string().contains("unknown") && !why.to_string().contains("nothing"), "{why}");
         }
-        // The word makes no difference.
-        let why = said(Outcome::Refused("an unknown database".into()));
+        // The word "unknown" in a refusal doesn't make it an unknown outcome.
+        let why = failure(Outcome::Refused("an unknown database".into()));
         assert!(matches!(why, LoadError::Refused(_)), "{why}");
-        let why = not_written(&error(), Answers::default());
+        let why = write_failure(&error(), Answers::default());
         assert!(matches!(why, LoadError::Refused(_)), "{why}");
     }
 }

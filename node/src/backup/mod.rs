@@ -1,4 +1,4 @@
-//! Databases as files and as SQL scripts, in and out.
+//! Backup, load, import and revert: databases as files and as SQL scripts.
 
 pub mod dump;
 pub mod import;

@@ -1,7 +1,7 @@
 //! Runs an undo or a revert of tables on a replicated database: attaches the past states, takes the write lock,
 //! and reads the history of keys when the checks ask for it.
 
-use super::load::{LoadError, PATIENCE, not_written, sqlite};
+use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
 use crate::archive::changes::{Changes, Event, Wanted};
@@ -32,10 +32,10 @@ impl RevertJob {
         for (schema, state) in &self.states {
             state.attach_to(&db, schema).map_err(sqlite("opening the past state"))?;
         }
-        db.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
+        db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
         // The rows were valid then, and CHECK constraints may need the app's functions.
         db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON; BEGIN IMMEDIATE")
-            .map_err(|error| not_written(&error, gate_log.take()))?;
+            .map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut db).map_err(sqlite("beginning to write"))?;
         let report = match work(&mut db, &self.policy) {
             Ok(report) => report,
@@ -49,7 +49,7 @@ impl RevertJob {
         };
         db.progress_handler(0, None::<fn() -> bool>).map_err(sqlite("committing"))?;
         let end = if self.is_preview { "ROLLBACK" } else { "COMMIT" };
-        db.execute_batch(end).map_err(|error| not_written(&error, gate_log.take()))?;
+        db.execute_batch(end).map_err(|error| write_failure(&error, gate_log.take()))?;
         Ok(Ok(report))
     }
 }

@@ -25,10 +25,10 @@ use std::sync::{Arc, Mutex};
 /// The longest statement, in bytes.
 pub const MAX_STATEMENT: usize = 64 << 20;
 /// Bytes read at once.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Pragmas that are ignored, as the node has its own settings for them.
-const THE_NODES: [&str; 12] = [
+const IGNORED_PRAGMAS: [&str; 12] = [
     "cache_size",
     "cache_spill",
     "journal_mode",
@@ -43,7 +43,7 @@ const THE_NODES: [&str; 12] = [
     "wal_checkpoint",
 ];
 /// Pragmas that scripts may set, beside those of any request. Others may affect the process.
-const A_DUMPS: [&str; 4] = ["encoding", "legacy_alter_table", "legacy_file_format", "writable_schema"];
+const DUMP_PRAGMAS: [&str; 4] = ["encoding", "legacy_alter_table", "legacy_file_format", "writable_schema"];
 
 /// Why a script has failed; it has no effect then.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum ScriptError {
         line: u64,
         /// The character of that line, from 1 on.
         column: u64,
-        /// What stands there.
+        /// The text at that position.
         text: String,
         why: String,
     },
@@ -76,14 +76,14 @@ pub enum ScriptError {
     #[error("{what}: {error}")]
     Transaction {
         what: &'static str,
-        /// What SQLite said.
+        /// SQLite's error.
         error: rusqlite::Error,
     },
 }
 
 /// The authorizer's notes about the running statement.
 #[derive(Debug, Default)]
-struct Heard {
+struct AuthorizerLog {
     refused: Option<String>,
     steps: Vec<TxnEffect>,
 }
@@ -92,17 +92,17 @@ struct Heard {
 /// afterwards.
 pub fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Result<(), ScriptError> {
     let failed = |what| move |error| ScriptError::Transaction { what, error };
-    let heard: Arc<Mutex<Heard>> = Arc::default();
+    let log: Arc<Mutex<AuthorizerLog>> = Arc::default();
     // Scripts insert rows in any order.
     connection.execute_batch("PRAGMA foreign_keys=OFF; BEGIN IMMEDIATE").map_err(failed("beginning"))?;
-    let ours = heard.clone();
-    let authorize = move |context: AuthContext<'_>| judge(&context.action, &mut lock(&ours));
+    let shared_log = log.clone();
+    let authorize = move |context: AuthContext<'_>| authorize_action(&context.action, &mut lock(&shared_log));
     connection.authorizer(Some(authorize)).map_err(failed("beginning"))?;
-    let attached = close_off(connection).map_err(failed("beginning"))?;
+    let attached = forbid_attach(connection).map_err(failed("beginning"))?;
     stop.watch(connection).map_err(failed("beginning"))?;
 
     let nesting = Nesting::default();
-    Runner { connection, heard: &heard, stop, nesting, text: Vec::new(), line: 1, column: 1 }.all(script)?;
+    Runner { connection, log: &log, stop, nesting, text: Vec::new(), line: 1, column: 1 }.run_all(script)?;
 
     let none = None::<fn(AuthContext<'_>) -> Authorization>;
     connection.authorizer(none).map_err(failed("committing"))?;
@@ -114,7 +114,7 @@ pub fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Resul
 
 struct Runner<'a> {
     connection: &'a Connection,
-    heard: &'a Mutex<Heard>,
+    log: &'a Mutex<AuthorizerLog>,
     stop: &'a Stop,
     nesting: Nesting,
     /// What was read since the last statement.
@@ -125,26 +125,26 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn all(&mut self, script: impl Read) -> Result<(), ScriptError> {
+    fn run_all(&mut self, script: impl Read) -> Result<(), ScriptError> {
         let mut script = Utf8::new(script);
         let mut splitter = Splitter::default();
-        let mut piece = vec![0; PIECE];
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let n = match script.read(&mut piece) {
+            let n = match script.read(&mut chunk) {
                 Ok(0) => break,
                 Ok(n) => n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error.into()),
             };
             let mut from = 0;
-            for (at, byte) in piece[..n].iter().enumerate() {
+            for (at, byte) in chunk[..n].iter().enumerate() {
                 if splitter.take(*byte) {
-                    self.text.extend_from_slice(&piece[from..=at]);
+                    self.text.extend_from_slice(&chunk[from..=at]);
                     from = at + 1;
                     self.statement()?;
                 }
             }
-            self.text.extend_from_slice(&piece[from..n]);
+            self.text.extend_from_slice(&chunk[from..n]);
             if splitter.may_hide_statements() {
                 let why = "a comment hides what stands behind it, as the line ends with CR alone; save the script with LF or CRLF";
                 return Err(self.error(None, why.into()));
@@ -165,7 +165,7 @@ impl Runner<'_> {
 
     /// Runs what was read.
     fn statement(&mut self) -> Result<(), ScriptError> {
-        // A short statement may end before SQLite looks.
+        // A short statement may end before SQLite calls the progress handler.
         if let Some(why) = self.stop.why() {
             return Err(self.stopped(why));
         }
@@ -177,79 +177,82 @@ impl Runner<'_> {
                 return Err(self.error(Some(at), "there is a NUL in the text".into()));
             }
         };
-        let ran = execute(self.connection, &sql).or_else(|failed| self.with_sequences(&sql, failed));
+        let ran =
+            execute(self.connection, &sql).or_else(|failed| self.retry_with_sequence_table(&sql, failed));
         self.text = sql.into_bytes();
         if let Err(Failed { error, offset }) = ran {
             if let Some(why) = self.stop.interrupted(&error) {
                 return Err(self.stopped(why));
             }
-            let refused = lock(self.heard).refused.take();
+            let refused = lock(self.log).refused.take();
             return Err(self.error(offset, refused.unwrap_or_else(|| error.to_string())));
         }
-        let (begins, _) = self.place(None);
-        let steps = std::mem::take(&mut lock(self.heard).steps);
+        let (line, _) = self.position(None);
+        let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
-            let todo = self.nesting.take(step, begins).map_err(|why| self.error(None, why))?;
+            let todo = self.nesting.take(step, line).map_err(|why| self.error(None, why))?;
             let done = self.connection.execute_batch(&todo);
             done.map_err(|error| self.error(None, error.to_string()))?;
         }
-        (self.line, self.column) = self.place(Some(self.text.len()));
+        (self.line, self.column) = self.position(Some(self.text.len()));
         self.text.clear();
         Ok(())
     }
 
     /// Dumps mention `sqlite_sequence` even if the last table with AUTOINCREMENT was dropped. Then it is
     /// created, empty, and the statement runs again.
-    fn with_sequences(&self, sql: &std::ffi::CStr, failed: Failed) -> Result<(), Failed> {
-        const MAKE: &str = "CREATE TABLE \"quire's sequence\"(id INTEGER PRIMARY KEY AUTOINCREMENT);
+    fn retry_with_sequence_table(&self, sql: &std::ffi::CStr, failed: Failed) -> Result<(), Failed> {
+        const CREATE_SEQUENCE_TABLE: &str =
+            "CREATE TABLE \"quire's sequence\"(id INTEGER PRIMARY KEY AUTOINCREMENT);
             DROP TABLE \"quire's sequence\";";
         if !failed.error.to_string().ends_with("no such table: sqlite_sequence") {
             return Err(failed);
         }
-        let made = self.connection.execute_batch(MAKE);
+        let made = self.connection.execute_batch(CREATE_SEQUENCE_TABLE);
         made.map_err(|error| Failed { error, offset: None })?;
         execute(self.connection, sql)
     }
 
     /// Line and column of a byte, or else of the first one that isn't white space.
-    fn place(&self, at: Option<usize>) -> (u64, u64) {
-        let before = &self.text[..at.unwrap_or_else(|| self.begins()).min(self.text.len())];
+    fn position(&self, at: Option<usize>) -> (u64, u64) {
+        let before = &self.text[..at.unwrap_or_else(|| self.start_offset()).min(self.text.len())];
         let lines = before.iter().filter(|byte| **byte == b'\n').count();
         let last = before.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
         let characters = String::from_utf8_lossy(last).chars().count() as u64;
         (self.line + lines as u64, characters + if lines == 0 { self.column } else { 1 })
     }
 
-    fn begins(&self) -> usize {
+    fn start_offset(&self) -> usize {
         self.text.iter().position(|byte| !byte.is_ascii_whitespace()).unwrap_or(self.text.len())
     }
 
     fn error(&self, at: Option<usize>, why: String) -> ScriptError {
-        const SHOWN: usize = 80;
-        let (line, column) = self.place(at);
-        let rest = &self.text[at.unwrap_or_else(|| self.begins()).min(self.text.len())..];
-        let cut = |text: &str, most: usize| {
+        const MAX_SHOWN_CHARS: usize = 80;
+        let (line, column) = self.position(at);
+        let rest = &self.text[at.unwrap_or_else(|| self.start_offset()).min(self.text.len())..];
+        let cut = |text: &str, max_chars: usize| {
             // The text in one line, without control characters.
             let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-            let mut shown: String = plain.clone().take(most).collect();
-            if plain.count() > most {
+            let mut shown: String = plain.clone().take(max_chars).collect();
+            if plain.count() > max_chars {
                 shown.push('…');
             }
             shown
         };
         // A character has 4 bytes at most.
-        let text = cut(&String::from_utf8_lossy(&rest[..rest.len().min(4 * SHOWN + 4)]), SHOWN);
-        ScriptError::Statement { line, column, text, why: cut(&why, 3 * SHOWN) }
+        let text =
+            cut(&String::from_utf8_lossy(&rest[..rest.len().min(4 * MAX_SHOWN_CHARS + 4)]), MAX_SHOWN_CHARS);
+        ScriptError::Statement { line, column, text, why: cut(&why, 3 * MAX_SHOWN_CHARS) }
     }
 
     fn stopped(&self, why: &'static str) -> ScriptError {
-        ScriptError::Stopped { line: self.place(None).0, why }
+        ScriptError::Stopped { line: self.position(None).0, why }
     }
 }
 
 /// A second barrier beside the authorizer: no file can be attached, created or written. Returns the earlier
 /// limit of attached files.
-fn close_off(connection: &Connection) -> rusqlite::Result<i32> {
+fn forbid_attach(connection: &Connection) -> rusqlite::Result<i32> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_CREATE, false)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_WRITE, false)?;
     let attached = connection.limit(Limit::SQLITE_LIMIT_ATTACHED)?;
@@ -258,19 +261,19 @@ fn close_off(connection: &Connection) -> rusqlite::Result<i32> {
 }
 
 /// What a script may do.
-fn judge(action: &AuthAction<'_>, heard: &mut Heard) -> Authorization {
+fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authorization {
     let why;
     let refusal = match action {
         // These statements are replaced, as the script's transactions are savepoints of one.
         AuthAction::Transaction { operation } => {
-            heard.steps.extend(TxnEffect::of(*operation, None));
+            log.steps.extend(TxnEffect::of(*operation, None));
             return Authorization::Ignore;
         }
         AuthAction::Savepoint { savepoint_name, .. } if nesting::is_ours(savepoint_name) => {
             return Authorization::Allow;
         }
         AuthAction::Savepoint { operation, savepoint_name } => {
-            heard.steps.extend(TxnEffect::of(*operation, Some(savepoint_name)));
+            log.steps.extend(TxnEffect::of(*operation, Some(savepoint_name)));
             return Authorization::Ignore;
         }
         // SQLite doesn't report a name that isn't a literal, and rusqlite doesn't know the action then.
@@ -285,10 +288,10 @@ fn judge(action: &AuthAction<'_>, heard: &mut Heard) -> Authorization {
         AuthAction::Pragma { pragma_name, pragma_value } => {
             let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(pragma_name));
             // Modules such as rtree read some of them.
-            if is(&THE_NODES) && (pragma_value.is_some() || is(&["wal_checkpoint"])) {
+            if is(&IGNORED_PRAGMAS) && (pragma_value.is_some() || is(&["wal_checkpoint"])) {
                 return Authorization::Ignore;
             }
-            if pragma_value.is_none() || is(&A_DUMPS) || guard::is_harmless(pragma_name) {
+            if pragma_value.is_none() || is(&DUMP_PRAGMAS) || guard::is_harmless(pragma_name) {
                 return Authorization::Allow;
             }
             why = format!("PRAGMA {pragma_name} can't be set by a script");
@@ -296,7 +299,7 @@ fn judge(action: &AuthAction<'_>, heard: &mut Heard) -> Authorization {
         }
         _ => return Authorization::Allow,
     };
-    heard.refused = Some(refusal.to_owned());
+    log.refused = Some(refusal.to_owned());
     Authorization::Deny
 }
 
@@ -323,7 +326,7 @@ mod tests {
         let count = || open().query_row("SELECT count(*) FROM t", [], |row| row.get::<_, i64>(0));
         run(&mut open(), "CREATE TABLE t(a); BEGIN; INSERT INTO t VALUES (1); COMMIT".as_bytes()).unwrap();
         assert_eq!(count(), Ok(1));
-        for (bad, said) in [
+        for (bad, expected) in [
             ("BEGIN; INSERT INTO t VALUES (2); COMMIT; INSERT INTO none VALUES (1);", "no such table: none"),
             ("INSERT INTO t VALUES (2);\n\nROLLBACK;", "line 3: ROLLBACK"),
             ("INSERT INTO t VALUES (2); ATTACH 'x' AS x;", "other databases"),
@@ -333,7 +336,7 @@ mod tests {
             ("INSERT INTO t VALUES (2); \u{0}", "NUL"),
         ] {
             let why = run(&mut open(), bad.as_bytes()).unwrap_err().to_string();
-            assert!(why.contains(said), "{bad}: {why}");
+            assert!(why.contains(expected), "{bad}: {why}");
             assert_eq!(count(), Ok(1), "{bad}");
         }
         run(&mut open(), "PRAGMA journal_mode=WAL; INSERT INTO t VALUES (2)".as_bytes()).unwrap();
@@ -409,7 +412,7 @@ mod tests {
 
     /// A statement that never ends is not collected for ever.
     #[test]
-    fn a_statement_has_a_longest_length() {
+    fn statement_length_is_limited() {
         let mut connection = Connection::open_in_memory().unwrap();
         let script = "CREATE TABLE t(a);\nINSERT INTO t VALUES ('".as_bytes().chain(io::repeat(b'x'));
         let why = run_any(&mut connection, script).unwrap_err();
@@ -449,12 +452,12 @@ mod tests {
         }
         // Nor without the authorizer.
         let connection = Connection::open(dir.path().join("db")).unwrap();
-        close_off(&connection).unwrap();
+        forbid_attach(&connection).unwrap();
         assert!(connection.execute("ATTACH ? AS x", [name]).is_err());
         assert!(!other.exists());
     }
 
-    /// The process is others', too: a script sets what dumps have, and nothing beyond.
+    /// The process is shared, so a script may set only the pragmas that dumps use.
     #[test]
     fn a_script_sets_no_pragma_of_the_process() {
         let fresh = || Connection::open_in_memory().unwrap();
@@ -496,7 +499,7 @@ mod tests {
 
     /// A script that never ends is ended, within a statement and between two, and leaves nothing.
     #[test]
-    fn a_script_stops() {
+    fn a_script_can_be_cancelled() {
         const FOREVER: &str =
             "INSERT INTO t WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT n FROM c;";
         let dir = tempfile::tempdir().unwrap();

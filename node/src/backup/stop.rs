@@ -5,9 +5,9 @@ use rusqlite::{Connection, ErrorCode};
 use std::time::{Duration, Instant};
 
 /// Instructions of SQLite's virtual machine between two checks.
-const INSTRUCTIONS: i32 = 2000;
+const PROGRESS_INTERVAL: i32 = 2000;
 
-/// Shows the work when to end.
+/// A deadline and a cancellation flag for blocking work.
 #[derive(Clone, Debug)]
 pub struct Stop {
     deadline: Instant,
@@ -20,7 +20,7 @@ impl Stop {
         Stop { deadline: Instant::now() + time, cancellation: Cancellation::default() }
     }
 
-    /// A guard that the caller keeps as long as it waits.
+    /// A guard that the caller holds while it waits; dropping it cancels the work.
     pub fn asker(&self) -> CancelOnDrop {
         self.cancellation.cancel_on_drop()
     }
@@ -36,7 +36,7 @@ impl Stop {
     /// Interrupts the connection's statements in time.
     pub fn watch(&self, connection: &mut Connection) -> rusqlite::Result<()> {
         let stop = self.clone();
-        connection.progress_handler(INSTRUCTIONS, Some(move || stop.why().is_some()))
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || stop.why().is_some()))
     }
 
     /// Why a statement was interrupted, if this is its error.

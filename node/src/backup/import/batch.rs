@@ -6,23 +6,23 @@ use crate::backup::input::Input;
 use serde_json::Value;
 
 /// Parameters of a statement, if it has more than one row.
-const PARAMETERS: usize = 1000;
+const MAX_PARAMETERS: usize = 1000;
 /// Rows in one request.
-const ROWS: usize = 5000;
+const MAX_ROWS: usize = 5000;
 /// Bytes of texts in one request.
-const BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// A text that the node would convert to a BLOB. It gets another character in front, which the statement
 /// removes.
-pub(super) fn protected(text: &str) -> Value {
+pub(super) fn escape_blob_literal(text: &str) -> Value {
     Value::from(vec![format!("-{text}")])
 }
 
-/// The placeholders of a row with protected values.
-fn places(row: &[Value]) -> Option<String> {
-    let place = |value: &Value| if value.is_array() { "substr(?,2)" } else { "?" };
+/// The placeholders of a row with escaped values; `None` if it has none.
+fn placeholders(row: &[Value]) -> Option<String> {
+    let placeholder = |value: &Value| if value.is_array() { "substr(?,2)" } else { "?" };
     let is_plain = !row.iter().any(Value::is_array);
-    (!is_plain).then(|| format!("({})", row.iter().map(place).collect::<Vec<_>>().join(",")))
+    (!is_plain).then(|| format!("({})", row.iter().map(placeholder).collect::<Vec<_>>().join(",")))
 }
 
 /// The rows of the next request.
@@ -42,22 +42,22 @@ impl RowBatch {
         RowBatch { insert, width: columns.len(), rows: Vec::new(), bytes: 0 }
     }
 
-    /// Takes a row, which begins on this line.
+    /// Adds a row, which begins on this line.
     pub(super) fn push(&mut self, line: u64, row: Vec<Value>) {
         self.bytes += row.iter().filter_map(Value::as_str).map(str::len).sum::<usize>();
         self.rows.push((line, row));
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.rows.len() >= ROWS || self.bytes >= BYTES
+        self.rows.len() >= MAX_ROWS || self.bytes >= MAX_BYTES
     }
 
     /// A statement that inserts these rows.
     pub(super) fn statement(&self, rows: &[(u64, Vec<Value>)]) -> Value {
         let plain = format!("({})", vec!["?"; self.width].join(","));
-        let places: Vec<_> =
-            rows.iter().map(|(_, row)| places(row).unwrap_or_else(|| plain.clone())).collect();
-        let sql = format!("{}{}", self.insert, places.join(","));
+        let placeholders: Vec<_> =
+            rows.iter().map(|(_, row)| placeholders(row).unwrap_or_else(|| plain.clone())).collect();
+        let sql = format!("{}{}", self.insert, placeholders.join(","));
         let values = rows.iter().flat_map(|(_, row)| row).map(|value| value.get(0).unwrap_or(value).clone());
         std::iter::once(Value::from(sql)).chain(values).collect()
     }
@@ -67,14 +67,15 @@ impl RowBatch {
         if self.rows.is_empty() {
             return Ok(0);
         }
-        let together = (PARAMETERS / self.width.max(1)).max(1);
-        let statements: Vec<Value> = self.rows.chunks(together).map(|rows| self.statement(rows)).collect();
+        let rows_per_statement = (MAX_PARAMETERS / self.width.max(1)).max(1);
+        let statements: Vec<Value> =
+            self.rows.chunks(rows_per_statement).map(|rows| self.statement(rows)).collect();
         if let Some((at, why)) = target.run(&statements)? {
             // The statement had no effect. To find the wrong row, each is inserted by itself.
-            let rows = self.rows.chunks(together).nth(at).unwrap_or_default();
-            let alone: Vec<Value> =
+            let rows = self.rows.chunks(rows_per_statement).nth(at).unwrap_or_default();
+            let single_rows: Vec<Value> =
                 rows.iter().map(|row| self.statement(std::slice::from_ref(row))).collect();
-            let (at, why) = target.run(&alone)?.unwrap_or((0, why));
+            let (at, why) = target.run(&single_rows)?.unwrap_or((0, why));
             let line = rows.get(at).map_or(0, |(line, _)| *line);
             return Err(failed(input, line, &why).into());
         }

@@ -9,8 +9,8 @@ use std::collections::{HashMap, HashSet};
 
 /// Statistics of a column's values.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Values {
-    /// Any was not empty.
+pub(super) struct ValueStats {
+    /// Whether any value was non-empty.
     pub(super) is_used: bool,
     has_texts: bool,
     /// With a decimal point.
@@ -21,11 +21,11 @@ pub(super) struct Values {
     /// Whether one ends with a 0 that SQLite omits.
     is_padded: bool,
     /// Whether one is like `2.0`, which only a REAL column keeps.
-    has_whole: bool,
+    has_integral_real: bool,
 }
 
-impl Values {
-    pub(super) fn take(&mut self, text: &str) {
+impl ValueStats {
+    pub(super) fn observe(&mut self, text: &str) {
         // SQLite takes numbers with spaces around them.
         let text = text.trim_matches(' ');
         if text.is_empty() {
@@ -43,7 +43,7 @@ impl Values {
         self.has_reals |= decimals > 0;
         self.has_integers |= decimals == 0;
         self.is_padded |= decimals > 1 && text.ends_with('0');
-        self.has_whole |= decimals == 1 && text.ends_with('0');
+        self.has_integral_real |= decimals == 1 && text.ends_with('0');
         if is_first {
             self.decimals = Some(decimals);
         } else if self.decimals != Some(decimals) {
@@ -57,7 +57,7 @@ impl Values {
             _ if self.has_texts || !self.is_used => "TEXT",
             (_, false) => "INTEGER",
             (false, true) if !self.is_padded || self.decimals.is_some() => "REAL",
-            (true, true) if !self.is_padded && !self.has_whole => "NUMERIC",
+            (true, true) if !self.is_padded && !self.has_integral_real => "NUMERIC",
             _ => "TEXT",
         }
     }
@@ -66,11 +66,12 @@ impl Values {
 /// The decimals of a number; `None` if the text isn't a number, or SQLite can't keep it exactly.
 fn decimals(text: &str) -> Option<usize> {
     /// Significant digits that SQLite keeps of a number with decimals.
-    const DIGITS: usize = 15;
+    const MAX_DIGITS: usize = 15;
     let digits = text.strip_prefix('-').unwrap_or(text);
-    let (whole, rest) = digits.split_once('.').map_or((digits, None), |(whole, rest)| (whole, Some(rest)));
+    let (integer, rest) =
+        digits.split_once('.').map_or((digits, None), |(integer, rest)| (integer, Some(rest)));
     let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !all_digits(whole) || (whole.len() > 1 && whole.starts_with('0')) {
+    if !all_digits(integer) || (integer.len() > 1 && integer.starts_with('0')) {
         return None;
     }
     let is_zero = digits.bytes().all(|byte| matches!(byte, b'0' | b'.'));
@@ -82,8 +83,8 @@ fn decimals(text: &str) -> Option<usize> {
         // Smaller ones are written with an exponent.
         Some(rest) => {
             let is_kept = all_digits(rest)
-                && whole.len() + rest.len() <= DIGITS
-                && (is_zero || whole != "0" || !rest.starts_with("0000"));
+                && integer.len() + rest.len() <= MAX_DIGITS
+                && (is_zero || integer != "0" || !rest.starts_with("0000"));
             is_kept.then_some(rest.len())
         }
     }
@@ -94,7 +95,7 @@ pub(super) fn heading(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The names of columns with these headings. A column without a heading is named by its place, and equal
+/// The names of columns with these headings. A column without a heading is named by its position, and equal
 /// headings get a number.
 pub(super) fn names(header: &TextRow) -> Vec<String> {
     let headings: Vec<String> = header.fields.iter().map(|field| heading(&field.text)).collect();
@@ -123,8 +124,8 @@ mod tests {
     use super::*;
 
     fn declared(values: &[&str]) -> &'static str {
-        let mut seen = Values::default();
-        values.iter().for_each(|value| seen.take(value));
+        let mut seen = ValueStats::default();
+        values.iter().for_each(|value| seen.observe(value));
         seen.declared()
     }
 
@@ -161,8 +162,8 @@ mod tests {
         /// In a column of its type, a value comes back as it is written, but for the decimals that all have.
         #[test]
         fn a_type_loses_nothing(values in proptest::collection::vec("-?[0-9]{1,3}([.e][0-9]{1,5})?|-?[0-9]{14,20}", 1..4)) {
-            let mut seen = Values::default();
-            values.iter().for_each(|value| seen.take(value));
+            let mut seen = ValueStats::default();
+            values.iter().for_each(|value| seen.observe(value));
             let connection = rusqlite::Connection::open_in_memory().unwrap();
             connection.execute_batch(&format!("CREATE TABLE t(x {})", seen.declared())).unwrap();
             for value in &values {

@@ -8,10 +8,10 @@
 
 mod batch;
 mod columns;
+mod dialect;
 mod numbers;
 mod plan;
 mod rows;
-mod shape;
 mod staged;
 
 use crate::backup::input::Input;
@@ -35,7 +35,7 @@ pub enum ImportError {
 }
 
 impl ImportError {
-    fn said(text: impl Into<String>) -> ImportError {
+    fn invalid(text: impl Into<String>) -> ImportError {
         ImportError::Said(text.into())
     }
 }
@@ -44,8 +44,7 @@ impl ImportError {
 pub trait ImportTarget {
     type Error: From<ImportError>;
 
-    /// Runs statements, each with its values. Returns the number and the error of one that has failed, which
-    /// has changed nothing.
+    /// Runs statements with their values. If one fails, returns its index and error; it has changed nothing.
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, Self::Error>;
 }
 
@@ -58,7 +57,7 @@ pub struct ImportOptions {
     pub separator: Option<u8>,
     /// Whether its first row has headings; detected if not given.
     pub has_header: Option<bool>,
-    /// Rows before that.
+    /// Rows to skip at the beginning.
     pub skip: u64,
     /// UTF-8, if not given, or UTF-16.
     pub encoding: Option<&'static Encoding>,
@@ -73,7 +72,7 @@ pub struct ImportOptions {
     pub is_literal: bool,
 }
 
-/// Possible separators of columns.
+/// Parses a column separator.
 pub fn separator(given: &str) -> Result<u8, String> {
     match given.as_bytes() {
         b"\\t" | b"tab" => Ok(b'\t'),
@@ -109,11 +108,11 @@ impl ImportColumn {
 }
 
 fn failed(input: &Input, line: u64, why: &str) -> ImportError {
-    ImportError::said(format!("{}: line {line}: {why}; nothing is imported", input.name))
+    ImportError::invalid(format!("{}: line {line}: {why}; nothing is imported", input.name))
 }
 
 fn next(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextRow>, ImportError> {
-    rows.next().map_err(|error| ImportError::said(format!("{}: {error}", input.name)))
+    rows.next().map_err(|error| ImportError::invalid(format!("{}: {error}", input.name)))
 }
 
 impl Plan<'_> {
@@ -132,7 +131,9 @@ impl Plan<'_> {
         if !first.is_empty()
             && let Some((_, why)) = target.run(&first)?
         {
-            return Err(ImportError::said(format!("{}: {why}; nothing is imported", self.input.name)).into());
+            return Err(
+                ImportError::invalid(format!("{}: {why}; nothing is imported", self.input.name)).into()
+            );
         }
         if self.rows == 0 {
             return Ok(0);
@@ -140,26 +141,27 @@ impl Plan<'_> {
         let names: Vec<_> = self.columns.iter().map(|(_, column)| quoted(&column.name)).collect();
         let mut batch = RowBatch::new(&table, &names);
 
-        let said = |error: std::io::Error| ImportError::said(format!("{}: {error}", self.input.name));
-        let mut rows = TextRows::new(self.input.text(self.encoding).map_err(said)?, self.shape);
-        for _ in 0..self.begins {
+        let read_error =
+            |error: std::io::Error| ImportError::invalid(format!("{}: {error}", self.input.name));
+        let mut rows = TextRows::new(self.input.text(self.encoding).map_err(read_error)?, self.dialect);
+        for _ in 0..self.leading_rows {
             next(self.input, &mut rows)?;
         }
         let mut count = 0;
         loop {
             let row = next(self.input, &mut rows)?;
-            let is_over = row.is_none();
+            let is_end = row.is_none();
             if let Some(row) = row.filter(|row| !self.width.skips(row)) {
                 // The file may have changed meanwhile.
-                self.width.take(&row).map_err(|why| failed(self.input, row.line, &why))?;
+                self.width.check(&row).map_err(|why| failed(self.input, row.line, &why))?;
                 batch.push(row.line, self.values(row));
             }
-            if is_over || batch.is_full() {
+            if is_end || batch.is_full() {
                 let sent = batch.send(target, self.input)?;
                 count += sent;
                 progress(sent);
             }
-            if is_over {
+            if is_end {
                 return Ok(count);
             }
         }
@@ -176,8 +178,8 @@ impl Plan<'_> {
 
     fn value(&self, at: usize, field: &mut Field, column: &ImportColumn) -> Value {
         let mut text = std::mem::take(&mut field.text);
-        let is_quoted = field.is_quoted && !self.habits.quotes;
-        if at > 0 && !field.is_quoted && self.habits.spaces {
+        let is_quoted = field.is_quoted && !self.style.quotes;
+        if at > 0 && !field.is_quoted && self.style.spaces {
             text = text.trim_start_matches(' ').to_owned();
         }
         if let Some(number) = column.commas.and_then(|commas| commas.read(&text)) {
@@ -189,7 +191,7 @@ impl Plan<'_> {
             Value::Null
         } else if field.is_quoted && blob_literal(&text).is_some() {
             // The node would convert it to a BLOB, as it does without quotes.
-            batch::protected(&text)
+            batch::escape_blob_literal(&text)
         } else {
             Value::String(text)
         }

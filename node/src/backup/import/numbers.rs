@@ -1,14 +1,14 @@
 //! Reads numbers as spreadsheets write them: `1.234,50` in most of Europe, `1,234.50` in English. For SQLite
 //! these are texts, whose sum would be wrong.
 
-use super::columns::Values;
+use super::columns::ValueStats;
 
 /// The meaning of commas in numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Commas {
-    /// They stand before the decimals.
+    /// Decimal separator.
     Decimal,
-    /// They stand between thousands.
+    /// Thousands separator.
     Thousands,
 }
 
@@ -32,8 +32,8 @@ impl Commas {
     fn parts(self, text: &str) -> Option<(Vec<&str>, Option<&str>)> {
         let digits = text.strip_prefix('-').unwrap_or(text);
         let split = digits.split_once(self.point());
-        let (whole, decimals) = split.map_or((digits, None), |(one, other)| (one, Some(other)));
-        let groups: Vec<&str> = whole.split(self.groups()).collect();
+        let (integer, decimals) = split.map_or((digits, None), |(one, other)| (one, Some(other)));
+        let groups: Vec<&str> = integer.split(self.groups()).collect();
         let is_number = |part: &&str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let are_thousands =
             groups.len() == 1 || groups[0].len() <= 3 && groups[1..].iter().all(|g| g.len() == 3);
@@ -52,49 +52,56 @@ impl Commas {
 
 /// Statistics of a column's numbers with commas.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Numbers {
+pub(super) struct NumberStats {
     pub(super) commas: Commas,
     /// The numbers in SQL.
-    pub(super) values: Values,
+    pub(super) values: ValueStats,
     has_others: bool,
     has_groups: bool,
     /// Whether one is unambiguous: `1,234` has two meanings.
-    is_sure: bool,
+    is_unambiguous: bool,
 }
 
-impl Numbers {
-    pub(super) fn new(commas: Commas) -> Numbers {
-        Numbers { commas, values: Values::default(), has_others: false, has_groups: false, is_sure: false }
+impl NumberStats {
+    pub(super) fn new(commas: Commas) -> NumberStats {
+        NumberStats {
+            commas,
+            values: ValueStats::default(),
+            has_others: false,
+            has_groups: false,
+            is_unambiguous: false,
+        }
     }
 
-    pub(super) fn take(&mut self, text: &str) {
+    pub(super) fn observe(&mut self, text: &str) {
         let text = text.trim_matches(' ');
         if self.has_others || text.is_empty() {
             return;
         }
         match (self.commas.read(text), self.commas.parts(text)) {
             (Some(number), Some((groups, decimals))) => {
-                self.values.take(&number);
+                self.values.observe(&number);
                 self.has_groups |= groups.len() > 1;
-                self.is_sure |=
+                self.is_unambiguous |=
                     decimals.is_some_and(|d| d.len() != 3 || groups.len() > 1 || groups[0] == "0");
             }
             _ => self.has_others = true,
         }
     }
 
-    /// Whether the column has them. `is_told`: the user has said so, so ambiguous ones count.
-    pub(super) fn are_used(&self, is_said: bool) -> bool {
+    /// Whether the column uses this notation. If the user chose it (`is_explicit`), ambiguous numbers count
+    /// too.
+    pub(super) fn are_used(&self, is_explicit: bool) -> bool {
         // Without groups, SQLite reads a number with a point as it is.
         let is_other = self.has_groups || self.commas == Commas::Decimal;
-        !self.has_others && self.values.is_used && is_other && (self.is_sure || is_said)
+        !self.has_others && self.values.is_used && is_other && (self.is_unambiguous || is_explicit)
     }
 }
 
 /// Values such as `n/a`, `$4.50` or `(3.25)` in a column of numbers. They turn it into a column of texts,
 /// whose sum is wrong.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Strays {
+pub(super) struct Outliers {
     numbers: u64,
     /// With a currency or a percent sign.
     amounts: u64,
@@ -102,11 +109,11 @@ pub(super) struct Strays {
     first: Option<(u64, String)>,
 }
 
-impl Strays {
-    /// Takes the value that a line has.
-    pub(super) fn take(&mut self, line: u64, text: &str) {
-        /// The part that is shown.
-        const SHOWN: usize = 40;
+impl Outliers {
+    /// Records the value on a line.
+    pub(super) fn observe(&mut self, line: u64, text: &str) {
+        /// How much of a value a warning quotes.
+        const MAX_SHOWN_CHARS: usize = 40;
         let text = text.trim();
         let digits = text.trim_start_matches(['+', '-', '.']);
         if text.is_empty() {
@@ -121,10 +128,10 @@ impl Strays {
         } else {
             self.others += 1;
         }
-        self.first.get_or_insert_with(|| (line, text.chars().take(SHOWN).collect()));
+        self.first.get_or_insert_with(|| (line, text.chars().take(MAX_SHOWN_CHARS).collect()));
     }
 
-    /// The first of them and its line, if most values are numbers for a reader.
+    /// The first outlier and its line, if most values look like numbers.
     pub(super) fn first(&self) -> Option<&(u64, String)> {
         self.first.as_ref().filter(|_| self.numbers + self.amounts > self.others)
     }
@@ -142,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_as_sql_has_them() {
+    fn numbers_are_converted_to_sql() {
         for (text, expected) in [
             ("12,50", "12.50"),
             ("1.234,50", "1234.50"),
@@ -170,8 +177,8 @@ mod tests {
     #[test]
     fn columns_with_commas() {
         let of = |commas: Commas, values: &[&str]| {
-            let mut numbers = Numbers::new(commas);
-            values.iter().for_each(|value| numbers.take(value));
+            let mut numbers = NumberStats::new(commas);
+            values.iter().for_each(|value| numbers.observe(value));
             (numbers.are_used(false), numbers.are_used(true), numbers.values.declared())
         };
         let decimal = |values: &[&str]| of(Commas::Decimal, values);
@@ -192,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn strays_among_numbers() {
+    fn outliers_among_numbers() {
         let first = |values: &[&str]| {
-            let mut strays = Strays::default();
-            (2..).zip(values).for_each(|(line, value)| strays.take(line, value));
-            strays.first().cloned()
+            let mut outliers = Outliers::default();
+            (2..).zip(values).for_each(|(line, value)| outliers.observe(line, value));
+            outliers.first().cloned()
         };
         assert_eq!(first(&["1", "", " n/a ", "2.5", "x", "1e5"]), Some((4, "n/a".into())));
         for values in

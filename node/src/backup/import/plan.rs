@@ -1,10 +1,10 @@
-//! Plans an import by the first reading of a file: detects its format and its columns, and checks that all
+//! Plans an import in a first pass over the file: detects its format and its columns, and checks that all
 //! rows fit. If something is ambiguous, the error names the flag that decides it.
 
-use super::columns::{Values, heading, names};
-use super::numbers::{Commas, Numbers, Strays};
+use super::columns::{ValueStats, heading, names};
+use super::dialect::{Dialect, Separator, TextSample};
+use super::numbers::{Commas, NumberStats, Outliers};
 use super::rows::{Field, TextRow, TextRows};
-use super::shape::{Separator, Shape, TextSample};
 use super::{ImportColumn, ImportError, ImportOptions, failed, next};
 use crate::backup::input::Input;
 use crate::sql::words::{Word, words};
@@ -12,27 +12,27 @@ use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use std::io::Read;
 
 /// Bytes from which a file's format is detected.
-const SAMPLE: u64 = 256 << 10;
-/// Rows that define the columns of a new table.
-const FIRST: &str = "the first row";
+const SAMPLE_BYTES: u64 = 256 << 10;
+/// How errors name the row that defines the columns.
+const FIRST_ROW: &str = "the first row";
 /// Rows between two checks whether to continue.
-const LOOK: u64 = 10_000;
+const CANCEL_CHECK_ROWS: u64 = 10_000;
 
-/// The result of the first reading.
+/// The result of the first pass.
 #[derive(Debug)]
 pub struct Plan<'a> {
     pub(super) input: &'a Input,
     pub(super) options: &'a ImportOptions,
     pub(super) encoding: &'static Encoding,
-    pub(super) shape: Shape,
+    pub(super) dialect: Dialect,
     /// Rows before the first that goes into the table.
-    pub(super) begins: u64,
+    pub(super) leading_rows: u64,
     /// The number of columns in the file.
     pub(super) width: Width,
-    pub(super) habits: Habits,
+    pub(super) style: FieldStyle,
     /// The table's column for each value of a row.
     pub columns: Vec<(usize, ImportColumn)>,
-    /// The statement that creates the table, if it is new.
+    /// Whether the table has to be created.
     pub is_new: bool,
     /// Rows to insert.
     pub rows: u64,
@@ -40,68 +40,68 @@ pub struct Plan<'a> {
     pub doubts: Vec<String>,
 }
 
-/// Quoting that the file's program uses for all fields, and that therefore has no meaning.
+/// Formatting that applies to all fields of a file, and therefore has no meaning.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Habits {
-    /// It puts them in quotes.
+pub(super) struct FieldStyle {
+    /// All fields are quoted.
     pub(super) quotes: bool,
-    /// It puts a space before each but the first.
+    /// All fields but the first begin with a space.
     pub(super) spaces: bool,
 }
 
-impl Habits {
-    fn take(&mut self, row: &TextRow) {
+impl FieldStyle {
+    fn observe(&mut self, row: &TextRow) {
         self.quotes &= row.fields.iter().all(|field| field.is_quoted);
         let mut others = row.fields.iter().skip(1).filter(|field| !field.is_quoted && !field.text.is_empty());
         self.spaces &= others.all(|field| field.text.starts_with(' '));
     }
 }
 
-/// What the values of a column have been so far.
+/// Statistics of a column's values so far.
 #[derive(Clone, Debug)]
-struct Seen {
-    values: Values,
+struct ColumnStats {
+    values: ValueStats,
     /// With either meaning of commas.
-    numbers: [Numbers; 2],
-    strays: Strays,
+    numbers: [NumberStats; 2],
+    outliers: Outliers,
 }
 
-impl Seen {
-    fn nothing() -> Seen {
-        let numbers = [Commas::Decimal, Commas::Thousands].map(Numbers::new);
-        Seen { values: Values::default(), numbers, strays: Strays::default() }
+impl ColumnStats {
+    fn new() -> ColumnStats {
+        let numbers = [Commas::Decimal, Commas::Thousands].map(NumberStats::new);
+        ColumnStats { values: ValueStats::default(), numbers, outliers: Outliers::default() }
     }
 
-    fn take(&mut self, line: u64, text: &str) {
-        self.values.take(text);
-        self.numbers.iter_mut().for_each(|numbers| numbers.take(text));
-        self.strays.take(line, text);
+    fn observe(&mut self, line: u64, text: &str) {
+        self.values.observe(text);
+        self.numbers.iter_mut().for_each(|numbers| numbers.observe(text));
+        self.outliers.observe(line, text);
     }
 
     /// The numbers with commas that the column has.
-    fn with_commas(&self, options: &ImportOptions, separator: u8) -> Option<&Numbers> {
-        let is_meant = |numbers: &&Numbers| match options.commas {
-            Some(said) => numbers.commas == said,
+    fn with_commas(&self, options: &ImportOptions, separator: u8) -> Option<&NumberStats> {
+        let is_candidate = |numbers: &&NumberStats| match options.commas {
+            Some(chosen) => numbers.commas == chosen,
             // Where commas separate the columns, `"1,2"` may as well be a list.
             None => numbers.commas == Commas::Thousands || separator != b',',
         };
-        let mut meant = self.numbers.iter().filter(is_meant);
-        meant.find(|numbers| numbers.are_used(options.commas.is_some()))
+        let mut candidates = self.numbers.iter().filter(is_candidate);
+        candidates.find(|numbers| numbers.are_used(options.commas.is_some()))
     }
 
     /// Warnings about the values of a column that looks like numbers.
-    fn doubt(&self, column: &ImportColumn, options: &ImportOptions, is_new: bool) -> Option<String> {
+    fn warning(&self, column: &ImportColumn, options: &ImportOptions, is_new: bool) -> Option<String> {
         if options.is_literal || column.commas.is_some() || !(is_new || column.is_number()) {
             return None;
         }
         let name = &column.name;
-        let may_be = |numbers: &Numbers| numbers.are_used(true) && numbers.values.declared() != "TEXT";
+        let may_be = |numbers: &NumberStats| numbers.are_used(true) && numbers.values.declared() != "TEXT";
         if self.values.declared() == "TEXT" && self.numbers.iter().any(may_be) {
             return Some(format!(
                 "texts in {name} may be numbers: --decimal-comma reads 1,234 as 1.234, --thousands-comma as 1234"
             ));
         }
-        let (line, text) = self.strays.first()?;
+        let (line, text) = self.outliers.first()?;
         Some(format!("line {line} has the text {text:?} among the numbers of {name}"))
     }
 }
@@ -110,64 +110,64 @@ impl Seen {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Width {
     /// Without trailing columns that have no heading.
-    least: usize,
-    most: usize,
-    /// The table of the columns.
-    whose: &'static str,
+    min: usize,
+    max: usize,
+    /// What defines the columns, for error messages.
+    source: &'static str,
     /// Skips rows without values, as spreadsheets end with some.
     skips_empty: bool,
 }
 
 impl Width {
-    /// A row that fits. Some programs end each row with a separator.
-    pub(super) fn take(self, row: &TextRow) -> Result<(), String> {
-        let surplus = row.fields.get(self.most..).unwrap_or_default();
-        if row.fields.len() >= self.least && surplus.iter().all(Field::is_empty) {
+    /// Checks a row's width. Some programs end each row with a separator.
+    pub(super) fn check(self, row: &TextRow) -> Result<(), String> {
+        let surplus = row.fields.get(self.max..).unwrap_or_default();
+        if row.fields.len() >= self.min && surplus.iter().all(Field::is_empty) {
             return Ok(());
         }
         let hint =
-            if self.most == 1 && self.whose == FIRST { "; leave out a title with --skip 1" } else { "" };
-        Err(format!("there are {} columns, but {} has {}{hint}", row.fields.len(), self.whose, self.most))
+            if self.max == 1 && self.source == FIRST_ROW { "; leave out a title with --skip 1" } else { "" };
+        Err(format!("there are {} columns, but {} has {}{hint}", row.fields.len(), self.source, self.max))
     }
 
-    /// Whether it is no row. A single column may be empty.
+    /// Whether a row is blank, and to be skipped. With a single column, an empty row is a value.
     pub(super) fn skips(self, row: &TextRow) -> bool {
-        self.most != 1 && (row.is_blank() || (self.skips_empty && row.fields.iter().all(Field::is_empty)))
+        self.max != 1 && (row.is_blank() || (self.skips_empty && row.fields.iter().all(Field::is_empty)))
     }
 }
 
 impl<'a> Plan<'a> {
     /// Reads the file for a table that has these columns, or that doesn't exist.
     pub fn new(
-        may_go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
         input: &'a Input,
         options: &'a ImportOptions,
         known: &[ImportColumn],
     ) -> Result<Plan<'a>, ImportError> {
-        let said = |error: std::io::Error| ImportError::said(format!("{}: {error}", input.name));
+        let read_error = |error: std::io::Error| ImportError::invalid(format!("{}: {error}", input.name));
         let encoding = match options.encoding {
             Some(encoding) => encoding,
             None if options.is_literal => UTF_8,
-            None => unmarked(&head(input.bytes().map_err(said)?).map_err(said)?.text),
+            None => detect_encoding(&head(input.bytes().map_err(read_error)?).map_err(read_error)?.text),
         };
-        let sample = head(input.text(encoding).map_err(said)?).map_err(said)?;
+        let sample = head(input.text(encoding).map_err(read_error)?).map_err(read_error)?;
         let declared = sample.declared();
-        let mut begins = options.skip.saturating_add(declared.is_some().into());
+        let mut leading_rows = options.skip.saturating_add(declared.is_some().into());
         let separator = match options.separator.or(declared) {
             Some(separator) => separator,
             None => separator(input, &sample, options)?,
         };
-        let shape = Shape { separator, end: sample.end() };
+        let dialect = Dialect { separator, end: sample.end() };
 
-        let mut rows = TextRows::new(input.text(encoding).map_err(said)?, shape);
-        for _ in 0..begins {
+        let mut rows = TextRows::new(input.text(encoding).map_err(read_error)?, dialect);
+        for _ in 0..leading_rows {
             if next(input, &mut rows)?.is_none() {
                 break;
             }
         }
         let mut first = next(input, &mut rows)?;
         while known.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {
-            begins += 1;
+            leading_rows += 1;
             first = next(input, &mut rows)?;
         }
         let Some(first) = first else {
@@ -175,19 +175,19 @@ impl<'a> Plan<'a> {
             if known.is_empty() || !options.is_literal {
                 let missing = format!(", and there is no table {}", options.table);
                 let missing = if known.is_empty() { &*missing } else { "" };
-                return Err(ImportError::said(format!("{}: it has no rows{missing}", input.name)));
+                return Err(ImportError::invalid(format!("{}: it has no rows{missing}", input.name)));
             }
-            let width = Width { least: 0, most: 0, whose: FIRST, skips_empty: true };
-            let habits = Habits { quotes: false, spaces: false };
+            let width = Width { min: 0, max: 0, source: FIRST_ROW, skips_empty: true };
+            let style = FieldStyle { quotes: false, spaces: false };
             let (columns, is_new, rows) = (Vec::new(), false, 0);
             return Ok(Plan {
                 input,
                 options,
                 encoding,
-                shape,
-                begins,
+                dialect,
+                leading_rows,
                 width,
-                habits,
+                style,
                 columns,
                 is_new,
                 rows,
@@ -198,39 +198,39 @@ impl<'a> Plan<'a> {
             Some(has_header) => has_header,
             None => has_header(&first, options, known).map_err(|why| failed(input, first.line, &why))?,
         };
-        let most = if has_header || known.is_empty() { first.fields.len() } else { known.len() };
+        let max = if has_header || known.is_empty() { first.fields.len() } else { known.len() };
         let has_heading = |field: &Field| !has_header || !heading(&field.text).is_empty();
         let last = first.fields.iter().rposition(has_heading);
-        let least = if has_header { last.map_or(most, |at| at + 1) } else { most };
-        let whose = if has_header || known.is_empty() { FIRST } else { "the table" };
-        let width = Width { least, most, whose, skips_empty: !options.is_literal };
+        let min = if has_header { last.map_or(max, |at| at + 1) } else { max };
+        let source = if has_header || known.is_empty() { FIRST_ROW } else { "the table" };
+        let width = Width { min, max, source, skips_empty: !options.is_literal };
 
-        let mut values = vec![Seen::nothing(); most];
+        let mut values = vec![ColumnStats::new(); max];
         let mut count = 0;
-        let mut habits = Habits { quotes: !options.is_literal, spaces: !options.is_literal };
-        habits.take(&first);
+        let mut style = FieldStyle { quotes: !options.is_literal, spaces: !options.is_literal };
+        style.observe(&first);
         let header = has_header.then(|| first.clone());
         let mut row = if has_header { next(input, &mut rows)? } else { Some(first) };
         while let Some(this) = row {
             if !width.skips(&this) {
-                width.take(&this).map_err(|why| failed(input, this.line, &why))?;
-                habits.take(&this);
-                for (seen, field) in values.iter_mut().zip(&this.fields) {
-                    seen.take(this.line, &field.text);
+                width.check(&this).map_err(|why| failed(input, this.line, &why))?;
+                style.observe(&this);
+                for (stats, field) in values.iter_mut().zip(&this.fields) {
+                    stats.observe(this.line, &field.text);
                 }
                 count += 1;
             }
-            if count % LOOK == 0 && !may_go_on() {
+            if count % CANCEL_CHECK_ROWS == 0 && !should_continue() {
                 return Err(ImportError::Interrupted);
             }
             row = next(input, &mut rows)?;
         }
         let mut columns = match &header {
             Some(header) => {
-                begins += 1;
+                leading_rows += 1;
                 let columns = match known {
-                    [] => made(header, &values, options),
-                    known => matched(header, &values, options, known),
+                    [] => new_columns(header, &values, options),
+                    known => match_columns(header, &values, options, known),
                 };
                 columns.map_err(|why| failed(input, header.line, &why))?
             }
@@ -242,8 +242,8 @@ impl<'a> Plan<'a> {
         };
         let mut doubts = Vec::new();
         for (at, column) in &mut columns {
-            let Some(seen) = values.get(*at) else { continue };
-            match seen.with_commas(options, separator) {
+            let Some(stats) = values.get(*at) else { continue };
+            match stats.with_commas(options, separator) {
                 Some(_) if options.is_literal && (known.is_empty() || column.is_number()) => {
                     let name = &column.name;
                     doubts.push(format!(
@@ -258,10 +258,22 @@ impl<'a> Plan<'a> {
                 }
                 _ => {}
             }
-            doubts.extend(seen.doubt(column, options, known.is_empty()));
+            doubts.extend(stats.warning(column, options, known.is_empty()));
         }
         let (is_new, rows) = (known.is_empty(), count);
-        Ok(Plan { input, options, encoding, shape, begins, width, habits, columns, is_new, rows, doubts })
+        Ok(Plan {
+            input,
+            options,
+            encoding,
+            dialect,
+            leading_rows,
+            width,
+            style,
+            columns,
+            is_new,
+            rows,
+            doubts,
+        })
     }
 }
 
@@ -269,7 +281,7 @@ impl<'a> Plan<'a> {
 pub fn looks_like_rows(input: &Input, encoding: Option<&'static Encoding>) -> std::io::Result<bool> {
     let encoding = match encoding {
         Some(encoding) => encoding,
-        None => unmarked(&head(input.bytes()?)?.text),
+        None => detect_encoding(&head(input.bytes()?)?.text),
     };
     let Ok(sample) = head(input.text(encoding)?) else { return Ok(false) };
     let is_text = !sample.text.contains(&0) && !is_script(&String::from_utf8_lossy(&sample.text));
@@ -287,13 +299,13 @@ fn is_script(text: &str) -> bool {
 /// The beginning of a text.
 fn head(from: impl Read) -> std::io::Result<TextSample> {
     let mut text = Vec::new();
-    from.take(SAMPLE).read_to_end(&mut text)?;
-    let is_whole = (text.len() as u64) < SAMPLE;
-    Ok(TextSample { text, is_whole })
+    from.take(SAMPLE_BYTES).read_to_end(&mut text)?;
+    let is_complete = (text.len() as u64) < SAMPLE_BYTES;
+    Ok(TextSample { text, is_complete })
 }
 
 /// Detects the encoding of a text: UTF-16 without a mark has zeros beside its ASCII characters.
-fn unmarked(head: &[u8]) -> &'static Encoding {
+fn detect_encoding(head: &[u8]) -> &'static Encoding {
     let zeros = |at| head.iter().skip(at).step_by(2).filter(|byte| **byte == 0).count();
     match (zeros(0), zeros(1)) {
         (0, odd) if odd > 0 && 3 * odd >= head.len() => UTF_16LE,
@@ -307,7 +319,7 @@ fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Res
         Separator::Sure(separator) | Separator::Likely(separator) => Ok(separator),
         Separator::None => Ok(b','),
         Separator::Either(b',', _) if options.is_literal => Ok(b','),
-        Separator::Either(one, other) => Err(ImportError::said(format!(
+        Separator::Either(one, other) => Err(ImportError::invalid(format!(
             "{}: {:?} or {:?} may stand between its columns; say which, as --separator {:?}",
             input.name,
             char::from(one),
@@ -331,9 +343,9 @@ fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) 
             None => Ok(true),
         };
     }
-    let mut strange = first.fields.iter().filter(|field| place(known, &heading(&field.text)).is_none());
-    let missing = strange.next();
-    let found = first.fields.len() - usize::from(missing.is_some()) - strange.count();
+    let mut unknown = first.fields.iter().filter(|field| position_of(known, &heading(&field.text)).is_none());
+    let missing = unknown.next();
+    let found = first.fields.len() - usize::from(missing.is_some()) - unknown.count();
     match missing {
         None => Ok(true),
         Some(field) if !options.is_literal && 2 * found > first.fields.len() => {
@@ -347,19 +359,19 @@ fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) 
     }
 }
 
-fn place(known: &[ImportColumn], name: &str) -> Option<usize> {
+fn position_of(known: &[ImportColumn], name: &str) -> Option<usize> {
     known.iter().position(|column| heading(&column.name).eq_ignore_ascii_case(name))
 }
 
-fn column(name: String, values: &Seen, options: &ImportOptions) -> ImportColumn {
+fn column(name: String, values: &ColumnStats, options: &ImportOptions) -> ImportColumn {
     let kind = if options.is_literal { "TEXT" } else { values.values.declared() };
     ImportColumn { name, kind: kind.into(), commas: None }
 }
 
 /// The columns of a new table, without those that have neither heading nor values.
-fn made(
+fn new_columns(
     header: &TextRow,
-    values: &[Seen],
+    values: &[ColumnStats],
     options: &ImportOptions,
 ) -> Result<Vec<(usize, ImportColumn)>, String> {
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
@@ -377,17 +389,17 @@ fn made(
 }
 
 /// The columns of a table with these headings.
-fn matched(
+fn match_columns(
     header: &TextRow,
-    values: &[Seen],
+    values: &[ColumnStats],
     options: &ImportOptions,
     known: &[ImportColumn],
 ) -> Result<Vec<(usize, ImportColumn)>, String> {
     let mut found: Vec<(usize, ImportColumn)> = Vec::new();
     for (at, name) in names(header).into_iter().enumerate() {
         let text = heading(&header.fields[at].text);
-        match place(known, &name) {
-            Some(place) => found.push((at, known[place].clone())),
+        match position_of(known, &name) {
+            Some(index) => found.push((at, known[index].clone())),
             None if text.is_empty() && !values[at].values.is_used => {}
             None => {
                 let names: Vec<_> = known.iter().map(|column| column.name.as_str()).collect();

@@ -4,7 +4,7 @@
 //! It has its own parser, as quotes distinguish an empty text from NULL, and crates for CSV don't report
 //! them.
 
-use super::shape::Shape;
+use super::dialect::Dialect;
 use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 
@@ -18,7 +18,7 @@ pub(super) struct TextRow {
     pub(super) fields: Vec<Field>,
 }
 
-/// What stands between two separators.
+/// The text between two separators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Field {
     pub(super) text: String,
@@ -39,29 +39,29 @@ impl TextRow {
     }
 }
 
-/// The reader's place in a field.
+/// The parser's state within a field.
 #[derive(Clone, Copy)]
-enum At {
+enum FieldState {
     /// Nothing but spaces so far.
     Begin,
     Plain,
-    /// Within quotes that begin there.
+    /// Within quotes that open at this offset.
     Quoted(usize),
-    /// After the quotes, which are there.
+    /// After the quotes at these offsets.
     Closed(usize, usize),
 }
 
 pub(super) struct TextRows<R> {
     input: R,
-    shape: Shape,
-    /// Lines taken.
+    dialect: Dialect,
+    /// Lines read so far.
     lines: u64,
 }
 
 impl<R: BufRead> TextRows<R> {
     /// The input is UTF-8 without a byte-order mark.
-    pub(super) fn new(input: R, shape: Shape) -> TextRows<R> {
-        TextRows { input, shape, lines: 0 }
+    pub(super) fn new(input: R, dialect: Dialect) -> TextRows<R> {
+        TextRows { input, dialect, lines: 0 }
     }
 
     /// The next row; `None` after the last.
@@ -70,13 +70,13 @@ impl<R: BufRead> TextRows<R> {
         let bad = |why: &str| io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"));
         let mut bytes = Vec::new();
         let mut fields = Vec::new();
-        let (mut begin, mut field) = (0, At::Begin);
+        let (mut begin, mut field) = (0, FieldState::Begin);
         let mut at = 0;
         loop {
             if at == bytes.len() {
-                let left = (MAX_STATEMENT + 1).saturating_sub(bytes.len()) as u64;
-                if self.input.by_ref().take(left).read_until(self.shape.end, &mut bytes)? == 0 {
-                    if let At::Quoted(_) = field {
+                let remaining = (MAX_STATEMENT + 1).saturating_sub(bytes.len()) as u64;
+                if self.input.by_ref().take(remaining).read_until(self.dialect.end, &mut bytes)? == 0 {
+                    if let FieldState::Quoted(_) = field {
                         return Err(bad("the quote that begins there is never closed"));
                     }
                     if bytes.is_empty() {
@@ -92,26 +92,28 @@ impl<R: BufRead> TextRows<R> {
             }
             let byte = bytes[at];
             field = match field {
-                At::Quoted(open) if byte == b'"' => At::Closed(open, at),
-                At::Quoted(_) => field,
-                _ if byte == self.shape.end => break,
-                _ if byte == self.shape.separator && fields.len() + 1 == MAX_FIELDS => {
+                FieldState::Quoted(open) if byte == b'"' => FieldState::Closed(open, at),
+                FieldState::Quoted(_) => field,
+                _ if byte == self.dialect.end => break,
+                _ if byte == self.dialect.separator && fields.len() + 1 == MAX_FIELDS => {
                     return Err(bad(&format!("a row has more than {MAX_FIELDS} fields")));
                 }
-                _ if byte == self.shape.separator => {
-                    fields.push(take(&bytes[begin..at], begin, field).map_err(bad)?);
+                _ if byte == self.dialect.separator => {
+                    fields.push(parse_field(&bytes[begin..at], begin, field).map_err(bad)?);
                     begin = at + 1;
-                    At::Begin
+                    FieldState::Begin
                 }
-                At::Begin if byte == b'"' => At::Quoted(at),
-                At::Begin if byte == b' ' => field,
-                At::Begin | At::Plain => At::Plain,
+                FieldState::Begin if byte == b'"' => FieldState::Quoted(at),
+                FieldState::Begin if byte == b' ' => field,
+                FieldState::Begin | FieldState::Plain => FieldState::Plain,
                 // A doubled quote.
-                At::Closed(open, closed) if byte == b'"' && at == closed + 1 => At::Quoted(open),
-                At::Closed(..) if matches!(byte, b' ' | b'\r') => field,
+                FieldState::Closed(open, closed) if byte == b'"' && at == closed + 1 => {
+                    FieldState::Quoted(open)
+                }
+                FieldState::Closed(..) if matches!(byte, b' ' | b'\r') => field,
                 // The quote is part of a text that begins with spaces.
-                At::Closed(open, _) if open > begin => At::Plain,
-                At::Closed(..) => {
+                FieldState::Closed(open, _) if open > begin => FieldState::Plain,
+                FieldState::Closed(..) => {
                     return Err(bad("something stands behind the quote that closes a field"));
                 }
             };
@@ -121,19 +123,19 @@ impl<R: BufRead> TextRows<R> {
         while at < bytes.len() && last.ends_with(b"\r") {
             last = &last[..last.len() - 1];
         }
-        fields.push(take(last, begin, field).map_err(bad)?);
+        fields.push(parse_field(last, begin, field).map_err(bad)?);
         Ok(Some(TextRow { line, fields }))
     }
 }
 
-/// The field that begins there, without its quotes.
-fn take(bytes: &[u8], begin: usize, at: At) -> Result<Field, &'static str> {
+/// Parses the field at offset `begin`, and removes its quotes.
+fn parse_field(bytes: &[u8], begin: usize, at: FieldState) -> Result<Field, &'static str> {
     let utf_8 = |bytes| {
         std::str::from_utf8(bytes)
             .map_err(|_| "this is no UTF-8 text; say what it is, such as --encoding windows-1252")
     };
     Ok(match at {
-        At::Closed(open, closed) => {
+        FieldState::Closed(open, closed) => {
             let inner = utf_8(&bytes[open + 1 - begin..closed - begin])?;
             Field { text: inner.replace("\"\"", "\""), is_quoted: true }
         }
@@ -145,10 +147,10 @@ fn take(bytes: &[u8], begin: usize, at: At) -> Result<Field, &'static str> {
 mod tests {
     use super::*;
 
-    const COMMAS: Shape = Shape { separator: b',', end: b'\n' };
+    const COMMAS: Dialect = Dialect { separator: b',', end: b'\n' };
 
-    fn rows(text: &str, shape: Shape) -> Result<Vec<(u64, Vec<String>)>, String> {
-        let mut rows = TextRows::new(text.as_bytes(), shape);
+    fn rows(text: &str, dialect: Dialect) -> Result<Vec<(u64, Vec<String>)>, String> {
+        let mut rows = TextRows::new(text.as_bytes(), dialect);
         let mut all = Vec::new();
         while let Some(row) = rows.next().map_err(|why| why.to_string())? {
             all.push((row.line, row.fields.into_iter().map(|field| field.text).collect()));
@@ -175,19 +177,19 @@ mod tests {
             rows("\"a\r\nb\",1\n\n2\n", COMMAS).unwrap(),
             [(1, vec!["a\r\nb".into(), "1".into()]), (3, vec!["".into()]), (4, vec!["2".into()])]
         );
-        let mac = Shape { end: b'\r', ..COMMAS };
+        let mac = Dialect { end: b'\r', ..COMMAS };
         assert_eq!(
             rows("a,b\r\"x\ny\",2\r", mac).unwrap(),
             [(1, vec!["a".into(), "b".into()]), (2, vec!["x\ny".into(), "2".into()])]
         );
         assert_eq!(
-            rows("a b|\"c|d\"\n", Shape { separator: b'|', ..COMMAS }).unwrap(),
+            rows("a b|\"c|d\"\n", Dialect { separator: b'|', ..COMMAS }).unwrap(),
             [(1, vec!["a b".into(), "c|d".into()])]
         );
     }
 
     #[test]
-    fn what_is_quoted_and_what_is_blank() {
+    fn quoted_and_blank_fields() {
         let row = |text: &str| TextRows::new(text.as_bytes(), COMMAS).next().unwrap().unwrap();
         assert!(row("\n").is_blank() && row("\r\n").is_blank());
         assert!(!row("\"\"\n").is_blank() && !row(",\n").is_blank());
@@ -196,15 +198,15 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense() {
+    fn malformed_rows_are_rejected() {
         for (text, why) in [
             ("a\n\"b\nc", "line 2: the quote that begins there is never closed"),
             ("\"a\"b,c\n", "line 1: something stands behind"),
             ("\"a\" \"\n", "line 1: something stands behind"),
             ("\"a\"b\"\n", "line 1: something stands behind"),
         ] {
-            let said = rows(text, COMMAS).unwrap_err();
-            assert!(said.starts_with(why), "{text:?}: {said}");
+            let message = rows(text, COMMAS).unwrap_err();
+            assert!(message.starts_with(why), "{text:?}: {message}");
         }
         let mut rows = TextRows::new(&b"\xff\n"[..], COMMAS);
         assert_eq!(rows.next().unwrap_err().kind(), ErrorKind::InvalidData);

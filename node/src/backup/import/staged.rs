@@ -2,7 +2,7 @@
 //! transaction.
 
 use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
-use crate::backup::load::{LoadError, PATIENCE, Staged, not_written, sqlite};
+use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use crate::backup::stop::Stop;
 use crate::db::own_writer::GateLog;
 use crate::gate::own::WriteTarget;
@@ -84,12 +84,12 @@ pub fn import(
     let plan = Plan::new(&|| stop.why().is_none(), &input, options, &known)?;
     if !is_preview {
         to.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, *foreign_keys).map_err(begin())?;
-        to.busy_timeout(PATIENCE).map_err(begin())?;
-        to.execute_batch("BEGIN IMMEDIATE").map_err(|error| not_written(&error, gate_log.take()))?;
+        to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(begin())?;
+        to.execute_batch("BEGIN IMMEDIATE").map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut to).map_err(begin())?;
         plan.load(&mut Writer { connection: &to, gate_log: &gate_log, stop }, &|_| ())?;
         to.progress_handler(0, None::<fn() -> bool>).map_err(sqlite("committing"))?;
-        to.execute_batch("COMMIT").map_err(|error| not_written(&error, gate_log.take()))?;
+        to.execute_batch("COMMIT").map_err(|error| write_failure(&error, gate_log.take()))?;
     }
     let columns = plan.columns.into_iter().map(|(_, column)| column).collect();
     Ok(Imported { rows: plan.rows, is_new: plan.is_new, columns, doubts: plan.doubts })

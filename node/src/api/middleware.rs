@@ -1,8 +1,7 @@
-//! Handles all requests before their route: the page that has sent them, permissions, a deadline, and
-//! OPTIONS.
+//! Runs before every route: origin checks, authorization, the audit log, a timeout, and OPTIONS.
 //!
-//! It is plain code instead of layers of the router, as each layer costs every request a copy of its route
-//! and two allocations.
+//! It is plain code instead of tower layers, as each layer costs every request a copy of its route and two
+//! allocations.
 
 use super::audit::AuditRecord;
 use super::auth::{self, Auth, Authorization};
@@ -22,38 +21,43 @@ use hyper_util::service::TowerToHyperService;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// No request of this API takes longer.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// Timeout of routes that have none of their own.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Door {
+pub struct Middleware {
     api: Arc<Api>,
-    /// Whether a password, or the certificate, tells pages of other sites apart from the node's own.
-    is_guarded: bool,
-    /// The name of the machine.
-    machine: Option<String>,
+    /// Whether a password or the certificate protects against DNS rebinding.
+    is_rebinding_safe: bool,
+    /// The machine's host name.
+    hostname: Option<String>,
     routes: TowerToHyperService<Router>,
 }
 
-impl Door {
-    pub(crate) fn new(node: Arc<Node>, sql: Arc<Sql>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Door {
+impl Middleware {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        sql: Arc<Sql>,
+        feeds: Arc<Feeds>,
+        auth: Option<Arc<Auth>>,
+    ) -> Middleware {
         // Over TLS, a browser only uses names in the certificate.
-        let is_guarded = auth.is_some() || node.config().https.is_some();
-        let machine = crate::config::host_name().map(|name| name.to_ascii_lowercase());
+        let is_rebinding_safe = auth.is_some() || node.config().https.is_some();
+        let hostname = crate::config::host_name().map(|name| name.to_ascii_lowercase());
         let api = Arc::new(Api::new(node, sql, feeds, auth));
         let routes = TowerToHyperService::new(super::routes(api.clone()));
-        Door { api, is_guarded, machine, routes }
+        Middleware { api, is_rebinding_safe, hostname, routes }
     }
 
-    pub async fn answer(&self, mut request: Request) -> Response {
-        without_slash(&mut request);
+    pub async fn handle(&self, mut request: Request) -> Response {
+        strip_trailing_slash(&mut request);
         let (parts, body) = request.into_parts();
         let site = origin::allowed(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
         let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
-        let mut response = match self.refusal(&parts, site.is_some()).await {
+        let mut response = match self.intercept(&parts, site.is_some()).await {
             Some(response) => response,
             None => {
                 let record = AuditRecord::begin(self.api.auth.as_deref(), &parts).await;
-                let response = self.admitted(Request::from_parts(parts, body)).await;
+                let response = self.dispatch(Request::from_parts(parts, body)).await;
                 if let Some(mut record) = record {
                     record.status = Some(response.status());
                 }
@@ -63,7 +67,7 @@ impl Door {
         if let Some(credentials) = credentials {
             response = credentials.guard(response);
         }
-        // Clients of rqlite look for its version in every answer.
+        // Clients of rqlite look for its version in every response.
         response.headers_mut().insert("x-rqlite-version", HeaderValue::from_static(RQLITE_VERSION));
         if let Some(site) = site {
             origin::allow(site, response.headers_mut());
@@ -71,24 +75,24 @@ impl Door {
         response
     }
 
-    /// The answer to a request without a route.
-    async fn refusal(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
+    /// The response, if the request must not reach its route: a rejection, or the reply to OPTIONS.
+    async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
         let Parts { method, uri, headers, extensions, .. } = request;
         // Pages of other sites can't change anything, whichever user is logged in, nor use DNS rebinding on a
         // node without users.
-        let is_rebound = || origin::is_rebound(uri, headers, |name| self.has_name(name));
-        if !is_allowed && !self.is_guarded && is_rebound() {
-            return Some(error(StatusCode::FORBIDDEN, origin::NOT_OURS));
+        let is_rebound = || origin::is_rebound(uri, headers, |name| self.is_own_host(name));
+        if !is_allowed && !self.is_rebinding_safe && is_rebound() {
+            return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));
         }
         if !is_allowed && origin::is_foreign(method, uri, headers) {
-            return Some(error(StatusCode::FORBIDDEN, origin::REFUSED));
+            return Some(error(StatusCode::FORBIDDEN, origin::CROSS_SITE));
         }
         counts::add(uri.path());
         if *method == Method::OPTIONS {
             return Some(StatusCode::OK.into_response());
         }
         let auth = self.api.auth.as_ref()?;
-        match auth.check(sender(extensions), headers, auth::needed(method, uri.path())).await {
+        match auth.check(sender(extensions), headers, auth::required_permissions(method, uri.path())).await {
             Authorization::Allowed => None,
             Authorization::Denied if console::sent(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,
@@ -105,32 +109,32 @@ impl Door {
         }
     }
 
-    async fn admitted(&self, request: Request) -> Response {
+    async fn dispatch(&self, request: Request) -> Response {
         // These have deadlines of their own, as a write must not be cancelled before its outcome is known.
         let has_deadline = ["/db/", "/tx", "/boot"].iter().any(|path| request.uri().path().starts_with(path));
-        let answer = self.routes.call(request);
-        let answered = match has_deadline {
-            true => answer.await,
-            false => match tokio::time::timeout(DEADLINE, answer).await {
-                Ok(answered) => answered,
+        let call = self.routes.call(request);
+        let result = match has_deadline {
+            true => call.await,
+            false => match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+                Ok(result) => result,
                 Err(_) => return error(StatusCode::REQUEST_TIMEOUT, "the request took too long"),
             },
         };
-        answered.unwrap_or_else(|never| match never {})
+        result.unwrap_or_else(|never| match never {})
     }
 
-    /// Whether pages may ask under this name for a node that wants no password.
-    fn has_name(&self, name: &str) -> bool {
+    /// Whether browsers may use this host name for a node without authentication.
+    fn is_own_host(&self, name: &str) -> bool {
         let is = |address: &str| origin::host_name(address).eq_ignore_ascii_case(name);
         let node = &self.api.node;
-        self.machine.as_deref() == Some(name)
+        self.hostname.as_deref() == Some(name)
             || is(&node.config().http_adv_addr)
             || node.raft_status().peers.values().any(|peer| is(&peer.http_addr))
     }
 }
 
 /// rqlite ignores a slash at the end of a path.
-fn without_slash(request: &mut Request) {
+fn strip_trailing_slash(request: &mut Request) {
     let Some(path) = request.uri().path().strip_suffix('/').filter(|path| !matches!(*path, "" | "/console"))
     else {
         return;

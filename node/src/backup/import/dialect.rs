@@ -7,14 +7,14 @@ use super::rows::TextRows;
 /// Separators that are detected.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Rows in the sample.
-const ROWS: usize = 500;
+const MAX_SAMPLE_ROWS: usize = 500;
 
 /// How rows are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct Dialect {
     /// An ASCII character that is neither a quote nor a line end.
     pub(super) separator: u8,
-    /// `\n`, before which `\r` may stand, or `\r` alone, as old Macs have it.
+    /// `\n`, optionally preceded by `\r`, or `\r` alone, as old Macs have it.
     pub(super) end: u8,
 }
 
@@ -22,8 +22,8 @@ pub(super) struct Shape {
 #[derive(Debug)]
 pub(super) struct TextSample {
     pub(super) text: Vec<u8>,
-    /// Whether the text ends there.
-    pub(super) is_whole: bool,
+    /// Whether the sample is the entire text.
+    pub(super) is_complete: bool,
 }
 
 /// The result for a sample.
@@ -49,7 +49,7 @@ impl TextSample {
         }
     }
 
-    /// What ends a row.
+    /// Detects the row terminator.
     pub(super) fn end(&self) -> u8 {
         let is_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
         let mut is_quoted = false;
@@ -60,16 +60,16 @@ impl TextSample {
         let rest = &self.text[first.unwrap_or(self.text.len())..];
         let next = rest.iter().find(|byte| **byte != b'\r');
         // The sample may be cut off between the two.
-        let is_alone = next.map_or(self.is_whole, |next| *next != b'\n');
+        let is_alone = next.map_or(self.is_complete, |next| *next != b'\n');
         if rest.first() == Some(&b'\r') && is_alone { b'\r' } else { b'\n' }
     }
 
-    /// What stands between the columns.
+    /// Detects the column separator.
     pub(super) fn separator(&self, skip: u64) -> Separator {
         let end = self.end();
         let (mut sure, mut likely) = (Vec::new(), (0, 0, 0));
         for separator in SEPARATORS {
-            let counts = self.counts(Shape { separator, end }, skip);
+            let counts = self.counts(Dialect { separator, end }, skip);
             // A row that can't be read has none.
             let most = counts.iter().copied().filter(|columns| *columns > 1);
             let Some((rows, columns)) =
@@ -91,15 +91,15 @@ impl TextSample {
     }
 
     /// How many columns the rows have.
-    fn counts(&self, shape: Shape, skip: u64) -> Vec<usize> {
-        let mut rows = TextRows::new(&self.text[..], shape);
+    fn counts(&self, dialect: Dialect, skip: u64) -> Vec<usize> {
+        let mut rows = TextRows::new(&self.text[..], dialect);
         let mut counts = Vec::new();
         for _ in 0..skip {
             if matches!(rows.next(), Ok(None)) {
                 break;
             }
         }
-        while counts.len() < ROWS {
+        while counts.len() < MAX_SAMPLE_ROWS {
             match rows.next() {
                 Ok(Some(row)) if row.is_blank() => {}
                 Ok(Some(row)) => counts.push(row.fields.len()),
@@ -111,7 +111,7 @@ impl TextSample {
             }
         }
         // The last one may be cut off.
-        if !self.is_whole && counts.len() < ROWS && counts.len() > 1 {
+        if !self.is_complete && counts.len() < MAX_SAMPLE_ROWS && counts.len() > 1 {
             counts.pop();
         }
         counts
@@ -123,11 +123,11 @@ mod tests {
     use super::*;
 
     fn sample(text: &str) -> TextSample {
-        TextSample { text: text.into(), is_whole: true }
+        TextSample { text: text.into(), is_complete: true }
     }
 
     #[test]
-    fn separators_are_found_out() {
+    fn separators_are_detected() {
         use Separator::{Either, Likely, None, Sure};
         for (text, found) in [
             ("id,name\n1,a\n2,b\n", Sure(b',')),
@@ -143,13 +143,13 @@ mod tests {
         ] {
             assert_eq!(sample(text).separator(0), found, "{text}");
         }
-        let cut = TextSample { text: b"a;b;c\n1;2;3\n4;".into(), is_whole: false };
+        let cut = TextSample { text: b"a;b;c\n1;2;3\n4;".into(), is_complete: false };
         assert_eq!(cut.separator(0), Sure(b';'));
         assert_eq!(sample("Sales 2024, all\na;b\n1;2\n").separator(1), Sure(b';'));
     }
 
     #[test]
-    fn line_ends_and_what_a_first_line_says() {
+    fn line_ends_and_sep_lines_are_detected() {
         for (text, end) in [
             ("a\nb\r", b'\n'),
             ("a\r\nb", b'\n'),
