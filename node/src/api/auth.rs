@@ -10,9 +10,8 @@
 //!   (`api/throttle.rs`).
 
 use super::throttle::Throttle;
-use super::users::{self, Secret, User, Users, digest};
+use super::users::{self, Secret, User, Users, UsersError, digest};
 use crate::core::lock::lock;
-use anyhow::{Context as _, ensure};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
 use axum::http::{HeaderMap, Method, header};
@@ -31,6 +30,17 @@ const MAX_CACHED: usize = 1024;
 const MAX_CONCURRENT_HASHES: usize = 2;
 /// Hash checks that are running or waiting.
 const MAX_PENDING_HASHES: usize = 64;
+
+/// Why the file of users can't be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthError {
+    #[error("--auth {}: {error}", path.display())]
+    Read { path: PathBuf, error: std::io::Error },
+    #[error("--auth {}: {size} bytes; more than {} are not read", path.display(), MAX_FILE_BYTES)]
+    TooLarge { path: PathBuf, size: u64 },
+    #[error("--auth {}: {error}", path.display())]
+    Invalid { path: PathBuf, error: UsersError },
+}
 
 /// The decision about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +65,7 @@ pub struct Auth {
 }
 
 impl Auth {
-    pub fn load(path: &Path) -> anyhow::Result<Auth> {
+    pub fn load(path: &Path) -> Result<Auth, AuthError> {
         let mut key = [0; 32];
         for chunk in key.chunks_mut(8) {
             chunk.copy_from_slice(&RandomState::new().hash_one(0).to_le_bytes());
@@ -75,7 +85,7 @@ impl Auth {
     }
 
     /// Reads the file again; keeps the old users if that fails.
-    pub fn reload(&self) -> anyhow::Result<()> {
+    pub fn reload(&self) -> Result<(), AuthError> {
         let users = Arc::new(read(&self.path, &self.key)?);
         *lock(&self.users) = users;
         lock(&self.verified).clear();
@@ -201,20 +211,18 @@ impl Auth {
     }
 }
 
-fn read(path: &Path, key: &[u8; 32]) -> anyhow::Result<Users> {
-    let read = || {
-        let size = path.metadata()?.len();
-        ensure!(size <= MAX_FILE_BYTES, "{size} bytes; more than {MAX_FILE_BYTES} are not read");
-        users::parse(&crate::core::text::read(path)?, key).map_err(anyhow::Error::msg)
-    };
-    read().with_context(|| format!("--auth {}", path.display()))
+fn read(path: &Path, key: &[u8; 32]) -> Result<Users, AuthError> {
+    let unreadable = |error| AuthError::Read { path: path.to_owned(), error };
+    let size = path.metadata().map_err(unreadable)?.len();
+    if size > MAX_FILE_BYTES {
+        return Err(AuthError::TooLarge { path: path.to_owned(), size });
+    }
+    let text = crate::core::text::read(path).map_err(unreadable)?;
+    users::parse(&text, key).map_err(|error| AuthError::Invalid { path: path.to_owned(), error })
 }
 
-pub fn hash(password: &str) -> Result<String, String> {
-    Argon2::default()
-        .hash_password(password.as_bytes())
-        .map(|hash| hash.to_string())
-        .map_err(|e| e.to_string())
+pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
+    Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string())
 }
 
 /// Whether `perms` satisfies `required`, which may list alternatives: `one or another`.
@@ -252,7 +260,7 @@ pub fn required_permissions(method: &Method, path: &str) -> &'static [&'static s
 mod tests {
     use super::*;
 
-    fn auth(text: &str) -> anyhow::Result<Auth> {
+    fn auth(text: &str) -> Result<Auth, AuthError> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
         Auth::load(file.path())

@@ -12,6 +12,7 @@ use super::Params;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
+use crate::archive::ArchiveError;
 use crate::archive::moment::{Moment, rfc3339};
 use crate::archive::past::Past;
 use crate::backup::dump;
@@ -19,12 +20,12 @@ use crate::backup::load;
 use crate::backup::stop::Stop;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{self, PeerRequest};
+use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::export::{JournalMode, set_journal};
+use crate::db::export::{ExportError, JournalMode, set_journal};
 use crate::db::sql;
 use crate::db::view::View;
 use crate::node::leader;
-use anyhow::{anyhow, bail};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::IntoResponse;
@@ -47,6 +48,45 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Free disk space that a compacted copy leaves for the node's own writes.
 const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error("there is no table {0}")]
+    NoSuchTable(String),
+    #[error(
+        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; make \
+         room, or take it as it is, without vacuum"
+    )]
+    NoSpace { need: u64, free: u64 },
+    #[error("packing it: {0}")]
+    Vacuum(rusqlite::Error),
+    #[error("{0} is reading its log again after a start; try again")]
+    Replaying(String),
+    #[error("the archive: {0}")]
+    Archive(ArchiveError),
+    #[error("the archive has another state than the log had at entry {0}: its checksum differs")]
+    ChecksumMismatch(u64),
+    #[error(transparent)]
+    Dump(#[from] dump::DumpError),
+    #[error(transparent)]
+    Database(#[from] DbError),
+#[error(transparent)]
+Export(#[from] ExportError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<BackupError> for Refused {
+    fn from(error: BackupError) -> Refused {
+        let status = match error {
+            BackupError::NoSuchTable(_) => StatusCode::BAD_REQUEST,
+            BackupError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            // The others may be transient.
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Refused(status, error.to_string())
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct BackupOptions {
     name: String,
@@ -64,13 +104,13 @@ enum Format {
 }
 
 impl BackupOptions {
-    fn new(params: &Params) -> Result<BackupOptions, String> {
+    fn new(params: &Params) -> Result<BackupOptions, Refused> {
         let tables = params.get("tables").map(|text| text.split(',').map(str::to_owned).collect::<Vec<_>>());
         let format = match params.get("fmt").unwrap_or("binary") {
             "binary" | "" => Format::File(JournalMode::Wal),
             "delete" => Format::File(JournalMode::Delete),
             "sql" => Format::Sql(tables.clone().unwrap_or_default()),
-            other => return Err(format!("fmt={other}: give binary, delete or sql")),
+            other => return Err(format!("fmt={other}: give binary, delete or sql").into()),
         };
         if tables.is_some() && !matches!(format, Format::Sql(_)) {
             return Err("tables: goes with fmt=sql only".into());
@@ -118,7 +158,7 @@ impl Origin {
         }
     }
 
-    fn connect(&self) -> anyhow::Result<Connection> {
+    fn connect(&self) -> Result<Connection, BackupError> {
         match self {
             Origin::Current(database) => {
                 let connection = sql::checkpointer(database.path())?;
@@ -158,9 +198,10 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     let stop = Stop::after(sink::LONGEST);
     let cancel = stop.asker();
     // The threads keep the permit, even if the client disconnects.
-    let opened =
-        spawn_blocking(move || anyhow::Ok((open(&owned_origin, &owned_options, &staging, &stop)?, permit)))
-            .await;
+    let opened = spawn_blocking(move || {
+        open(&owned_origin, &owned_options, &staging, &stop).map(|opened| (opened, permit))
+    })
+    .await;
     drop(cancel);
     let ((source, headers), permit) = match opened {
         Ok(opened) => opened?,
@@ -202,16 +243,12 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
 }
 
 /// Fails unless the disk has space for a vacuumed copy of a database of this size.
-fn check_free_space(staging: &Path, bytes: u64) -> anyhow::Result<()> {
+fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
     let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), load::free(staging)?);
     if need <= free {
         return Ok(());
     }
-    let why = format!(
-        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; make room, or take it as it \
-         is, without vacuum"
-    );
-    Err(Refused(StatusCode::INSUFFICIENT_STORAGE, why).into())
+    Err(BackupError::NoSpace { need, free })
 }
 
 /// Takes the snapshot, and returns its description.
@@ -220,7 +257,7 @@ fn open(
     options: &BackupOptions,
     staging: &Path,
     stop: &Stop,
-) -> anyhow::Result<(Source, HeaderMap)> {
+) -> Result<(Source, HeaderMap), BackupError> {
     let mut headers = HeaderMap::new();
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
@@ -242,7 +279,7 @@ fn open(
             let connection = origin.connect()?;
             connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
             if let Some(table) = dump::missing(&connection, tables).map_err(dump::DumpError::from)? {
-                return Err(Refused::from(format!("there is no table {table}")).into());
+                return Err(BackupError::NoSuchTable(table.clone()));
             }
             Source::Sql(connection, tables.clone())
         }
@@ -250,12 +287,11 @@ fn open(
             check_free_space(staging, origin.bytes())?;
             let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(staging)?;
             let path = dir.path().join("packed");
-            let vacuum_failed = |why| anyhow!("packing it: {why}");
             let mut connection = origin.connect()?;
-            stop.watch(&mut connection).map_err(vacuum_failed)?;
+            stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
             // Uses the default VFS, as ours would consider it a replicated database.
             let into = format!("file:{}?vfs=unix", sql::uri_path(&path));
-            connection.execute("VACUUM INTO ?", [into]).map_err(vacuum_failed)?;
+            connection.execute("VACUUM INTO ?", [into]).map_err(BackupError::Vacuum)?;
             let file = File::open(&path)?;
             let size = file.metadata()?.len();
             put("x-quire-size", &size.to_string());
@@ -265,7 +301,7 @@ fn open(
             Origin::Current(database) => {
                 let view = database.wait_view()?;
                 if !view.consistent {
-                    bail!("{} is reading its log again after a start; try again", database.name);
+                    return Err(BackupError::Replaying(database.name.clone()));
                 }
                 put("x-quire-size", &view.file_size().to_string());
                 put("x-quire-index", &view.position.index.to_string());
@@ -285,7 +321,7 @@ fn open(
     Ok((source, headers))
 }
 
-fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> anyhow::Result<()> {
+fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> Result<(), BackupError> {
     let (sink, sent) = if options.compress {
         let mut gzip = GzEncoder::new(sink, Compression::fast());
         let written = write(source, options, &mut gzip);
@@ -303,7 +339,7 @@ fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> anyhow::
     }
 }
 
-fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> anyhow::Result<()> {
+fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Result<(), BackupError> {
     let journal = if let Format::File(journal) = options.format { journal } else { JournalMode::Wal };
     match source {
         Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
@@ -322,10 +358,10 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> anyho
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> anyhow::Result<()> {
+fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
     let mut sum = 0;
     for page in (1..=past.pages()).map(PageNo) {
-        let mut image = past.image(page).map_err(|why| anyhow!("the archive: {why}"))?.to_vec();
+        let mut image = past.image(page).map_err(BackupError::Archive)?.to_vec();
         if page == PageNo(1) {
             set_journal(&mut image, JournalMode::Wal);
         }
@@ -334,8 +370,7 @@ fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> anyhow
             set_journal(&mut image, journal);
         }
         if page.0 == past.pages() && past.checksum.is_some_and(|checksum| checksum != DbChecksum(sum)) {
-            let index = past.index;
-            bail!("the archive has another state than the log had at entry {index}: its checksum differs");
+            return Err(BackupError::ChecksumMismatch(past.index));
         }
         out.write_all(&image)?;
     }

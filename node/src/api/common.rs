@@ -91,26 +91,26 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
 }
 
 /// The two points in time of a request: `from`, and `to`, which is now by default.
-pub(super) fn moments(params: &Params) -> Result<(Moment, Moment), String> {
+pub(super) fn moments(params: &Params) -> Result<(Moment, Moment), Refused> {
     Ok((moment(params, "from")?, moment(params, "to")?))
 }
 
-pub(super) fn moment(params: &Params, key: &str) -> Result<Moment, String> {
+pub(super) fn moment(params: &Params, key: &str) -> Result<Moment, Refused> {
     let default = if key == "to" { "now" } else { "" };
-    params.get(key).unwrap_or(default).parse().map_err(|why| format!("{key}: {why}"))
+    params.get(key).unwrap_or(default).parse().map_err(|why| format!("{key}: {why}").into())
 }
 
 pub(super) fn wanted(params: &Params) -> Wanted {
     Wanted { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
 }
 
-pub(super) fn database_name(params: &Params) -> Result<String, String> {
+pub(super) fn database_name(params: &Params) -> Result<String, Refused> {
     let name = params.get("db").unwrap_or("main");
     crate::core::name::check(name).map_err(|why| why.to_string())?;
     Ok(name.to_owned())
 }
 
 /// The timeout of an operation on an entire database.
-pub(super) fn operation_timeout(params: &Params) -> Result<Duration, String> {
+pub(super) fn operation_timeout(params: &Params) -> Result<Duration, Refused> {
     Ok(params.duration("timeout")?.unwrap_or(DEFAULT_OPERATION_TIMEOUT).min(MAX_OPERATION_TIMEOUT))
 }

@@ -51,7 +51,7 @@ pub(super) async fn rotate_key(State(api): ApiState) -> HttpResult {
 const EXPECTED_BODY: &str = "the body must name a node: {\"id\":\"2\"}";
 
 /// The id or name in a body such as `{"id":"2"}`. If `optional`, an empty body or object gives `None`.
-fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, String> {
+fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, Refused> {
     if request.trim_ascii().is_empty() {
         return if optional { Ok(None) } else { Err(EXPECTED_BODY.into()) };
     }
@@ -62,12 +62,12 @@ fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, String> {
         return Ok(None);
     }
     if let Some(other) = object.keys().find(|key| *key != "id") {
-        return Err(format!("unknown key {other:?}; {EXPECTED_BODY}"));
+        return Err(format!("unknown key {other:?}; {EXPECTED_BODY}").into());
     }
     match object.get("id").ok_or(EXPECTED_BODY)? {
         Value::String(text) => Ok(Some(text.clone())),
         Value::Number(id) if id.is_u64() => Ok(Some(id.to_string())),
-        other => Err(format!("{other} is no node id; ids are whole numbers from 1")),
+        other => Err(format!("{other} is no node id; ids are whole numbers from 1").into()),
     }
 }
 

@@ -2,15 +2,18 @@
 
 use super::error;
 use crate::archive::ArchiveError;
+use crate::backup::import::ImportOptionError;
 use crate::backup::load::LoadError;
 use crate::cluster::LeaderError;
 use crate::cluster::catalog::OpenError;
+use crate::sql::params::ParamError;
+use crate::sql::service::InvalidCall;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use tokio::task::JoinError;
 
 /// Status and reason of a refusal. A reason without a status means an invalid request.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{1}")]
 pub struct Refused(pub StatusCode, pub String);
 
@@ -42,10 +45,21 @@ impl From<&str> for Refused {
     }
 }
 
-impl From<anyhow::Error> for Refused {
-    /// Other errors may be temporary.
-    fn from(error: anyhow::Error) -> Refused {
-        error.downcast().unwrap_or_else(|error| Refused::unavailable(error.to_string()))
+impl From<ParamError> for Refused {
+    fn from(error: ParamError) -> Refused {
+        error.to_string().into()
+    }
+}
+
+impl From<InvalidCall> for Refused {
+    fn from(error: InvalidCall) -> Refused {
+        error.to_string().into()
+    }
+}
+
+impl From<ImportOptionError> for Refused {
+    fn from(error: ImportOptionError) -> Refused {
+        error.to_string().into()
     }
 }
 

@@ -56,9 +56,9 @@ fn column(column: &ImportColumn) -> Value {
     json!({ "name": column.name, "type": column.kind, "commas": commas })
 }
 
-fn options(params: &Params) -> Result<ImportOptions, String> {
+fn options(params: &Params) -> Result<ImportOptions, Refused> {
     let invalid =
-        |key: &str, value: &str, choices: &str| Err(format!("{key}={value:?}; it can be {choices}"));
+        |key: &str, value: &str, choices: &str| Err(format!("{key}={value:?}; it can be {choices}").into());
     Ok(ImportOptions {
         table: params
             .get("table")

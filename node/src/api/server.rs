@@ -6,7 +6,6 @@ use super::auth::Auth;
 use super::middleware::Middleware;
 use crate::core::lock::lock;
 use crate::sql::service::Service;
-use anyhow::{Context as _, anyhow};
 use axum::body::Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -34,6 +33,25 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the files are checked.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Why a file has no valid certificate or key.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    #[error("{}: {error}", path.display())]
+    Read { path: PathBuf, error: std::io::Error },
+    #[error("{}: no {what} in PEM", path.display())]
+    Missing { path: PathBuf, what: &'static str },
+    #[error("{}: no {what} in PEM: {error}", path.display())]
+    Malformed { path: PathBuf, what: &'static str, error: pem::Error },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("--http-cert, --http-key: {0}")]
+    Pem(PemError),
+    #[error("--http-cert, --http-key: {}: {error}", cert.display())]
+    Rejected { cert: PathBuf, error: rustls::Error },
+}
+
 /// A certificate with its key, from files.
 #[derive(Debug)]
 pub struct Tls {
@@ -43,12 +61,12 @@ pub struct Tls {
 }
 
 impl Tls {
-    pub fn load(cert: &Path, key: &Path) -> anyhow::Result<Tls> {
+    pub fn load(cert: &Path, key: &Path) -> Result<Tls, TlsError> {
         let config = Mutex::new(read(cert, key)?);
         Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), config })
     }
 
-    fn reload(&self) -> anyhow::Result<()> {
+    fn reload(&self) -> Result<(), TlsError> {
         let config = read(&self.cert, &self.key)?;
         *lock(&self.config) = config;
         Ok(())
@@ -60,35 +78,33 @@ impl Tls {
 }
 
 /// Reads the certificates of a PEM file, which must have at least one.
-pub fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let certs = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certs {
         Ok(certs) if !certs.is_empty() => Ok(certs),
-        Ok(_) => Err(without("certificate", path, pem::Error::NoItemsFound)),
-        Err(why) => Err(without("certificate", path, why)),
+        Ok(_) => Err(pem_error("certificate", path, pem::Error::NoItemsFound)),
+        Err(why) => Err(pem_error("certificate", path, why)),
     }
 }
 
-/// Why a file has no valid certificate or key.
-fn without(what: &str, path: &Path, why: pem::Error) -> anyhow::Error {
-    let shown = path.display();
+fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
+    let path = path.to_owned();
     match why {
-        pem::Error::Io(error) => anyhow!("{shown}: {error}"),
-        pem::Error::NoItemsFound => anyhow!("{shown}: no {what} in PEM"),
-        other => anyhow!("{shown}: no {what} in PEM: {other}"),
+        pem::Error::Io(error) => PemError::Read { path, error },
+        pem::Error::NoItemsFound => PemError::Missing { path, what },
+        error => PemError::Malformed { path, what, error },
     }
 }
 
-fn read(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
-    let read = || {
-        let chain = certificates(cert)?;
-        let secret = PrivateKeyDer::from_pem_file(key).map_err(|why| without("key", key, why))?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let config = builder.with_no_client_auth().with_single_cert(chain, secret);
-        config.with_context(|| cert.display().to_string())
-    };
-    let mut config = read().context("--http-cert, --http-key")?;
+fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
+    let chain = certificates(cert).map_err(TlsError::Pem)?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|error| TlsError::Rejected { cert: cert.to_owned(), error })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -170,6 +186,13 @@ async fn connection(
     }
 }
 
+fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
+    match result {
+        Ok(()) => info!("{what} read again"),
+        Err(why) => warn!("{what} not read again; what was read before stays: {why}"),
+    }
+}
+
 /// Reads the files again when they change.
 pub async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
     if auth.is_none() && tls.is_none() {
@@ -197,15 +220,12 @@ pub async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
             continue;
         }
         seen = now;
-        let reloaded = |what: &str, result: anyhow::Result<()>| match result {
-            Ok(()) => info!("{what} read again"),
-            Err(why) => warn!("{what} not read again; what was read before stays: {why:#}"),
-        };
+
         if let Some(auth) = &auth {
-            reloaded("users", auth.reload());
+            log_reload("users", auth.reload());
         }
         if let Some(tls) = &tls {
-            reloaded("certificate", tls.reload());
+            log_reload("certificate", tls.reload());
         }
     }
 }

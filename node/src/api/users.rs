@@ -87,37 +87,54 @@ pub(crate) fn digest(key: &[u8; 32], parts: &[&str]) -> [u8; 32] {
     digest
 }
 
+/// Why a file of users is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum UsersError {
+    #[error("{0}; it must be a list of username, password and perms")]
+    Json(serde_json::Error),
+    #[error("{username} has the unknown permission {permission:?}; there are {}", PERMISSIONS.join(" "))]
+    UnknownPermission { username: String, permission: String },
+    #[error("{0:?} stands there twice, or contains a colon")]
+    InvalidName(String),
+    #[error("the password hash of {username} can't be used: {why}")]
+    InvalidHash { username: String, why: String },
+    #[error("the password hash of {0} takes too much to check; see quire passwd")]
+    ExpensiveHash(String),
+    #[error("{0} has no password")]
+    NoPassword(String),
+}
+
 /// Reads the file; `key` is that of [`digest`].
-pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, String> {
+pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, UsersError> {
     // Windows' editors begin a file with a byte-order mark.
-    let entries: Vec<Entry> = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|why| format!("{why}; it must be a list of username, password and perms"))?;
+    let entries: Vec<Entry> =
+        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(UsersError::Json)?;
     let mut users = Users::default();
     let mut names = HashSet::new();
     for Entry { username, password, perms } in entries {
         if let Some(unknown) = perms.iter().find(|perm| !PERMISSIONS.contains(&perm.as_str())) {
-            let known = PERMISSIONS.join(" ");
-            return Err(format!("{username} has the unknown permission {unknown:?}; there are {known}"));
+            return Err(UsersError::UnknownPermission { username, permission: unknown.clone() });
         }
         if username == "*" {
             users.everyone.extend(perms);
             continue;
         }
         if username.contains(':') || !names.insert(username.clone()) {
-            return Err(format!("{username:?} stands there twice, or contains a colon"));
+            return Err(UsersError::InvalidName(username));
         }
         let secret = if password.starts_with("$argon2") {
             let hash = PasswordHash::new(&password);
-            let hash = hash.map_err(|why| format!("the password hash of {username} can't be used: {why}"))?;
+            let hash = hash.map_err(|why| UsersError::InvalidHash {
+                username: username.clone(),
+                why: why.to_string(),
+            })?;
             let cost = |name: &str| hash.params.get_decimal(name).unwrap_or(0);
             if cost("m") > MAX_HASH_MEMORY_KIB || cost("t") > MAX_HASH_PASSES {
-                return Err(format!(
-                    "the password hash of {username} takes too much to check; see quire passwd"
-                ));
+                return Err(UsersError::ExpensiveHash(username));
             }
             Secret::Hash(password)
         } else if password.is_empty() {
-            return Err(format!("{username} has no password"));
+            return Err(UsersError::NoPassword(username));
         } else {
             Secret::Plain(digest(key, &[&password]))
         };

@@ -2,12 +2,21 @@
 
 use crate::backup::load::GZIP;
 use crate::core::text::Utf8;
-use anyhow::Context as _;
 use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, stdin};
 use std::path::Path;
+
+#[derive(Debug, thiserror::Error)]
+pub enum InputError {
+    #[error("{name}: {error}")]
+    Open { name: String, error: std::io::Error },
+    #[error("{0}: this is a directory")]
+    IsDirectory(String),
+    #[error("{name}: copying it to the temporary directory: {error}")]
+    Copy { name: String, error: std::io::Error },
+}
 
 #[derive(Debug)]
 pub struct Input {
@@ -20,19 +29,18 @@ pub struct Input {
 
 impl Input {
     /// Opens it. Input that can be read only once is copied to the temporary directory.
-    pub fn open(path: &Path) -> anyhow::Result<Input> {
+    pub fn open(path: &Path) -> Result<Input, InputError> {
         if path == Path::new("-") {
             return Input::copy_of(stdin().lock(), "standard input");
         }
         let name = path.display().to_string();
-        let open = || {
-            let file = File::open(path)?;
-            let kind = file.metadata()?.file_type();
-            anyhow::ensure!(!kind.is_dir(), "this is a directory");
-            Ok(if kind.is_file() { (file, false) } else { (copy(file)?, true) })
-        };
-        let (file, is_copy) = open().with_context(|| name.clone())?;
-        Ok(Input { file, name, is_copy })
+        let failed = |error| InputError::Open { name: name.clone(), error };
+        let file = File::open(path).map_err(failed)?;
+        let kind = file.metadata().map_err(failed)?.file_type();
+        if kind.is_dir() {
+            return Err(InputError::IsDirectory(name));
+        }
+        if kind.is_file() { Ok(Input::of(file, &name)) } else { Input::copy_of(file, &name) }
     }
 
     /// An open file, under this name.
@@ -40,8 +48,8 @@ impl Input {
         Input { file, name: name.to_owned(), is_copy: false }
     }
 
-    pub fn copy_of(from: impl Read, name: &str) -> anyhow::Result<Input> {
-        let file = copy(from).with_context(|| name.to_owned())?;
+    pub fn copy_of(from: impl Read, name: &str) -> Result<Input, InputError> {
+        let file = copy(from).map_err(|error| InputError::Copy { name: name.to_owned(), error })?;
         Ok(Input { file, name: name.to_owned(), is_copy: true })
     }
 
@@ -65,8 +73,8 @@ impl Input {
     }
 }
 
-fn copy(mut from: impl Read) -> anyhow::Result<File> {
-    let mut to = tempfile::tempfile().context("copying it to the temporary directory")?;
-    std::io::copy(&mut from, &mut to).context("copying it to the temporary directory")?;
+fn copy(mut from: impl Read) -> std::io::Result<File> {
+    let mut to = tempfile::tempfile()?;
+    std::io::copy(&mut from, &mut to)?;
     Ok(to)
 }

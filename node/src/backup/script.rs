@@ -190,7 +190,7 @@ impl Runner<'_> {
         let (line, _) = self.position(None);
         let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
-            let todo = self.nesting.take(step, line).map_err(|why| self.error(None, why))?;
+            let todo = self.nesting.take(step, line).map_err(|why| self.error(None, why.to_string()))?;
             let done = self.connection.execute_batch(&todo);
             done.map_err(|error| self.error(None, error.to_string()))?;
         }

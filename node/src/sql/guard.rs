@@ -224,7 +224,7 @@ impl Guard {
             return Authorization::Ignore;
         }
         let verdict = if wanted.is_some() {
-            Err(FOREIGN_KEYS_IN_TRANSACTION.into())
+            Err(Denial::ForeignKeysInTransaction)
         } else {
             check_action(&context.action, mode)
         };
@@ -236,7 +236,7 @@ impl Guard {
                 authorization
             }
             Err(why) => {
-                *lock(&self.0.denial) = Some(why);
+                *lock(&self.0.denial) = Some(why.to_string());
                 Authorization::Deny
             }
         }
@@ -264,12 +264,41 @@ fn is_on(value: &str) -> bool {
     }
 }
 
-const FOREIGN_KEYS_IN_TRANSACTION: &str = "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what changes \
-                    keys, or start the nodes with --foreign-keys";
-const VACUUM_INTO_DENIED: &str = "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a backup with \
-                    `quire backup FILE`, GET /db/backup, or .backup FILE in the shell";
+/// Why the authorizer denies an action.
+#[derive(Debug, thiserror::Error)]
+enum Denial {
+    #[error("{}", UNBALANCED_TRANSACTION)]
+    UnbalancedTransaction,
+    #[error(
+        "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what \
+         changes keys, or start the nodes with --foreign-keys"
+    )]
+    ForeignKeysInTransaction,
+    #[error(
+        "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a \
+         backup with `quire backup FILE`, GET /db/backup, or .backup FILE in the shell"
+    )]
+    VacuumInto,
+    #[error("databases can't be attached over HTTP; name one with the parameter db")]
+    Attach,
+    #[error("extensions can't be loaded over HTTP")]
+    LoadExtension,
+    #[error("the function fts3_tokenizer can't be used over HTTP")]
+    Fts3Tokenizer,
+    #[error("temporary objects would outlive the request; use an ordinary table")]
+    TemporaryObject,
+    #[error("PRAGMA wal_checkpoint is refused: only the node checkpoints")]
+    Checkpoint,
+    #[error("PRAGMA {0} can't be set over HTTP")]
+    Pragma(String),
+    #[error(
+        "PRAGMA {name} can't be set here: it ends with its request; send it to /db/execute or /db/request, \
+         with the statements that it is for{hint}"
+    )]
+    SharedSetting { name: String, hint: &'static str },
+}
 
-fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, String> {
+fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, Denial> {
     let exclusive = mode != SqlOrigin::Shared;
     let verdict = match action {
         AuthAction::Pragma { pragma_name, pragma_value } => {
@@ -277,24 +306,22 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
         }
         AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Savepoint { savepoint_name, .. } if is_ours(savepoint_name) => Ok(()),
-        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(UNBALANCED_TRANSACTION.into()),
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(Denial::UnbalancedTransaction),
         AuthAction::Attach { filename: "" } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Attach { .. } | AuthAction::Unknown { code: ffi::SQLITE_ATTACH, .. }
             if mode == SqlOrigin::Vacuum =>
         {
-            Err(VACUUM_INTO_DENIED.into())
+            Err(Denial::VacuumInto)
         }
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
-        | AuthAction::Unknown { code: ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH, .. } => {
-            Err("databases can't be attached over HTTP; name one with the parameter db".into())
-        }
+        | AuthAction::Unknown { code: ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH, .. } => Err(Denial::Attach),
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("load_extension") => {
-            Err("extensions can't be loaded over HTTP".into())
+            Err(Denial::LoadExtension)
         }
         // SQLite disables it except with bound arguments, with which it leaks and accepts raw pointers.
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("fts3_tokenizer") => {
-            Err("the function fts3_tokenizer can't be used over HTTP".into())
+            Err(Denial::Fts3Tokenizer)
         }
         AuthAction::CreateTempTable { .. }
         | AuthAction::CreateTempIndex { .. }
@@ -302,7 +329,7 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
         | AuthAction::CreateTempView { .. }
             if !exclusive =>
         {
-            Err("temporary objects would outlive the request; use an ordinary table".into())
+            Err(Denial::TemporaryObject)
         }
         _ => Ok(()),
     };
@@ -384,10 +411,10 @@ fn is_already_set(name: &str, value: &str) -> bool {
     )
 }
 
-fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, String> {
+fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, Denial> {
     let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(name));
     if is(&["wal_checkpoint"]) {
-        return Err("PRAGMA wal_checkpoint is refused: only the node checkpoints".into());
+        return Err(Denial::Checkpoint);
     }
     let Some(value) = value.filter(|_| !is(&STATELESS)) else { return Ok(Authorization::Allow) };
     if exclusive && is(&SETTINGS) {
@@ -397,13 +424,10 @@ fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorizat
         return Ok(Authorization::Ignore);
     }
     if !is(&SETTINGS) {
-        return Err(format!("PRAGMA {name} can't be set over HTTP"));
+        return Err(Denial::Pragma(name.to_owned()));
     }
     let hint = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOREIGN_KEYS_HINT } else { "" };
-    Err(format!(
-        "PRAGMA {name} can't be set here: it ends with its request; send it to /db/execute or /db/request, with the \
-         statements that it is for{hint}"
-    ))
+    Err(Denial::SharedSetting { name: name.to_owned(), hint })
 }
 
 /// Whether it is a pragma that changes how the connection works.

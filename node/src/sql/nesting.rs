@@ -91,8 +91,18 @@ pub(crate) struct Nesting {
     aborted: Option<OpenTransaction>,
 }
 
-/// The rest of an aborted transaction must not be committed alone.
-const ABORTED: &str = "the transaction was rolled back by an error: nothing more of it runs";
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NestingError {
+    /// The rest of an aborted transaction must not be committed alone.
+    #[error("the transaction was rolled back by an error: nothing more of it runs")]
+    Aborted,
+    #[error("no such savepoint: {0}")]
+    NoSuchSavepoint(String),
+    #[error("cannot start a transaction within a transaction")]
+    AlreadyOpen,
+    #[error("ROLLBACK, but no transaction is active")]
+    NotOpen,
+}
 
 impl Nesting {
     /// The line of the outermost one.
@@ -114,8 +124,8 @@ impl Nesting {
     }
 
     /// Fails while the client's transaction is aborted.
-    pub(super) fn check(&self) -> Result<(), String> {
-        if self.aborted.is_some() { Err(ABORTED.into()) } else { Ok(()) }
+    pub(super) fn check(&self) -> Result<(), NestingError> {
+        if self.aborted.is_some() { Err(NestingError::Aborted) } else { Ok(()) }
     }
 
     fn last(&self, name: &str) -> Option<usize> {
@@ -126,19 +136,23 @@ impl Nesting {
 
     /// Applies a statement from line `line`, and returns the SQL to run in its place. Errors use SQLite's
     /// wording.
-    pub(crate) fn take(&mut self, effect: TxnEffect, line: u64) -> Result<String, String> {
+    pub(crate) fn take(&mut self, effect: TxnEffect, line: u64) -> Result<String, NestingError> {
         if let Some(OpenTransaction { name, .. }) = &self.aborted {
             let matches_name =
                 |other: &String| name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(other));
             let ends = matches!(&effect, TxnEffect::Commit | TxnEffect::Rollback)
                 || matches!(&effect, TxnEffect::Release(name) if matches_name(name));
             self.aborted.take_if(|_| ends);
-            return if effect == TxnEffect::Rollback { Ok(String::new()) } else { Err(ABORTED.into()) };
+            return if effect == TxnEffect::Rollback {
+                Ok(String::new())
+            } else {
+                Err(NestingError::Aborted)
+            };
         }
-        let last = |name: &str| self.last(name).ok_or_else(|| format!("no such savepoint: {name}"));
+        let last = |name: &str| self.last(name).ok_or_else(|| NestingError::NoSuchSavepoint(name.to_owned()));
         let name = match effect {
             TxnEffect::Begin if !self.open.is_empty() => {
-                return Err("cannot start a transaction within a transaction".into());
+                return Err(NestingError::AlreadyOpen);
             }
             TxnEffect::Begin => None,
             TxnEffect::Savepoint(name) => Some(name),
@@ -148,7 +162,7 @@ impl Nesting {
                 return Ok(release(0));
             }
             TxnEffect::Rollback if self.open.is_empty() => {
-                return Err("ROLLBACK, but no transaction is active".into());
+                return Err(NestingError::NotOpen);
             }
             TxnEffect::Rollback => return Ok(self.undo(0)),
             TxnEffect::Release(name) => {

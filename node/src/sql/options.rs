@@ -1,6 +1,6 @@
 //! The options of an SQL request. A bare key means true.
 
-use super::params::Params;
+use super::params::{ParamError, Params};
 use super::request::Output;
 use crate::archive::moment::Moment;
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl Default for Options {
 
 impl Options {
     /// Parses the options; the error is for the client.
-    pub fn new(params: &Params) -> Result<Options, String> {
+    pub fn new(params: &Params) -> Result<Options, ParamError> {
         let level = match params.get("level").map(str::to_lowercase).as_deref() {
             Some("none") => Level::None,
             Some("linearizable") => Level::Linearizable,
@@ -99,21 +99,34 @@ impl Options {
         let freshness = params.duration("freshness")?;
         let freshness_strict = params.flag("freshness_strict");
         if freshness_strict && freshness.is_none() {
-            return Err("freshness_strict needs freshness, such as freshness=1s".into());
+            return Err(ParamError::Requires {
+                key: "freshness_strict",
+                other: "freshness",
+                example: "freshness=1s",
+            });
         }
         let retries = match params.get("retries") {
             None | Some("") => None,
-            Some(text) => {
-                Some(text.parse().map_err(|_| format!("retries={text}: give a whole number from 0 on"))?)
-            }
+            Some(text) => Some(text.parse().map_err(|_| ParamError::Unexpected {
+                key: "retries".into(),
+                value: text.into(),
+                expected: "a whole number from 0 on",
+            })?),
         };
         let database = params.get("db").unwrap_or("main");
-        crate::core::name::check(database).map_err(|why| why.to_string())?;
-        let moment =
-            |key| params.get(key).map(|text| text.parse().map_err(|why| format!("{key}: {why}"))).transpose();
+        crate::core::name::check(database).map_err(|why| ParamError::DatabaseName(why.to_string()))?;
+        let moment = |key: &'static str| {
+            params
+                .get(key)
+                .map(|text| {
+                    text.parse::<Moment>()
+                        .map_err(|why| ParamError::PointInTime { key, why: why.to_string() })
+                })
+                .transpose()
+        };
         let (at, against) = (moment("at")?, moment("against")?);
         if at.is_none() && against.is_some() {
-            return Err("against needs at, such as at=-0s for now".into());
+            return Err(ParamError::Requires { key: "against", other: "at", example: "at=-0s for now" });
         }
         Ok(Options {
             output: Output {
@@ -148,7 +161,7 @@ impl Options {
 mod tests {
     use super::*;
 
-    fn options(query: &str) -> Result<Options, String> {
+    fn options(query: &str) -> Result<Options, ParamError> {
         Options::new(&Params::parse(query))
     }
 

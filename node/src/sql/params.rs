@@ -5,6 +5,19 @@ use std::time::Duration;
 /// Longer durations are clamped to this, so that adding them to the current time can't overflow.
 pub const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// An invalid query parameter. The message is for the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParamError {
+    #[error("{key}={value}: give {expected}")]
+    Unexpected { key: String, value: String, expected: &'static str },
+    #[error("{key}: {why}")]
+    PointInTime { key: &'static str, why: String },
+    #[error("{key} needs {other}, such as {example}")]
+    Requires { key: &'static str, other: &'static str, example: &'static str },
+    #[error("{0}")]
+    DatabaseName(String),
+}
+
 /// Query parameters; a bare key counts as true.
 #[derive(Debug, Default)]
 pub struct Params(Vec<(String, String)>);
@@ -30,9 +43,10 @@ impl Params {
     }
 
     /// A duration as Go writes it: `500ms`, `2s`, `1m30s`; at most 30 days.
-    pub fn duration(&self, key: &str) -> Result<Option<Duration>, String> {
+    pub fn duration(&self, key: &str) -> Result<Option<Duration>, ParamError> {
         let Some(text) = self.get(key) else { return Ok(None) };
-        let bad = || format!("{key}={text}: give a duration such as 500ms, 2s or 1m");
+        let expected = "a duration such as 500ms, 2s or 1m";
+        let bad = || ParamError::Unexpected { key: key.into(), value: text.into(), expected };
         go_duration(text).map(Some).ok_or_else(bad)
     }
 }

@@ -16,7 +16,7 @@ use super::json::Json;
 use super::nesting::Nesting;
 use super::reader_pool::ReaderPool;
 use super::request::{Kind, Request};
-use super::run::{self, BoundedSink, Runner, Sink};
+use super::run::{self, BoundedSink, Runner, Sink, SinkError};
 use crate::archive::past::Past;
 use crate::core::lock::lock;
 use crate::db::database::Database;
@@ -109,7 +109,7 @@ pub struct Readers {
 
 /// The client stalled for too long, and has only a part of the results.
 #[derive(Debug, thiserror::Error)]
-#[error("the results were cut off, as the client took nothing for {} s", CLIENT_STALL_TIMEOUT.as_secs())]
+#[error("{}", SinkError::Stalled(CLIENT_STALL_TIMEOUT))]
 pub struct Truncated;
 
 #[derive(Debug)]
@@ -213,9 +213,9 @@ impl Stream {
         }
     }
 
-    fn send(&mut self, json: &mut Json) -> Result<(), String> {
+    fn send(&mut self, json: &mut Json) -> Result<(), SinkError> {
         let chunk = Bytes::from(std::mem::take(&mut json.out));
-        let gone = || Err("the client is gone".into());
+        let gone = || Err(SinkError::Disconnected);
         if let Some(first) = self.first.take() {
             let (chunks, received) = mpsc::channel(MAX_BUFFERED_CHUNKS);
             self.chunks = Some(chunks);
@@ -243,13 +243,13 @@ impl Stream {
         match sent {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => gone(),
-            Err(_) => Err(Truncated.to_string()),
+            Err(_) => Err(SinkError::Stalled(CLIENT_STALL_TIMEOUT)),
         }
     }
 }
 
 impl Sink for Stream {
-    fn written(&mut self, json: &mut Json) -> Result<(), String> {
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError> {
         if json.out.len() < CHUNK_BYTES {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use super::MAX_RESULT_BYTES;
 use super::ffi;
 use super::guard::Guard;
 use super::json::{Json, infinity};
-use super::nesting::{Nesting, TxnEffect};
+use super::nesting::{Nesting, NestingError, TxnEffect};
 use super::request::{Kind, Output, Param, Statement};
 use super::time;
 use super::words::queries_journal_mode;
@@ -19,13 +19,24 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
 use rusqlite::{Batch, Connection, Error, ErrorCode};
 use std::cell::RefCell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Receives long results.
 pub trait Sink {
     /// Called after each row, and between the chunks of a long value. May take the written bytes; an error
     /// ends the statement.
-    fn written(&mut self, json: &mut Json) -> Result<(), String>;
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError>;
+}
+
+/// Why a [`Sink`] accepts no more results.
+#[derive(Debug, thiserror::Error)]
+pub enum SinkError {
+    #[error("the results of the request exceed {} MiB", .0 >> 20)]
+    TooLarge(usize),
+    #[error("the client is gone")]
+    Disconnected,
+    #[error("the results were cut off, as the client read nothing for {} s", .0.as_secs())]
+    Stalled(Duration),
 }
 
 /// Keeps results in memory, up to a size.
@@ -33,9 +44,9 @@ pub trait Sink {
 pub struct BoundedSink(pub usize);
 
 impl Sink for BoundedSink {
-    fn written(&mut self, json: &mut Json) -> Result<(), String> {
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError> {
         if json.out.len() > self.0 {
-            return Err(format!("the results of the request exceed {} MiB", self.0 >> 20));
+            return Err(SinkError::TooLarge(self.0));
         }
         Ok(())
     }
@@ -306,7 +317,7 @@ impl Runner<'_> {
             let start = out.json.mark();
             if let Err(why) = self.row(&columns, current, out) {
                 out.json.reset(start);
-                failure = Some(Failure::new(why));
+                failure = Some(Failure::new(why.to_string()));
                 break;
             }
             row = match rows.next() {
@@ -351,7 +362,7 @@ impl Runner<'_> {
         json.end_array();
     }
 
-    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), String> {
+    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
         let associative = self.output.associative;
         out.json.begin(if associative { b'{' } else { b'[' });
         for (i, column) in columns.iter().enumerate() {
@@ -369,7 +380,7 @@ impl Runner<'_> {
         out.sink.written(out.json)
     }
 
-    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), String> {
+    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
         let Out { json, sink, .. } = out;
         let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
         let text = match (kind, value) {
@@ -394,8 +405,8 @@ impl Runner<'_> {
 
     fn failure(&self, error: Error) -> Failure {
         let code = error.sqlite_error_code();
-        let take_denial = self.guard.take_denial();
-        let message = match (take_denial, code, error) {
+        let denial = self.guard.take_denial();
+        let message = match (denial, code, error) {
             (Some(why), _, _) => why,
             (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
                 if self.guard.is_past_deadline() =>
@@ -423,6 +434,12 @@ impl Failure {
 
     pub(super) fn new(message: impl Into<String>) -> Failure {
         Failure { message: message.into(), code: None, written: false }
+    }
+}
+
+impl From<NestingError> for Failure {
+    fn from(error: NestingError) -> Failure {
+        Failure::new(error.to_string())
     }
 }
 
@@ -479,7 +496,7 @@ fn bind(
     params: &[Param],
     used: &mut usize,
     is_only: bool,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let wanted = statement.parameter_count();
     if wanted == 0 && params.is_empty() {
         return Ok(());
@@ -489,7 +506,7 @@ fn bind(
         if let Some(bound) = bound.get_mut(index - 1) {
             *bound = true;
         }
-        statement.raw_bind_parameter(index, &param.value).map_err(|error| error.to_string())
+        statement.raw_bind_parameter(index, &param.value).map_err(|error| Failure::new(error.to_string()))
     };
     let given = params.iter().filter(|p| p.name.is_none()).count();
     for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(wanted).enumerate() {
@@ -507,11 +524,11 @@ fn bind(
     }
     let bound = bound.iter().filter(|&&bound| bound).count();
     if bound < wanted {
-        return Err(format!("not enough args to execute query: want {wanted} got {bound}"));
+        return Err(format!("not enough args to execute query: want {wanted} got {bound}").into());
     }
     *used += wanted.min(given);
     if is_only && given > wanted {
-        return Err(format!("too many args to execute query: want {wanted} got {given}"));
+        return Err(format!("too many args to execute query: want {wanted} got {given}").into());
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::guard::Cancellation;
 use super::interactive::{EndError, Timeouts, Transactions};
 use super::nesting::is_balanced;
 use super::options::Options;
-use super::params::Params;
+use super::params::{ParamError, Params};
 use super::queue::Queues;
 use super::reader::{ChunkStream, ReadError, Readers, Results, Source};
 use super::reader_pool::ReaderPool;
@@ -61,6 +61,14 @@ pub struct Call {
     /// The body is plain SQL.
     pub text: bool,
     pub body: Bytes,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidCall {
+    #[error(transparent)]
+    Query(#[from] ParamError),
+    #[error(transparent)]
+    Body(#[from] ParseError),
 }
 
 impl Call {
@@ -318,7 +326,7 @@ impl Service {
     pub async fn serve(self: &Arc<Self>, node: &Arc<Node>, call: Call) -> Served {
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
-            Err(why) => return Reply::bad_request(why).into(),
+            Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
         let is_queued = options.queue && call.kind == Kind::Execute;
         let request = match request(&call, &options) {
@@ -373,7 +381,8 @@ impl Service {
         query: &str,
         idle: Duration,
     ) -> Result<String, Result<Reply, WriteError>> {
-        let options = Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad_request(why)))?;
+        let options =
+            Options::new(&Params::parse(query)).map_err(|why| Ok(Reply::bad_request(why.to_string())))?;
         let until = Instant::now() + options.timeout;
         let database = open(node, &options.database, until).await.map_err(Ok)?;
         self.transactions.begin(database, self.settings.clone(), Timeouts { until, idle }).await.map_err(Err)
@@ -384,9 +393,9 @@ impl Service {
         &self,
         id: &str,
         call: &Call,
-    ) -> Result<Result<Vec<u8>, EndError>, String> {
+    ) -> Result<Result<Vec<u8>, EndError>, InvalidCall> {
         let options = Options::new(&Params::parse(&call.query))?;
-        let request = request(call, &options).map_err(|error| error.to_string())?;
+        let request = request(call, &options)?;
         Ok(self.transactions.run(id, Arc::new(request)).await)
     }
 
@@ -408,7 +417,7 @@ impl Service {
         let call = Call { kind, query, text, body };
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
-            Err(why) => return Reply::bad_request(why).into(),
+            Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
         let request = match request(&call, &options) {
             Ok(request) => Arc::new(request),

@@ -72,21 +72,27 @@ pub struct ImportOptions {
     pub is_literal: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum ImportOptionError {
+    #[error("columns can't be separated by {0:?}; give one ASCII character, or tab")]
+    Separator(String),
+    #[error("there is no encoding {0:?}; give one such as utf-8, utf-16le or windows-1252")]
+    Encoding(String),
+}
+
 /// Parses a column separator.
-pub fn separator(given: &str) -> Result<u8, String> {
+pub fn separator(given: &str) -> Result<u8, ImportOptionError> {
     match given.as_bytes() {
         b"\\t" | b"tab" => Ok(b'\t'),
         [byte] if byte.is_ascii() && !matches!(byte, b'"' | b'\n' | b'\r') => Ok(*byte),
-        _ => Err(format!("columns can't be separated by {given:?}; give one ASCII character, or tab")),
+        _ => Err(ImportOptionError::Separator(given.to_owned())),
     }
 }
 
 /// An encoding by one of its names.
-pub fn encoding(name: &str) -> Result<&'static Encoding, String> {
+pub fn encoding(name: &str) -> Result<&'static Encoding, ImportOptionError> {
     let found = Encoding::for_label(name.as_bytes());
-    found.ok_or_else(|| {
-        format!("there is no encoding {name:?}; give one such as utf-8, utf-16le or windows-1252")
-    })
+    found.ok_or_else(|| ImportOptionError::Encoding(name.to_owned()))
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,7 +113,7 @@ impl ImportColumn {
     }
 }
 
-fn failed(input: &Input, line: u64, why: &str) -> ImportError {
+fn failed(input: &Input, line: u64, why: &dyn std::fmt::Display) -> ImportError {
     ImportError::invalid(format!("{}: line {line}: {why}; nothing is imported", input.name))
 }
 

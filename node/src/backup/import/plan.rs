@@ -18,6 +18,24 @@ const FIRST_ROW: &str = "the first row";
 /// Rows between two checks whether to continue.
 const CANCEL_CHECK_ROWS: u64 = 10_000;
 
+/// Why a row doesn't fit the table.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RowError {
+    #[error("there are {found} columns, but {defined_by} has {expected}{hint}")]
+    Width { found: usize, defined_by: &'static str, expected: usize, hint: &'static str },
+    #[error("{0:?} may be a heading or a value; say --header or --no-header")]
+    AmbiguousHeader(String),
+    #[error("it looks like headings, but {table} has no column {name:?}; say --no-header if it has values")]
+    PartialHeader { table: String, name: String },
+    #[error(
+        "there is no heading for the values of column {0}; leave out rows above the headings with --skip, \
+         or say --header"
+    )]
+    MissingHeading(usize),
+    #[error("{table} has no column {name:?}; its columns are {columns}")]
+    UnknownColumn { table: String, name: String, columns: String },
+}
+
 /// The result of the first pass.
 #[derive(Debug)]
 pub struct Plan<'a> {
@@ -120,14 +138,14 @@ pub(super) struct Width {
 
 impl Width {
     /// Checks a row's width. Some programs end each row with a separator.
-    pub(super) fn check(self, row: &TextRow) -> Result<(), String> {
+    pub(super) fn check(self, row: &TextRow) -> Result<(), RowError> {
         let surplus = row.fields.get(self.max..).unwrap_or_default();
         if row.fields.len() >= self.min && surplus.iter().all(Field::is_empty) {
             return Ok(());
         }
         let hint =
             if self.max == 1 && self.source == FIRST_ROW { "; leave out a title with --skip 1" } else { "" };
-        Err(format!("there are {} columns, but {} has {}{hint}", row.fields.len(), self.source, self.max))
+        Err(RowError::Width { found: row.fields.len(), defined_by: self.source, expected: self.max, hint })
     }
 
     /// Whether a row is blank, and to be skipped. With a single column, an empty row is a value.
@@ -330,7 +348,7 @@ fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Res
 }
 
 /// Whether the first row has headings rather than values.
-fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) -> Result<bool, String> {
+fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) -> Result<bool, RowError> {
     if known.is_empty() {
         let is_value =
             |text: &str| text.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit());
@@ -338,7 +356,7 @@ fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) 
         return match value {
             Some(field) => {
                 let text: String = field.text.trim().chars().take(40).collect();
-                Err(format!("{text:?} may be a heading or a value; say --header or --no-header"))
+                Err(RowError::AmbiguousHeader(text))
             }
             None => Ok(true),
         };
@@ -349,11 +367,7 @@ fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) 
     match missing {
         None => Ok(true),
         Some(field) if !options.is_literal && 2 * found > first.fields.len() => {
-            let table = &options.table;
-            Err(format!(
-                "it looks like headings, but {table} has no column {:?}; say --no-header if it has values",
-                field.text
-            ))
+            Err(RowError::PartialHeader { table: options.table.clone(), name: field.text.clone() })
         }
         Some(_) => Ok(false),
     }
@@ -373,15 +387,12 @@ fn new_columns(
     header: &TextRow,
     values: &[ColumnStats],
     options: &ImportOptions,
-) -> Result<Vec<(usize, ImportColumn)>, String> {
+) -> Result<Vec<(usize, ImportColumn)>, RowError> {
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
     // A first column without heading has the names of the rows.
     let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.is_used);
     if let Some(at) = nameless.filter(|_| !options.is_literal && options.has_header.is_none()) {
-        return Err(format!(
-            "there is no heading for the values of column {}; leave out rows above the headings with --skip, or say --header",
-            at + 1
-        ));
+        return Err(RowError::MissingHeading(at + 1));
     }
     let all = names(header).into_iter().zip(values).enumerate();
     let kept = all.filter(|(at, (_, values))| has_heading(*at) || values.values.is_used);
@@ -394,7 +405,7 @@ fn match_columns(
     values: &[ColumnStats],
     options: &ImportOptions,
     known: &[ImportColumn],
-) -> Result<Vec<(usize, ImportColumn)>, String> {
+) -> Result<Vec<(usize, ImportColumn)>, RowError> {
     let mut found: Vec<(usize, ImportColumn)> = Vec::new();
     for (at, name) in names(header).into_iter().enumerate() {
         let text = heading(&header.fields[at].text);
@@ -403,8 +414,8 @@ fn match_columns(
             None if text.is_empty() && !values[at].values.is_used => {}
             None => {
                 let names: Vec<_> = known.iter().map(|column| column.name.as_str()).collect();
-                let table = &options.table;
-                return Err(format!("{table} has no column {name:?}; its columns are {}", names.join(", ")));
+                let (table, columns) = (options.table.clone(), names.join(", "));
+                return Err(RowError::UnknownColumn { table, name, columns });
             }
         }
     }

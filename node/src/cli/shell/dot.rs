@@ -232,7 +232,7 @@ fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     };
     // Whoever means seconds says so as elsewhere.
     let parsed = Params::parse(&format!("timeout={text}")).duration("timeout");
-    match parsed.map_err(ShellError::Said)? {
+    match parsed.map_err(|why| ShellError::Said(why.to_string()))? {
         Some(timeout) if timeout.as_millis() > 0 && timeout.as_secs() <= 3600 => {
             shell.session.timeout = timeout
         }

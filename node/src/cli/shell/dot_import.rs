@@ -28,7 +28,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
             "--separator" => separator = Some(args.next().ok_or(ShellError::said(""))?.clone()),
             "--encoding" => {
                 let name = args.next().ok_or(ShellError::said(""))?;
-                options.encoding = Some(encoding(name).map_err(ShellError::said)?);
+                options.encoding = Some(encoding(name).map_err(anyhow::Error::from)?);
             }
             _ => words.push(arg.as_str()),
         }
@@ -36,10 +36,11 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     let [file, table] = words[..] else { return misused() };
     options.table = table.to_owned();
     let separator = separator.or_else(|| usual(&shell.look, file));
-    options.separator = separator.as_deref().map(self::separator).transpose().map_err(ShellError::said)?;
+    options.separator = separator.as_deref().map(self::separator).transpose().map_err(anyhow::Error::from)?;
     // Standard input is the shell's own.
     let path = Path::new(".").join(file);
-    let input = Input::open(if file == "-" { &path } else { Path::new(file) })?;
+    let input =
+        Input::open(if file == "-" { &path } else { Path::new(file) }).map_err(anyhow::Error::from)?;
     let known = import::columns(&mut shell.session, table)?;
     let plan = Plan::new(&|| shell.session.may_go_on(), &input, &options, &known)?;
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
