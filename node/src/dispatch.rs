@@ -113,7 +113,7 @@ async fn serve_sql(
     // The request is cancelled with this future.
     let _abort = AbortOnDrop(work.abort_handle());
     work.await.unwrap_or_else(|error| {
-        let body = format!("outcome unknown: the request failed by a bug: {error}").into();
+        let body = format!("outcome unknown: internal error: {error}").into();
         ForwardResponse::Response { status: 500, retry: false, body }
     })
 }

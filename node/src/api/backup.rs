@@ -53,17 +53,17 @@ enum BackupError {
     #[error("there is no table {0}")]
     NoSuchTable(String),
     #[error(
-        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; make \
-         room, or take it as it is, without vacuum"
+        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; free \
+         up space, or back up without vacuum"
     )]
     NoSpace { need: u64, free: u64 },
-    #[error("packing it: {0}")]
+    #[error("vacuum failed: {0}")]
     Vacuum(rusqlite::Error),
-    #[error("{0} is reading its log again after a start; try again")]
+    #[error("{0} is replaying its log after a restart; try again")]
     Replaying(String),
     #[error("the archive: {0}")]
     Archive(ArchiveError),
-    #[error("the archive has another state than the log had at entry {0}: its checksum differs")]
+    #[error("the archived state does not match the log at entry {0}: its checksum differs")]
     ChecksumMismatch(u64),
     #[error(transparent)]
     Dump(#[from] dump::DumpError),
@@ -113,11 +113,11 @@ impl BackupOptions {
             other => return Err(format!("fmt={other}: give binary, delete or sql").into()),
         };
         if tables.is_some() && !matches!(format, Format::Sql(_)) {
-            return Err("tables: goes with fmt=sql only".into());
+            return Err("tables: requires fmt=sql".into());
         }
         let vacuum = params.flag("vacuum");
         if vacuum && matches!(format, Format::Sql(_)) {
-            return Err("vacuum: an SQL script has nothing to pack".into());
+            return Err("vacuum: does not apply to an SQL script".into());
         }
         let at = params.get("at").map(str::parse).transpose().map_err(|why| format!("at: {why}"))?;
         Ok(BackupOptions {

@@ -81,7 +81,7 @@ impl Api {
 }
 
 fn try_acquire(permits: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, Refused> {
-    let busy = |_| Refused::unavailable(format!("too many {what} are under way on this node; try again"));
+    let busy = |_| Refused::unavailable(format!("too many {what} are in progress on this node; try again"));
     permits.clone().try_acquire_owned().map_err(busy)
 }
 

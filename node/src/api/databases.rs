@@ -38,7 +38,7 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
 pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     if params.get("db").is_none() {
-        return Err("db=NAME is missing: which database is to be created".into());
+        return Err("db=NAME is missing: name the database to create".into());
     }
     let page_size = params.get("page_size").map(|text| {
         let size = text.parse().ok().and_then(PageSize::new);
@@ -66,14 +66,14 @@ pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
 pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     if params.get("db").is_none() {
-        return Err("db=NAME is missing: which database is to be dropped".into());
+        return Err("db=NAME is missing: name the database to drop".into());
     }
     let Some(id) = catalog::find(&api.node, &name).await? else {
         let why = format!("there is no database {name}: `quire db list` lists them");
         return Err(Refused(StatusCode::NOT_FOUND, why));
     };
     if params.get("id").is_some_and(|requested| requested.parse() != Ok(id.0)) {
-        let why = format!("{name} is another database by now: its id is {id}");
+        let why = format!("{name} was dropped and created again: its id is {id}");
         return Err(Refused(StatusCode::CONFLICT, why));
     }
     catalog::drop_database(&api.node, id, DROP_TIMEOUT).await?;

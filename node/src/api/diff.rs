@@ -28,7 +28,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let (from, to) = common::moments(&params)?;
     let limit = match params.get("limit") {
         None => DEFAULT_LIMIT,
-        Some(text) => text.parse().map_err(|_| format!("limit={text}: give a whole number"))?,
+        Some(text) => text.parse().map_err(|_| format!("limit={text}: give a non-negative integer"))?,
     };
     let timeout = common::operation_timeout(&params)?;
     let permit = api.place_to_compare()?;

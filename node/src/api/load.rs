@@ -120,7 +120,7 @@ async fn run_load(
     let stop = Stop::after(timeout);
     let _cancel = stop.asker();
     let bytes = staged.bytes;
-    info!(database = name, bytes, ?kind, "received what is to be loaded");
+    info!(database = name, bytes, ?kind, "upload received");
     // A failed script must not leave an empty database.
     let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
         let database = catalog::open(node, name, false, None).await?;
@@ -132,7 +132,7 @@ async fn run_load(
         let preparing = stop.clone();
         let ready = permit.blocking(move || load::prepare(staged, page_size, &preparing)).await??;
         if let Some((id, why)) = unrepairable {
-            warn!(database = name, "dropped and made anew for what is loaded: {why}");
+            warn!(database = name, "dropping the database to recreate it from the upload: {why}");
             let dropped = catalog::drop_database(node, id, DROP_TIMEOUT).await;
             dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
         }

@@ -56,7 +56,7 @@ fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, Refused> {
         return if optional { Ok(None) } else { Err(EXPECTED_BODY.into()) };
     }
     let value: Value =
-        serde_json::from_slice(request).map_err(|why| format!("the body is no JSON: {why}"))?;
+        serde_json::from_slice(request).map_err(|why| format!("the body is not valid JSON: {why}"))?;
     let Some(object) = value.as_object() else { return Err(EXPECTED_BODY.into()) };
     if optional && object.is_empty() {
         return Ok(None);

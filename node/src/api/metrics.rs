@@ -125,7 +125,7 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
     let each = |name, help, of: fn(&FeedStatus) -> Option<f64>| {
         gauges(name, help, "db", status.databases.iter().filter_map(|feed| Some((&feed.name, of(feed)?))))
     };
-    let gaps = "Times that the change feed has begun anew, as something was missing.";
+    let gaps = "Times that the change feed restarted after a gap.";
     let read = "Last entry that the change feeds have read.";
     vec![
         gauge("quire_changes_read_index", read, status.index as f64),
@@ -136,7 +136,9 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
             feed.newest.map(|index| index as f64)
         }),
         each("quire_changes_bytes", "Size of the change feed.", |feed| Some(feed.bytes as f64)),
-        each("quire_changes_readers", "Who reads the change feed now.", |feed| Some(feed.readers as f64)),
+        each("quire_changes_readers", "Current readers of the change feed.", |feed| {
+            Some(feed.readers as f64)
+        }),
         Family { kind: "counter", ..each("quire_changes_gaps_total", gaps, |feed| Some(feed.gaps as f64)) },
     ]
 }
@@ -159,7 +161,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_uptime_seconds", "Since this node was started.", node.started().1.as_secs_f64()),
         gauge(
             "quire_ready",
-            "Whether what the log held at the start has been applied, and the log is not rolled back.",
+            "Whether the log has been replayed since startup, and the log is not rolled back.",
             flag(crate::cluster::report::is_ready(node)),
         ),
         gauge(
@@ -169,7 +171,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         ),
         gauge(
             "quire_disk_stalled",
-            "Whether one of the two is stalled.",
+            "Whether the disk of the log or of the databases is stalled.",
             flag(node.disk_stalled().is_some()),
         ),
         gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
@@ -186,7 +188,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_archive_size_bytes", "Size of the archive.", archive.size as f64),
         gauge(
             "quire_archive_oldest_timestamp_seconds",
-            "The oldest moment in the archive, since 1970; 0 if it is empty.",
+            "The oldest point in time in the archive, since 1970; 0 if it is empty.",
             number(archive.oldest) / 1000.0,
         ),
         gauge(
@@ -294,11 +296,9 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         Some(flag(db.lagging.is_some()))
     });
     each("quire_db_waiting_writers", "Writers that wait for the lease.", &|db| Some(db.waiting as f64));
-    each(
-        "quire_db_fenced",
-        "Whether the copy here isn't what the checksum says, or can't be served.",
-        &|db| Some(flag(db.fenced.is_some())),
-    );
+    each("quire_db_fenced", "Whether this replica fails its checksum, or can't be served.", &|db| {
+        Some(flag(db.fenced.is_some()))
+    });
     each("quire_db_kept_files", "Copies that were set aside, and wait for a decision.", &|db| {
         Some(db.kept.len() as f64)
     });

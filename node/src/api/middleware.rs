@@ -96,7 +96,7 @@ impl Middleware {
             Authorization::Allowed => None,
             Authorization::Denied if console::sent(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,
-                "this user may not do that, or the password is wrong by now",
+                "this user may not do that, or the password has changed",
             )),
             // No body, as rqlite has it.
             Authorization::Denied => Some(

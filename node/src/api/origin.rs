@@ -14,8 +14,8 @@
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
 use std::net::{IpAddr, Ipv6Addr};
 
-pub(super) const CROSS_SITE: &str = "a page of another site sent this request; only pages of this node may, and behind a proxy \
-     that must pass the Host header on";
+pub(super) const CROSS_SITE: &str = "a page of another site sent this request; only \
+         this node's pages may, and a proxy must preserve the Host header";
 
 /// The error for a browser that uses another host name than the node's.
 pub(super) const UNKNOWN_HOST: &str = "this node has no users (--auth), and so serves pages only under its own names: use its IP \

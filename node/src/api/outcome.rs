@@ -16,9 +16,9 @@ pub(super) async fn get(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let id = params.get("id").and_then(TxnId::parse);
     let id =
-        id.ok_or("id=ID is missing, or is not 32 hexadecimal digits: the id stands in the app's log line")?;
+        id.ok_or("id=ID is missing, or is not 32 hexadecimal digits: the id is in the app's log line")?;
     let base = params.get("base").map(str::parse::<u64>).transpose();
-    let base = base.map_err(|_| "base=N is no number: it stands in the app's log line")?;
+    let base = base.map_err(|_| "base=N is not a number: it is in the app's log line")?;
     let all = node.registry().ids();
     let only = match params.get("db") {
         None => all.first().copied().filter(|_| all.len() == 1),

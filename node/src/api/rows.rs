@@ -33,7 +33,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     let database = catalog::open(node, &name, false, None).await?;
     let staged = upload::receive(&api, &permit, params.duration("idle")?, request).await?;
     if matches!(staged.kind(), Ok(UploadKind::File)) {
-        return Err("this is a SQLite database, and no text with rows: POST it to /db/load".into());
+        return Err("this is a SQLite database, not a text file with rows: POST it to /db/load".into());
     }
     let table = job.options.table.clone();
     let import = move |at: &_, stop: &_| import::import(&staged, &job, at, stop);
@@ -63,7 +63,7 @@ fn options(params: &Params) -> Result<ImportOptions, Refused> {
         table: params
             .get("table")
             .filter(|table| !table.is_empty())
-            .ok_or("table=NAME says where the rows go")?
+            .ok_or("table=NAME is missing: name the table for the rows")?
             .to_owned(),
         separator: params.get("separator").map(import::separator).transpose()?,
         has_header: match params.get("header") {
@@ -74,7 +74,7 @@ fn options(params: &Params) -> Result<ImportOptions, Refused> {
         },
         skip: params
             .get("skip")
-            .map_or(Ok(0), |rows| rows.parse().map_err(|_| format!("skip={rows:?} is no number")))?,
+            .map_or(Ok(0), |rows| rows.parse().map_err(|_| format!("skip={rows:?} is not a number")))?,
         encoding: params.get("encoding").map(import::encoding).transpose()?,
         commas: match params.get("commas") {
             None => None,

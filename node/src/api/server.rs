@@ -188,8 +188,8 @@ async fn connection(
 
 fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
     match result {
-        Ok(()) => info!("{what} read again"),
-        Err(why) => warn!("{what} not read again; what was read before stays: {why}"),
+        Ok(()) => info!("{what} reloaded"),
+        Err(why) => warn!("{what} not reloaded; keeping the previous version: {why}"),
     }
 }
 

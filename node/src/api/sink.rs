@@ -53,7 +53,7 @@ pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
             Some(Frame::Chunk(chunk)) => Some((Ok(chunk), Some(ready))),
             Some(Frame::End) => None,
             Some(Frame::Failed(why)) => Some((Err(io::Error::other(why)), None)),
-            None => Some((Err(io::Error::other("the answer was not completed")), None)),
+            None => Some((Err(io::Error::other("the response was not completed")), None)),
         }
     });
     (sink, Body::from_stream(body))

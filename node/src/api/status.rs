@@ -326,7 +326,7 @@ async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Dur
         match cluster::ask(node, id, &PeerRequest::Hello, timeout).await {
             PeerResponse::Hello { .. } => Ok(()),
             PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(why),
-            other => Err(format!("malformed answer: {other:?}")),
+            other => Err(format!("malformed response: {other:?}")),
         }
     };
     let connects = async {

@@ -118,9 +118,8 @@ pub(super) async fn receive(
     let (mut waited, mut sent) = (Duration::ZERO, 0);
     loop {
         let Some(time_limit) = next_chunk_timeout(idle, waited, sent) else {
-            let why = format!(
-                "it comes too slowly: {sent} bytes in {waited:.0?}; the least is {MIN_RATE} per second"
-            );
+            let why =
+                format!("it is too slow: {sent} bytes in {waited:.0?}; the minimum is {MIN_RATE} per second");
             return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
         };
         let began = Instant::now();
@@ -129,7 +128,7 @@ pub(super) async fn receive(
         match next {
             Err(_) if time_limit < idle => {}
             Err(_) => {
-                let why = format!("nothing came for {idle:?}; idle=… allows for more");
+                let why = format!("no data for {idle:?}; raise the limit with idle=…");
                 return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
             }
             Ok(None) => break,

@@ -94,11 +94,11 @@ pub enum UsersError {
     Json(serde_json::Error),
     #[error("{username} has the unknown permission {permission:?}; there are {}", PERMISSIONS.join(" "))]
     UnknownPermission { username: String, permission: String },
-    #[error("{0:?} stands there twice, or contains a colon")]
+    #[error("{0:?} is listed twice, or contains a colon")]
     InvalidName(String),
     #[error("the password hash of {username} can't be used: {why}")]
     InvalidHash { username: String, why: String },
-    #[error("the password hash of {0} takes too much to check; see quire passwd")]
+    #[error("the password hash of {0} is too expensive to check; see quire passwd")]
     ExpensiveHash(String),
     #[error("{0} has no password")]
     NoPassword(String),

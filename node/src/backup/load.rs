@@ -51,8 +51,8 @@ pub enum LoadError {
     #[error("there is nothing to load: the body is empty")]
     Empty,
     #[error(
-        "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; make room, or load \
-         something smaller"
+        "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; free \
+         up space, or load something smaller"
     )]
     NoRoom {
         /// Bytes.
@@ -69,7 +69,7 @@ pub enum LoadError {
     /// The rows of a text file.
     #[error("{0}")]
     Rows(String),
-    #[error("it was given up, and nothing was changed: {0}")]
+    #[error("it was cancelled, and nothing was changed: {0}")]
     Stopped(String),
     #[error("it could not be written, and nothing was changed: {0}")]
     Refused(String),
@@ -343,7 +343,7 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
         ));
     }
     if !bytes.is_multiple_of(size) {
-        return damaged(format!("truncated: {bytes} bytes are no multiple of its page size, {page_size}"));
+        return damaged(format!("truncated: {bytes} bytes are not a multiple of its page size, {page_size}"));
     }
     set_journal(&mut head, JournalMode::Delete);
     file.write_all_at(&head[VERSIONS], VERSIONS.start as u64)?;
@@ -361,7 +361,8 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
         Ok(found) if found == "ok" => Ok(()),
         Ok(found) => {
             // Unreferenced pages, which lose no row.
-            let hint = if found.contains("never used") { "; VACUUM in SQLite's shell mends it" } else { "" };
+            let hint =
+                if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
             Err(LoadError::Damaged(format!("damaged: {}{hint}", found.replace('\n', " "))))
         }
         Err(error) => match error.sqlite_error_code() {
@@ -435,7 +436,7 @@ pub fn copy_if(
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
             _ => {
                 let why = gate_log.take().refusal.map(|refusal| refusal.to_string());
-                let why = why.unwrap_or_else(|| "another writer has the database; try again".into());
+                let why = why.unwrap_or_else(|| "another writer holds the lock; try again".into());
                 return Err(LoadError::Refused(why));
             }
         }
@@ -464,7 +465,7 @@ pub(super) fn write_failure(error: &rusqlite::Error, responses: Answers) -> Load
     match (responses.outcome, responses.refusal) {
         (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),
         (Some(Outcome::Committed(index)), _) => LoadError::Unknown(format!(
-            "it is committed at index {index}, but this node can't show it: {error}"
+            "it is committed at index {index}, but not yet visible on this node: {error}"
         )),
         (Some(Outcome::Refused(why)), _) => LoadError::Refused(why),
         (None, Some(refusal)) => LoadError::Refused(refusal.to_string()),

@@ -146,7 +146,7 @@ impl Runner<'_> {
             }
             self.text.extend_from_slice(&chunk[from..n]);
             if splitter.may_hide_statements() {
-                let why = "a comment hides what stands behind it, as the line ends with CR alone; save the script with LF or CRLF";
+                let why = "a comment hides the text after it, as the line ends with CR alone; save the script with LF or CRLF";
                 return Err(self.error(None, why.into()));
             }
             if self.text.len() > MAX_STATEMENT {

@@ -41,7 +41,7 @@ pub(super) fn classify(result: Result<(), Failure>, responses: Answers, is_singl
             };
             return AutocommitResult::Partial(
                 index,
-                format!("{why}; what this text did before is committed, up to index {index}"),
+                format!("{why}; the SQL before that is committed, up to index {index}"),
             );
         }
         None => {}
@@ -60,7 +60,7 @@ pub(super) fn classify(result: Result<(), Failure>, responses: Answers, is_singl
 
 /// The error for a commit that SQLite could not publish on this node.
 pub(super) fn committed_but_not_visible(index: u64, error: &str) -> String {
-    format!("it is committed at index {index}, but this node can't show it: {error}")
+    format!("it is committed at index {index}, but not yet visible on this node: {error}")
 }
 
 #[cfg(test)]

@@ -233,7 +233,7 @@ impl<'a> BatchRunner<'a> {
                     finish(&|item| item.respond(index));
                 }
                 CommitResult::Retryable(why) => {
-                    debug!(database = self.writer.database.name, "a batch is run again: {why}");
+                    debug!(database = self.writer.database.name, "retrying a batch: {why}");
                     std::thread::sleep(RETRY_DELAY);
                 }
                 CommitResult::Rejected(_) if ran > 1 => max_size = 1,
@@ -323,7 +323,7 @@ impl<'a> BatchRunner<'a> {
                 match committed {
                     CommitResult::Committed(index) => return item.respond(index),
                     CommitResult::Retryable(why) => {
-                        debug!(database = self.writer.database.name, "a request is run again: {why}");
+                        debug!(database = self.writer.database.name, "retrying a request: {why}");
                         batch.push(item);
                         std::thread::sleep(RETRY_DELAY);
                     }
@@ -351,7 +351,7 @@ impl<'a> BatchRunner<'a> {
                 Err(error) if i == 0 => return item.fail(error),
                 // The statements before it stay committed.
                 Err(WriteError::TimedOut(why)) => {
-                    let message = format!("timeout: {why}; only what has a result was run");
+                    let message = format!("timeout: {why}; only the statements with a result were run");
                     item.error = Some(RequestFailure::Error(message));
                     break;
                 }

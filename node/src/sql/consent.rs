@@ -222,7 +222,7 @@ pub(super) async fn resolve_outcome(
                 }
                 Ok(TxnOutcome::Logged { .. } | TxnOutcome::Absent(Absent { doubt: None, .. })) => break,
                 Ok(TxnOutcome::Absent(Absent { doubt: Some(why), .. })) => why,
-                Err(_) => "no leader has told in time".into(),
+                Err(_) => "no leader confirmed the outcome in time".into(),
             };
             if Instant::now() + LOG_POLL_INTERVAL >= deadline {
                 return RequestOutcome::Unknown(doubt);

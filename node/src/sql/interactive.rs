@@ -70,7 +70,7 @@ impl Transactions {
     ) -> Result<String, WriteError> {
         let mut random = [0; 16];
         getrandom::fill(&mut random)
-            .map_err(|error| WriteError::Refused(format!("no random bytes: {error}")))?;
+            .map_err(|error| WriteError::Refused(format!("can't generate a transaction id: {error}")))?;
         let id = hex(&random);
         let (commands, received) = sync_channel(1);
         {
@@ -100,7 +100,7 @@ impl Transactions {
             lock(&self.0).remove(&id);
             return Err(WriteError::TimedOut(format!("no thread: {error}")));
         }
-        let begun = begins.await.unwrap_or_else(|_| Err(WriteError::TimedOut("it failed by a bug".into())));
+        let begun = begins.await.unwrap_or_else(|_| Err(WriteError::TimedOut("internal error".into())));
         begun.map(|()| id)
     }
 
@@ -132,7 +132,7 @@ impl Transactions {
         match ended {
             // Without a reply, the outcome is unknown.
             Err(EndError::NotFound) if is_attempted.load(SeqCst) => {
-                Err(EndError::Unknown("the transaction failed by a bug while it was committed".into()))
+                Err(EndError::Unknown("internal error during the commit".into()))
             }
             ended => ended,
         }
@@ -169,7 +169,10 @@ fn begin(
                 Err(error) => error.to_string(),
             },
             Some(connection) => match connection.begin() {
-                Ok(()) => return open.ok_or_else(|| WriteError::Refused("it was not begun".into())),
+                Ok(()) => {
+                    return open
+                        .ok_or_else(|| WriteError::Refused("the transaction could not be started".into()));
+                }
                 // A new leader may be known soon.
                 Err(BeginError::Error(WriteError::NotLeader(why))) if began.elapsed() < LEADER_TIMEOUT => why,
                 Err(BeginError::Error(error)) => return Err(error),

@@ -94,7 +94,7 @@ pub(crate) struct Nesting {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NestingError {
     /// The rest of an aborted transaction must not be committed alone.
-    #[error("the transaction was rolled back by an error: nothing more of it runs")]
+    #[error("the transaction was rolled back by an error: its remaining statements are not run")]
     Aborted,
     #[error("no such savepoint: {0}")]
     NoSuchSavepoint(String),

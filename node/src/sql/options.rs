@@ -110,7 +110,7 @@ impl Options {
             Some(text) => Some(text.parse().map_err(|_| ParamError::Unexpected {
                 key: "retries".into(),
                 value: text.into(),
-                expected: "a whole number from 0 on",
+                expected: "a non-negative integer",
             })?),
         };
         let database = params.get("db").unwrap_or("main");

@@ -222,7 +222,7 @@ async fn write(
                 }
                 WriteStatus::Error(why) => warn!(database, "a queued write failed: {why}"),
                 WriteStatus::TimedOut(why) | WriteStatus::Retryable(why) => {
-                    warn!(database, "queued writes wait: {why}");
+                    warn!(database, "queued writes are delayed: {why}");
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }

@@ -60,12 +60,12 @@ pub enum ReadError {
     TimedOut,
     #[error(transparent)]
     Open(#[from] ConnectError),
-    #[error("no thread for a read: {0}")]
+    #[error("can't start a thread for a read: {0}")]
     Thread(#[from] std::io::Error),
     /// A statement would write; for [`super::request::Kind::Request`] alone.
     #[error("a statement writes")]
     Writes,
-    #[error("the request failed by a bug; see the node's log")]
+    #[error("internal error; see the node's log")]
     Bug,
 }
 

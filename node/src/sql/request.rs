@@ -293,7 +293,7 @@ fn value<E: de::Error>(text: &str) -> Result<Value, E> {
         Some(b'f') => Value::Integer(0),
         Some(b'"') => Value::Text(strip_position(serde_json::from_str(text))?),
         Some(b'[') => Value::Blob(strip_position(serde_json::from_str(text))?),
-        _ => number(text).ok_or_else(|| E::custom(format!("{text} is no number")))?,
+        _ => number(text).ok_or_else(|| E::custom(format!("{text} is not a number")))?,
     })
 }
 

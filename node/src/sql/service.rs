@@ -500,7 +500,7 @@ impl Service {
                             return (WriteOutcome::AutocommitResult(results.with_index(index)), None);
                         }
                         RequestOutcome::Committed(index, None) => Some(format!(
-                            "it is committed at index {index}, but its results are lost: {reason}; don't try again"
+                            "it is committed at index {index}, but its results are lost: {reason}; do not retry"
                         )),
                         RequestOutcome::Partial(index) => Some(format!(
                             "it is committed up to index {index}, perhaps not all of it: {reason}; look before you try again"
@@ -513,7 +513,7 @@ impl Service {
                     if let Some(message) = message {
                         return (WriteOutcome::InDoubt(message), None);
                     }
-                    debug!("a request was not done, and is tried again: {reason}");
+                    debug!("retrying a request that had no effect: {reason}");
                     reason
                 }
             };
@@ -562,11 +562,11 @@ impl Service {
                     Reply::Failed { status, message: String::from_utf8_lossy(&body).into_owned(), retry }
                         .into()
                 }
-                None => unknown("malformed answer"),
+                None => unknown("malformed response"),
             },
             Err(RequestError::TooLarge { limit, .. }) => {
                 let limit = limit >> 20;
-                let why = format!("the request exceeds {limit} MiB, which is what nodes send each other");
+                let why = format!("the request exceeds {limit} MiB, the limit for messages between nodes");
                 Reply::Failed { status: 413, message: why, retry: false }.into()
             }
             Err(RequestError::Older) => return None,
@@ -698,8 +698,8 @@ async fn await_results(
     };
     match message {
         Ok(Ok(written)) => written,
-        Ok(Err(_)) => Err(WriteError::Unknown("the writer failed by a bug".into())),
-        Err(_) => Err(WriteError::Unknown("no answer from the writer in time".into())),
+        Ok(Err(_)) => Err(WriteError::Unknown("internal error in the writer".into())),
+        Err(_) => Err(WriteError::Unknown("the writer did not respond in time".into())),
     }
 }
 
@@ -712,7 +712,9 @@ impl From<Reply> for ForwardResponse {
             Reply::Results(body) => (200, false, body),
             Reply::Failed { status, message, retry } => (status, retry, message.into()),
             // Writes are never streamed, and forwarded ones never redirected.
-            Reply::Stream(..) | Reply::Redirect(_) => (500, false, "a write has no such answer".into()),
+            Reply::Stream(..) | Reply::Redirect(_) => {
+                (500, false, "internal error: unexpected response to a write".into())
+            }
         };
         ForwardResponse::Response { status, retry, body }
     }

@@ -80,7 +80,7 @@ impl StartClaim {
     /// Why the request is waiting; by default, for the requests ahead of it.
     pub(super) fn wait_reason(&self) -> String {
         let why = lock(&self.0.why).clone();
-        why.unwrap_or_else(|| "other requests write this database".into())
+        why.unwrap_or_else(|| "other requests are writing to this database".into())
     }
 }
 
@@ -159,7 +159,7 @@ impl Writer {
             // A panic fails only the requests of this batch.
             let run = std::panic::AssertUnwindSafe(|| runner.run(batch));
             if std::panic::catch_unwind(run).is_err() {
-                error!(database = self.database.name, "a batch of requests failed by a bug");
+                error!(database = self.database.name, "a batch of requests panicked; this is a bug");
                 runner.open = None;
             }
             last_duration = began.elapsed();

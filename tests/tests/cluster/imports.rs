@@ -254,7 +254,7 @@ fn rows_are_imported_over_http() {
         ("table=one", format!("n\n{many}").as_bytes(), "line 1202: UNIQUE constraint failed: one.n"),
         ("table=one", b"SQLite format 3\0", "POST it to /db/load"),
         ("table=one&header=2", b"n\n1\n", "it can be yes or no"),
-        ("", b"n\n1\n", "table=NAME says where the rows go"),
+        ("", b"n\n1\n", "table=NAME is missing"),
         ("db=missing&table=one", b"n\n1\n", "missing"),
     ] {
         let (status, said) = send(query, bytes);

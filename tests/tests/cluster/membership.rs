@@ -167,7 +167,7 @@ fn invalid_membership_requests_change_nothing() {
     for (method, path, body, reason) in [
         ("DELETE", "/remove", "", "must name a node"),
         ("DELETE", "/remove", "{}", "must name a node"),
-        ("DELETE", "/remove", "{\"id\":", "no JSON"),
+        ("DELETE", "/remove", "{\"id\":", "not valid JSON"),
         ("DELETE", "/remove", "[\"2\"]", "must name a node"),
         ("DELETE", "/remove", "{\"id\":\"two\"}", "no node id"),
         ("DELETE", "/remove", "{\"id\":\"0\"}", "no node id"),

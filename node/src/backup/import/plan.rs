@@ -265,7 +265,7 @@ impl<'a> Plan<'a> {
                 Some(_) if options.is_literal && (known.is_empty() || column.is_number()) => {
                     let name = &column.name;
                     doubts.push(format!(
-                        "{name} has numbers with commas, which SQL takes for texts; quire db import reads them"
+                        "{name} has numbers with commas, which SQL treats as text; quire db import reads them"
                     ));
                 }
                 Some(numbers) if !options.is_literal => {
@@ -338,7 +338,7 @@ fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Res
         Separator::None => Ok(b','),
         Separator::Either(b',', _) if options.is_literal => Ok(b','),
         Separator::Either(one, other) => Err(ImportError::invalid(format!(
-            "{}: {:?} or {:?} may stand between its columns; say which, as --separator {:?}",
+            "{}: {:?} or {:?} may separate its columns; choose one, such as --separator {:?}",
             input.name,
             char::from(one),
             char::from(other),

@@ -114,7 +114,7 @@ impl<R: BufRead> TextRows<R> {
                 // The quote is part of a text that begins with spaces.
                 FieldState::Closed(open, _) if open > begin => FieldState::Plain,
                 FieldState::Closed(..) => {
-                    return Err(bad("something stands behind the quote that closes a field"));
+                    return Err(bad("unexpected text after the quote that closes a field"));
                 }
             };
             at += 1;
@@ -201,9 +201,9 @@ mod tests {
     fn malformed_rows_are_rejected() {
         for (text, why) in [
             ("a\n\"b\nc", "line 2: the quote that begins there is never closed"),
-            ("\"a\"b,c\n", "line 1: something stands behind"),
-            ("\"a\" \"\n", "line 1: something stands behind"),
-            ("\"a\"b\"\n", "line 1: something stands behind"),
+            ("\"a\"b,c\n", "line 1: unexpected text after"),
+            ("\"a\" \"\n", "line 1: unexpected text after"),
+            ("\"a\"b\"\n", "line 1: unexpected text after"),
         ] {
             let message = rows(text, COMMAS).unwrap_err();
             assert!(message.starts_with(why), "{text:?}: {message}");

@@ -87,7 +87,7 @@ fn users_and_https() {
     // All of it is replaced while the node runs; a file that can't be used changes nothing.
     std::fs::write(&auth, "[{").unwrap();
     node.signal(Signal::SIGHUP).unwrap();
-    test.wait("a bad file to be reported", || node.log().contains("users not read again"));
+    test.wait("a bad file to be reported", || node.log().contains("users not reloaded"));
     assert!(ann.get("/status").is_ok());
     std::fs::write(&auth, users("new").to_string()).unwrap();
     certify();
