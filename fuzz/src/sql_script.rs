@@ -9,7 +9,7 @@ use std::ffi::CString;
 /// The offsets after which statements end.
 fn ends(script: &[u8]) -> Vec<usize> {
     let mut splitter = Splitter::default();
-    (1..=script.len()).filter(|end| splitter.take(script[end - 1])).collect()
+    (1..=script.len()).filter(|end| splitter.feed(script[end - 1])).collect()
 }
 
 fn is_complete(text: &[u8]) -> bool {

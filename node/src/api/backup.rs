@@ -125,7 +125,7 @@ impl BackupOptions {
             format,
             vacuum,
             compress: params.flag("compress"),
-            grace: params.duration("timeout")?.unwrap_or(sink::GRACE).min(sink::MAX_GRACE),
+            grace: params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE),
             at,
         })
     }
@@ -195,8 +195,8 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         None => Origin::Current(Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?),
     };
     let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
-    let stop = Stop::after(sink::LONGEST);
-    let cancel = stop.asker();
+    let stop = Stop::after(sink::MAX_DURATION);
+    let cancel = stop.cancel_on_drop();
     // The threads keep the permit, even if the client disconnects.
     let opened = spawn_blocking(move || {
         open(&owned_origin, &owned_options, &staging, &stop).map(|opened| (opened, permit))

@@ -15,7 +15,7 @@
 //! but the last have `"more":true`. The last line of all names the entry up to which everything was read, or the `error` that ended it.
 //! With `last`, it also has `from`, the entry after which they begin: the `to` of whoever wants those before.
 
-use super::common::{self, ARCHIVE, Api, ApiState};
+use super::common::{self, ARCHIVE_TIMEOUT, Api, ApiState};
 use super::refused::Refused;
 use super::sink::{self, BodySink};
 use super::tally::Tally;
@@ -68,10 +68,10 @@ async fn begin(api: Arc<Api>, params: &Params) -> Result<Body, Refused> {
     }
     let form = Form { counts: params.flag("counts"), says_begin: last.is_some() };
     let wanted = common::wanted(params);
-    let grace = params.duration("timeout")?.unwrap_or(sink::GRACE).min(sink::MAX_GRACE);
-    let place = api.place_to_compare()?;
+    let grace = params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE);
+    let place = api.compare_permit()?;
     let most = last.map(|last| last.min(MOST_LAST));
-    let changes = api.sql.pasts.changes(&api.node, &name, moments, most, ARCHIVE).await?;
+    let changes = api.sql.pasts.changes(&api.node, &name, moments, most, ARCHIVE_TIMEOUT).await?;
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
         if let Err(why) = send(&changes, &wanted, form, &api, sink) {
@@ -91,8 +91,8 @@ struct Form {
 }
 
 fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
-    let (stop, is_gone) = (Stop::after(sink::LONGEST), sink.is_gone());
-    let may_go_on = || match stop.why() {
+    let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
+    let may_go_on = || match stop.reason() {
         Some(why) => Err(why.to_owned()),
         None if is_gone() => Err("the client is gone".into()),
         None => Ok(()),
@@ -128,7 +128,7 @@ impl Lines {
         self.sink.began += made;
         self.sink.write_all(&line)?;
         if made > SOON {
-            self.sink.hand_on()?;
+            self.sink.send_buffered()?;
         }
         self.wrote = Instant::now();
         Ok(())

@@ -31,7 +31,7 @@ const MAX_BACKUPS: usize = 8;
 /// Loads that it handles at once.
 const MAX_LOADS: usize = 4;
 /// How long to wait for the archive to have a requested state or transaction.
-pub(super) const ARCHIVE: Duration = Duration::from_secs(30);
+pub(super) const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default timeout of an operation on an entire database.
 const DEFAULT_OPERATION_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const MAX_OPERATION_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -61,7 +61,7 @@ impl Api {
     }
 
     pub(super) async fn past(&self, database: &str, moment: Moment) -> Result<Arc<Past>, ArchiveError> {
-        self.sql.pasts.get(&self.node, database, moment, ARCHIVE).await
+        self.sql.pasts.get(&self.node, database, moment, ARCHIVE_TIMEOUT).await
     }
 
     /// Permits a backup, unless too many are running.
@@ -70,7 +70,7 @@ impl Api {
     }
 
     /// Permits a comparison of two points in time, which counts as a backup.
-    pub(super) fn place_to_compare(&self) -> Result<OwnedSemaphorePermit, Refused> {
+    pub(super) fn compare_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         try_acquire(&self.backups, "backups and comparisons")
     }
 

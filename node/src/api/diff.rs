@@ -31,10 +31,10 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
         Some(text) => text.parse().map_err(|_| format!("limit={text}: give a non-negative integer"))?,
     };
     let timeout = common::operation_timeout(&params)?;
-    let permit = api.place_to_compare()?;
+    let permit = api.compare_permit()?;
     let diff = Diff::new(api.past(&name, from).await?, api.past(&name, to).await?).await?;
     let stop = Stop::after(timeout);
-    let _cancel = stop.asker();
+    let _cancel = stop.cancel_on_drop();
     let wanted = params.flag("paired").then(|| common::wanted(&params));
     let mut response = json!({});
     if wanted.is_some() {
@@ -43,7 +43,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+        let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
         match wanted {
             Some(wanted) => diff.paired(&wanted, limit, &may_go_on),
             None => diff.differences(limit, &may_go_on),

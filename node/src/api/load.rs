@@ -118,7 +118,7 @@ async fn run_load(
         return Err("/boot takes a SQLite file; POST a script to /db/load".into());
     }
     let stop = Stop::after(timeout);
-    let _cancel = stop.asker();
+    let _cancel = stop.cancel_on_drop();
     let bytes = staged.bytes;
     info!(database = name, bytes, ?kind, "upload received");
     // A failed script must not leave an empty database.

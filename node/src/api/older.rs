@@ -1,7 +1,7 @@
 //! Fetches changes that this node's feed no longer retains: from another member that still has them, or else
 //! from the archive.
 
-use super::common::{ARCHIVE, Api};
+use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use crate::archive::changes::{Changes, Event, Wanted};
 use crate::archive::diff::MayGoOn;
@@ -46,9 +46,9 @@ impl ArchivedChanges {
             return Err(String::new());
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");
-        let permit = api.place_to_compare().map_err(|Refused(_, why)| text(&why))?;
+        let permit = api.compare_permit().map_err(|Refused(_, why)| text(&why))?;
         let moments = (Moment::Entry(from), Moment::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
+        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await;
         let changes = changes.map_err(|why| text(&why))?;
         Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _permit: permit })
     }

@@ -77,11 +77,11 @@ impl From<LoadError> for Refused {
         let code = match &error {
             LoadError::Empty
             | LoadError::Foreign(_)
-            | LoadError::Damaged(_)
+            | LoadError::Corrupt(_)
             | LoadError::Script(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,
             LoadError::Stopped(_) => StatusCode::REQUEST_TIMEOUT,
-            LoadError::NoRoom { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            LoadError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
             LoadError::Refused(_) | LoadError::Database(_) => StatusCode::SERVICE_UNAVAILABLE,
             LoadError::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
             LoadError::Io(_) | LoadError::Sqlite { .. } => StatusCode::INTERNAL_SERVER_ERROR,

@@ -3,7 +3,7 @@
 //! A refusal is 409 with `{"error", "can_force"}`. `"code":"foreign_key"` marks those about references, and
 //! `"code":"altered"` with `"table"` those that a revert of that table avoids.
 
-use super::common::{ARCHIVE, Api};
+use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::archive::moment::Moment;
@@ -54,10 +54,10 @@ pub(super) async fn run<T: Send + 'static>(
         job.policy.history.track(keys);
         let since = job.states.iter().map(|(_, state)| state.index).min().unwrap_or_default();
         let range = (Moment::Entry(since), Moment::Newest);
-        match api.sql.pasts.changes(&api.node, &database.name, range, None, ARCHIVE).await {
+        match api.sql.pasts.changes(&api.node, &database.name, range, None, ARCHIVE_TIMEOUT).await {
             Ok(changes) => {
                 let (stop, staging) = (Stop::after(remaining()), api.staging.clone());
-                let _client = stop.asker();
+                let _client = stop.cancel_on_drop();
                 let read = permit.blocking(move || {
                     read_history(&changes, &mut job.policy.history, &staging, &stop);
                     job

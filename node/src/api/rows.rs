@@ -44,7 +44,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     }
     let columns: Vec<Value> = done.columns.iter().map(column).collect();
     let response = json!({ "database": name, "index": index, "table": table, "new": done.is_new, "rows": done.rows,
-        "columns": columns, "doubts": done.doubts });
+        "columns": columns, "doubts": done.warnings });
     Ok(body(&response, params.flag("pretty")))
 }
 

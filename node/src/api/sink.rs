@@ -1,6 +1,6 @@
 //! Sends a body while a blocking thread produces it, with only a few chunks in memory. If a client reads too
 //! slowly, the response is aborted, as the thread may hold a read transaction, which makes the WAL grow. No
-//! response takes longer than [`LONGEST`].
+//! response takes longer than [`MAX_DURATION`].
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
@@ -17,12 +17,12 @@ const MAX_BUFFERED_CHUNKS: usize = 2;
 /// Bytes per second that a client must read, on average and after the grace period.
 const MIN_RATE: u64 = 64 << 10;
 /// Default grace period.
-pub(super) const GRACE: Duration = Duration::from_secs(60);
+pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(60);
 /// Maximum grace period.
 pub(super) const MAX_GRACE: Duration = Duration::from_secs(600);
 
 /// Maximum duration of a response.
-pub(super) const LONGEST: Duration = Duration::from_secs(6 * 60 * 60);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(6 * 60 * 60);
 
 enum Frame {
     Chunk(Bytes),
@@ -63,14 +63,14 @@ pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
 fn deadline(began: Instant, now: Instant, grace: Duration, sent: u64) -> Instant {
     let average = began + grace + Duration::from_secs(sent / MIN_RATE);
     // No chunk may take longer than the grace period.
-    average.min(now + grace).min(began + LONGEST)
+    average.min(now + grace).min(began + MAX_DURATION)
 }
 
 impl BodySink {
     fn send(&self, frame: Frame) -> io::Result<()> {
         let timed_out = |why| Err(io::Error::new(io::ErrorKind::TimedOut, why));
         let now = Instant::now();
-        if now >= self.began + LONGEST {
+        if now >= self.began + MAX_DURATION {
             return timed_out("the client has read for too long");
         }
         let deadline = deadline(self.began, now, self.grace, self.sent);
@@ -82,7 +82,7 @@ impl BodySink {
     }
 
     /// Sends what was written so far.
-    pub(super) fn hand_on(&mut self) -> io::Result<()> {
+    pub(super) fn send_buffered(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -101,7 +101,7 @@ impl BodySink {
 
     /// Completes the response.
     pub(super) fn end(mut self) -> io::Result<()> {
-        self.hand_on()?;
+        self.send_buffered()?;
         // hyper stops polling the body once it has `Content-Length` bytes.
         match self.send(Frame::End) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -119,7 +119,7 @@ impl BodySink {
 impl Write for BodySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() >= CHUNK_BYTES {
-            self.hand_on()?;
+            self.send_buffered()?;
         }
         let n = bytes.len().min(CHUNK_BYTES - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..n]);
@@ -141,18 +141,18 @@ mod tests {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
         // The limits in turn: initial grace period, average rate, grace period per chunk, total duration.
-        assert_eq!(deadline(began, began, GRACE, 0), at(60));
-        assert_eq!(deadline(began, at(100), GRACE, 50 * MIN_RATE), at(110));
-        assert_eq!(deadline(began, at(100), GRACE, 5000 * MIN_RATE), at(160));
-        let end = began + LONGEST;
+        assert_eq!(deadline(began, began, DEFAULT_GRACE, 0), at(60));
+        assert_eq!(deadline(began, at(100), DEFAULT_GRACE, 50 * MIN_RATE), at(110));
+        assert_eq!(deadline(began, at(100), DEFAULT_GRACE, 5000 * MIN_RATE), at(160));
+        let end = began + MAX_DURATION;
         assert_eq!(deadline(began, end - Duration::from_secs(1), MAX_GRACE, u64::MAX), end);
     }
 
     #[tokio::test]
     async fn a_response_that_takes_too_long_is_aborted() {
-        let (mut sink, body) = sink(GRACE);
+        let (mut sink, body) = sink(DEFAULT_GRACE);
         // `Instant` can't go back further than the machine's uptime.
-        let Some(began) = sink.began.checked_sub(LONGEST) else { return };
+        let Some(began) = sink.began.checked_sub(MAX_DURATION) else { return };
         sink.began = began;
         let sending = tokio::task::spawn_blocking(move || {
             sink.write_all(b"x")?;

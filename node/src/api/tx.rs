@@ -75,7 +75,7 @@ impl From<EndError> for Refused {
     fn from(error: EndError) -> Refused {
         let status = match error {
             EndError::NotFound => StatusCode::NOT_FOUND,
-            EndError::AtWork | EndError::RolledBack(_) => StatusCode::CONFLICT,
+            EndError::Busy | EndError::RolledBack(_) => StatusCode::CONFLICT,
             EndError::Unknown(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Refused(status, error.to_string())

@@ -36,7 +36,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+        let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
             diff.changes(&may_go_on, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };

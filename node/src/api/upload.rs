@@ -65,7 +65,7 @@ impl LoadPermit {
         work: impl FnOnce(&WriteTarget, &Stop) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<(T, DatabaseStatus), Refused> {
         let stop = Stop::after(time_limit);
-        let _cancel = stop.asker();
+        let _cancel = stop.cancel_on_drop();
         let at = self.target(database);
         let done = self.blocking(move || work(&at, &stop)).await??;
         database.settled().await;

@@ -149,7 +149,7 @@ fn is_virtual(sql: &[u8]) -> bool {
 /// Writes a statement of the schema. An open comment at its end must not hide the next statement.
 fn statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
     let mut splitter = Splitter::default();
-    sql.iter().for_each(|byte| _ = splitter.take(*byte));
+    sql.iter().for_each(|byte| _ = splitter.feed(*byte));
     out.write_all(sql)?;
     writeln!(out, "{};", splitter.closing())
 }

@@ -54,7 +54,7 @@ pub enum LoadError {
         "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; free \
          up space, or load something smaller"
     )]
-    NoRoom {
+    NoSpace {
         /// Bytes.
         need: u64,
         /// Bytes.
@@ -63,7 +63,7 @@ pub enum LoadError {
     #[error("this is neither a SQLite database nor an SQL script{0}")]
     Foreign(&'static str),
     #[error("the file is {0}")]
-    Damaged(String),
+    Corrupt(String),
     #[error("the SQL script fails, and nothing was changed: {0}")]
     Script(ScriptError),
     /// The rows of a text file.
@@ -102,7 +102,7 @@ pub fn staging(data_dir: &Path) -> io::Result<PathBuf> {
 
 fn check_space(path: &Path, need: u64) -> Result<(), LoadError> {
     let free = free(path)?;
-    if need > free { Err(LoadError::NoRoom { need, free }) } else { Ok(()) }
+    if need > free { Err(LoadError::NoSpace { need, free }) } else { Ok(()) }
 }
 
 /// Refuses an upload of this size in advance, if the disk lacks space to load it.
@@ -111,7 +111,7 @@ pub fn check_space_to_stage(staging: &Path, bytes: u64) -> Result<(), LoadError>
 }
 
 /// Refuses a file that doesn't fit on the disk of `path` as a database's content.
-pub fn check_room_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
+pub fn check_space_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
     check_space(path, SPACE_FACTOR.saturating_mul(bytes))
 }
 
@@ -197,7 +197,7 @@ fn staging_error(error: io::Error) -> LoadError {
         Ok(error) => error,
         Err(error) => match error.kind() {
             io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                LoadError::Damaged(format!("compressed, and the gzip stream is damaged or cut off: {error}"))
+                LoadError::Corrupt(format!("compressed, and the gzip stream is damaged or cut off: {error}"))
             }
             _ => LoadError::Io(error),
         },
@@ -209,7 +209,7 @@ fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
         return Ok(UploadKind::File);
     }
     if head.len() >= 6 && MAGIC.starts_with(head) {
-        return Err(LoadError::Damaged("truncated: it ends in its header".into()));
+        return Err(LoadError::Corrupt("truncated: it ends in its header".into()));
     }
     if text::is_utf_16(head) {
         return Ok(UploadKind::Script);
@@ -321,7 +321,7 @@ fn open_staged(path: &Path) -> Result<Connection, LoadError> {
 
 /// Checks the header of a SQLite file, and sets rollback journal mode, as its WAL isn't here.
 fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
-    let damaged = |why: String| Err(LoadError::Damaged(why));
+    let damaged = |why: String| Err(LoadError::Corrupt(why));
     if bytes < 512 {
         return damaged(format!("truncated: {bytes} bytes are less than a page"));
     }
@@ -363,11 +363,11 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
             // Unreferenced pages, which lose no row.
             let hint =
                 if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
-            Err(LoadError::Damaged(format!("damaged: {}{hint}", found.replace('\n', " "))))
+            Err(LoadError::Corrupt(format!("damaged: {}{hint}", found.replace('\n', " "))))
         }
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                Err(LoadError::Damaged(format!("damaged: {error}")))
+                Err(LoadError::Corrupt(format!("damaged: {error}")))
             }
             // The schema needs functions, collations or modules of the app.
             Some(ErrorCode::Unknown) => {
@@ -425,7 +425,7 @@ pub fn copy_if(
     let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
     let deadline = Instant::now() + WRITE_LOCK_TIMEOUT;
     loop {
-        if let Some(why) = stop.why() {
+        if let Some(why) = stop.reason() {
             return Err(LoadError::Stopped(why.into()));
         }
         // A step of no pages only takes the write lock.
@@ -595,7 +595,7 @@ mod tests {
         let script = format!("CREATE TABLE t(a UNIQUE); INSERT INTO t {rows} SELECT i FROM c;");
         Connection::open(&path).unwrap().execute_batch(&script).unwrap();
         let stop = Stop::after(Duration::from_secs(600));
-        drop(stop.asker());
+        drop(stop.cancel_on_drop());
         for bytes in [&std::fs::read(&path).unwrap()[..], script.as_bytes()] {
             let why = super::prepare(upload(&[bytes]).unwrap(), None, &stop).unwrap_err();
             assert!(matches!(&why, LoadError::Stopped(why) if why.contains("gone")), "{why}");

@@ -40,7 +40,7 @@ impl RevertJob {
         let report = match work(&mut db, &self.policy) {
             Ok(report) => report,
             Err(error) => {
-                return match (stop.why(), gate_log.take().outcome) {
+                return match (stop.reason(), gate_log.take().outcome) {
                     (Some(why), _) => Err(LoadError::Stopped(why.into())),
                     (_, Some(Outcome::Refused(why))) => Err(LoadError::Refused(why)),
                     _ => Ok(Err(error)),
@@ -57,7 +57,7 @@ impl RevertJob {
 /// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
 pub fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
     let wanted = Wanted { tables: history.tables(), ..Wanted::default() };
-    let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+    let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
     let read = changes.read(&wanted, staging, &may_go_on, &mut |_, event| {
         match event {
             Event::Schema(pair) => history.record(pair, None),

@@ -138,7 +138,7 @@ impl Runner<'_> {
             };
             let mut from = 0;
             for (at, byte) in chunk[..n].iter().enumerate() {
-                if splitter.take(*byte) {
+                if splitter.feed(*byte) {
                     self.text.extend_from_slice(&chunk[from..=at]);
                     from = at + 1;
                     self.statement()?;
@@ -166,7 +166,7 @@ impl Runner<'_> {
     /// Runs what was read.
     fn statement(&mut self) -> Result<(), ScriptError> {
         // A short statement may end before SQLite calls the progress handler.
-        if let Some(why) = self.stop.why() {
+        if let Some(why) = self.stop.reason() {
             return Err(self.stopped(why));
         }
         let sql = match CString::new(std::mem::take(&mut self.text)) {
@@ -519,12 +519,12 @@ mod tests {
         let late = super::run(&mut open(), io::repeat(b';'), &soon).unwrap_err();
         assert!(matches!(late, ScriptError::Stopped { line: 1, .. }), "{late}");
         let stop = Stop::after(Duration::from_secs(600));
-        let asker = stop.asker();
+        let cancel = stop.cancel_on_drop();
         let running = std::thread::spawn({
             let (mut connection, stop) = (open(), stop.clone());
             move || super::run(&mut connection, FOREVER.as_bytes(), &stop).unwrap_err()
         });
-        drop(asker);
+        drop(cancel);
         let gone = running.join().unwrap();
         assert!(matches!(gone, ScriptError::Stopped { why, .. } if why.contains("gone")), "{gone}");
         assert_eq!(open().query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(0));

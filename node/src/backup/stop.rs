@@ -21,12 +21,12 @@ impl Stop {
     }
 
     /// A guard that the caller holds while it waits; dropping it cancels the work.
-    pub fn asker(&self) -> CancelOnDrop {
+    pub fn cancel_on_drop(&self) -> CancelOnDrop {
         self.cancellation.cancel_on_drop()
     }
 
     /// Why the work has to end, if it has to.
-    pub fn why(&self) -> Option<&'static str> {
+    pub fn reason(&self) -> Option<&'static str> {
         if self.cancellation.is_cancelled() {
             return Some("the client is gone");
         }
@@ -36,12 +36,12 @@ impl Stop {
     /// Interrupts the connection's statements in time.
     pub fn watch(&self, connection: &mut Connection) -> rusqlite::Result<()> {
         let stop = self.clone();
-        connection.progress_handler(PROGRESS_INTERVAL, Some(move || stop.why().is_some()))
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || stop.reason().is_some()))
     }
 
     /// Why a statement was interrupted, if this is its error.
     pub fn interrupted(&self, error: &rusqlite::Error) -> Option<&'static str> {
         let interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
-        if interrupted { self.why() } else { None }
+        if interrupted { self.reason() } else { None }
     }
 }

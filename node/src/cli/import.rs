@@ -103,7 +103,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
         Err(error) => bail!("{error}; the database {} was created for it and is empty", args.db),
     };
     report(args, &plan, &options.table, rows);
-    for doubt in &plan.doubts {
+    for doubt in &plan.warnings {
         eprintln!("quire: {}", shell::visible(doubt));
     }
     Ok(ExitCode::SUCCESS)

@@ -41,7 +41,7 @@ pub enum EndError {
     )]
     NotFound,
     #[error("the transaction is at work")]
-    AtWork,
+    Busy,
     #[error("{0}; nothing was changed")]
     RolledBack(String),
     #[error("outcome unknown: {0}; look before you try again")]
@@ -112,7 +112,7 @@ impl Transactions {
         let commands = lock(&self.0).get(id).cloned().ok_or(EndError::NotFound)?;
         let (reply, response) = oneshot::channel();
         commands.try_send(command(reply)).map_err(|error| match error {
-            TrySendError::Full(_) => EndError::AtWork,
+            TrySendError::Full(_) => EndError::Busy,
             TrySendError::Disconnected(_) => EndError::NotFound,
         })?;
         response.await.unwrap_or(Err(EndError::NotFound))

@@ -203,7 +203,7 @@ pub(super) fn has_transaction_control(sql: &str) -> bool {
     let mut begins = true;
     Words(sql.as_bytes()).any(|word| {
         let found = begins && word.is_transaction_control();
-        begins = word == Word::Sign(b';');
+        begins = word == Word::Symbol(b';');
         found
     })
 }

@@ -54,7 +54,7 @@ impl Default for Splitter {
 
 impl Splitter {
     /// Consumes a byte, and returns whether a statement ends with it.
-    pub fn take(&mut self, byte: u8) -> bool {
+    pub fn feed(&mut self, byte: u8) -> bool {
         match self.lex {
             Lex::Word if is_word(byte) => {
                 // No keyword is longer.
@@ -172,7 +172,7 @@ pub fn split(sql: &str) -> impl Iterator<Item = &str> {
     let mut rest = sql;
     std::iter::from_fn(move || {
         let mut splitter = Splitter::default();
-        let end = rest.bytes().position(|byte| splitter.take(byte)).map_or(rest.len(), |at| at + 1);
+        let end = rest.bytes().position(|byte| splitter.feed(byte)).map_or(rest.len(), |at| at + 1);
         let statement;
         (statement, rest) = rest.split_at(end);
         Some(statement.trim()).filter(|statement| !statement.is_empty())
@@ -218,7 +218,7 @@ mod tests {
             // SAFETY: `sqlite3_complete` reads a C string.
             let complete = unsafe { rusqlite::ffi::sqlite3_complete(c.as_ptr()) } != 0;
             let mut splitter = Splitter::default();
-            let ended = sql.bytes().filter(|byte| splitter.take(*byte)).count() > 0;
+            let ended = sql.bytes().filter(|byte| splitter.feed(*byte)).count() > 0;
             let ours = ended && splitter.syntax == Syntax::Nothing && splitter.lex == Lex::Plain;
             prop_assert_eq!(ours, complete, "{:?}", sql);
         }

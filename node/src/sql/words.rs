@@ -6,7 +6,7 @@ pub(crate) enum Word<'a> {
     Plain(&'a [u8]),
     /// A name or a string, without its quotes.
     Quoted(&'a [u8]),
-    Sign(u8),
+    Symbol(u8),
 }
 
 impl Word<'_> {
@@ -33,7 +33,7 @@ impl Word<'_> {
 
 /// The words of SQL without its semicolons.
 pub(crate) fn words(sql: &str) -> impl Iterator<Item = Word<'_>> {
-    Words(sql.as_bytes()).filter(|word| *word != Word::Sign(b';'))
+    Words(sql.as_bytes()).filter(|word| *word != Word::Symbol(b';'))
 }
 
 /// Splits SQL into words.
@@ -76,7 +76,7 @@ impl<'a> Iterator for Words<'a> {
                     let end = text.iter().position(|&byte| !belongs(byte)).unwrap_or(text.len());
                     if end == 0 {
                         self.advance(1);
-                        return Some(Word::Sign(first));
+                        return Some(Word::Symbol(first));
                     }
                     return Some(Word::Plain(self.advance(end)));
                 }
@@ -92,11 +92,11 @@ pub fn needs_own_connection(sql: &str) -> bool {
     let mut words = Words(sql.as_bytes()).peekable();
     let mut before: Option<Word<'_>> = None;
     while let Some(word) = words.next() {
-        let begins = before.is_none_or(|b| b == Word::Sign(b';') || b.is("explain") || b.is("plan"));
+        let begins = before.is_none_or(|b| b == Word::Symbol(b';') || b.is("explain") || b.is("plan"));
         let creates = before.is_some_and(|b| b.is("create"));
         if begins && (word.is("pragma") || word.is("vacuum"))
             || creates && (word.is("temp") || word.is("temporary"))
-            || word.names("temp") && words.peek() == Some(&Word::Sign(b'.'))
+            || word.names("temp") && words.peek() == Some(&Word::Symbol(b'.'))
         {
             return true;
         }
@@ -111,12 +111,12 @@ pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
     let (mut open, mut is_after_in, mut items) = (Vec::new(), false, 0);
     for word in Words(sql.as_bytes()) {
         match word {
-            Word::Sign(b'(') => open.push(is_after_in),
-            Word::Sign(b')') => _ = open.pop(),
-            Word::Sign(b';') => items = 0,
+            Word::Symbol(b'(') => open.push(is_after_in),
+            Word::Symbol(b')') => _ = open.pop(),
+            Word::Symbol(b';') => items = 0,
             _ => {}
         }
-        items += usize::from(matches!(word, Word::Sign(b'(' | b',')) && open.last() == Some(&true));
+        items += usize::from(matches!(word, Word::Symbol(b'(' | b',')) && open.last() == Some(&true));
         if items > max {
             return true;
         }
@@ -129,7 +129,7 @@ pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
 pub(super) fn queries_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();
     match words.as_slice() {
-        [pragma, name] | [pragma, _, Word::Sign(b'.'), name] => {
+        [pragma, name] | [pragma, _, Word::Symbol(b'.'), name] => {
             pragma.is("pragma") && name.names("journal_mode")
         }
         _ => false,

@@ -29,14 +29,14 @@ use std::io::BufRead;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     #[error("{0}")]
-    Said(String),
+    Invalid(String),
     #[error("interrupted")]
     Interrupted,
 }
 
 impl ImportError {
     fn invalid(text: impl Into<String>) -> ImportError {
-        ImportError::Said(text.into())
+        ImportError::Invalid(text.into())
     }
 }
 

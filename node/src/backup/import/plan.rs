@@ -55,7 +55,7 @@ pub struct Plan<'a> {
     /// Rows to insert.
     pub rows: u64,
     /// Warnings about the columns.
-    pub doubts: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Formatting that applies to all fields of a file, and therefore has no meaning.
@@ -209,7 +209,7 @@ impl<'a> Plan<'a> {
                 columns,
                 is_new,
                 rows,
-                doubts: Vec::new(),
+                warnings: Vec::new(),
             });
         };
         let has_header = match options.has_header {
@@ -258,13 +258,13 @@ impl<'a> Plan<'a> {
             }
             None => known.iter().cloned().enumerate().collect(),
         };
-        let mut doubts = Vec::new();
+        let mut warnings = Vec::new();
         for (at, column) in &mut columns {
             let Some(stats) = values.get(*at) else { continue };
             match stats.with_commas(options, separator) {
                 Some(_) if options.is_literal && (known.is_empty() || column.is_number()) => {
                     let name = &column.name;
-                    doubts.push(format!(
+                    warnings.push(format!(
                         "{name} has numbers with commas, which SQL treats as text; quire db import reads them"
                     ));
                 }
@@ -276,7 +276,7 @@ impl<'a> Plan<'a> {
                 }
                 _ => {}
             }
-            doubts.extend(stats.warning(column, options, known.is_empty()));
+            warnings.extend(stats.warning(column, options, known.is_empty()));
         }
         let (is_new, rows) = (known.is_empty(), count);
         Ok(Plan {
@@ -290,7 +290,7 @@ impl<'a> Plan<'a> {
             columns,
             is_new,
             rows,
-            doubts,
+            warnings,
         })
     }
 }
@@ -311,7 +311,7 @@ fn is_script(text: &str) -> bool {
     const BEGIN: &str = "alter analyze attach begin commit create delete detach drop end explain insert pragma reindex \
                          release replace rollback savepoint select update vacuum values with";
     let first = words(text.trim_start_matches('\u{feff}')).next();
-    first.is_none_or(|first| first == Word::Sign(b'.') || BEGIN.split(' ').any(|word| first.is(word)))
+    first.is_none_or(|first| first == Word::Symbol(b'.') || BEGIN.split(' ').any(|word| first.is(word)))
 }
 
 /// The beginning of a text.

@@ -28,13 +28,13 @@ pub struct Imported {
     pub is_new: bool,
     pub columns: Vec<ImportColumn>,
     /// Warnings about them.
-    pub doubts: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl From<ImportError> for LoadError {
     fn from(error: ImportError) -> LoadError {
         match error {
-            ImportError::Said(why) => LoadError::Rows(why),
+            ImportError::Invalid(why) => LoadError::Rows(why),
             ImportError::Interrupted => LoadError::Stopped("it takes longer than its timeout".into()),
         }
     }
@@ -81,7 +81,7 @@ pub fn import(
     let begin = || sqlite("beginning to write");
     let known = columns(&to, &options.table).map_err(sqlite("reading the table's columns"))?;
     let input = staged.input()?;
-    let plan = Plan::new(&|| stop.why().is_none(), &input, options, &known)?;
+    let plan = Plan::new(&|| stop.reason().is_none(), &input, options, &known)?;
     if !is_preview {
         to.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, *foreign_keys).map_err(begin())?;
         to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(begin())?;
@@ -92,7 +92,7 @@ pub fn import(
         to.execute_batch("COMMIT").map_err(|error| write_failure(&error, gate_log.take()))?;
     }
     let columns = plan.columns.into_iter().map(|(_, column)| column).collect();
-    Ok(Imported { rows: plan.rows, is_new: plan.is_new, columns, doubts: plan.doubts })
+    Ok(Imported { rows: plan.rows, is_new: plan.is_new, columns, warnings: plan.warnings })
 }
 
 /// The columns of a table that rows can be put into; none if there is no such table.

@@ -159,9 +159,9 @@ fn parse(sql: &str) -> (String, Content) {
         option == "content" || module == "fts5" && "content".starts_with(&option)
     };
     let option =
-        rest.split(|word| matches!(word, Word::Sign(b'(' | b',' | b')'))).find_map(
+        rest.split(|word| matches!(word, Word::Symbol(b'(' | b',' | b')'))).find_map(
             |argument| match argument {
-                [option, Word::Sign(b'='), value @ ..] if is_content(*option) => Some(value),
+                [option, Word::Symbol(b'='), value @ ..] if is_content(*option) => Some(value),
                 _ => None,
             },
         );

@@ -124,7 +124,7 @@ impl Databases {
         while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
             && refusal.message.contains(IS_COMPARED)
         {
-            if let Some(why) = stop.why() {
+            if let Some(why) = stop.reason() {
                 bail!("{refusal}; given up: {why}");
             }
             if !std::mem::replace(&mut is_told, true) {
@@ -347,7 +347,7 @@ impl Databases {
         load::check_pages(&mut source.reader, stop)?;
         let found = self.open_or_create(&self.path(name), source.page_size)?;
         if !has_content(&found)? {
-            load::check_room_to_copy(&self.directory, source.file.len())?;
+            load::check_space_to_copy(&self.directory, source.file.len())?;
             return Ok(Some(found));
         }
         if !are_same(&source.reader, &found) {
@@ -447,7 +447,7 @@ impl Databases {
                 }
                 Err(error) => return Err(error.into()),
             }
-            if let Some(why) = stop.why() {
+            if let Some(why) = stop.reason() {
                 bail!("{}; {why}", super::keeper::NO_MAJORITY);
             }
         }

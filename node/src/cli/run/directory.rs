@@ -221,7 +221,7 @@ impl AppDirectory {
         let catalog = self.catalog(None)?;
         while !catalog.catch_up() {
             note!("{}", super::keeper::NO_MAJORITY);
-            if let Some(why) = stop.why() {
+            if let Some(why) = stop.reason() {
                 bail!(why);
             }
         }

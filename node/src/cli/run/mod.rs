@@ -190,7 +190,7 @@ async fn prepare(
     }
     let stop = Stop::after(IMPORT);
     // A signal drops this future, and with it the import.
-    let _asker = stop.asker();
+    let _cancel = stop.cancel_on_drop();
     let (args, data_dir) = (args.clone(), config.data_dir.clone());
     spawn_blocking(move || {
         let databases = Databases::new(&data_dir)?;

@@ -46,7 +46,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
     shell.names = None;
     let count = done?;
-    for doubt in &plan.doubts {
+    for doubt in &plan.warnings {
         eprintln!("quire: {}", visible(doubt));
     }
     if shell.has_changes {

@@ -43,14 +43,14 @@ impl Gatherer {
     fn line(&mut self, line: &str, pieces: &mut Vec<InputItem>) {
         let mut from = 0;
         for (at, byte) in line.bytes().enumerate() {
-            if self.splitter.take(byte) {
+            if self.splitter.feed(byte) {
                 self.add(&line[from..=at]);
                 from = at + 1;
                 let text = std::mem::take(&mut self.text);
                 pieces.push(InputItem { is_dot: false, text, line: self.begins });
             }
         }
-        self.splitter.take(b'\n');
+        self.splitter.feed(b'\n');
         self.add(&line[from..]);
         if self.splitter.is_between() {
             self.text.clear();

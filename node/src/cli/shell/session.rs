@@ -450,5 +450,5 @@ fn in_shell(error: String) -> String {
 
 /// Whether the transaction still runs a statement, and accepts others after that.
 fn is_at_work(why: &str) -> bool {
-    why == crate::sql::interactive::EndError::AtWork.to_string()
+    why == crate::sql::interactive::EndError::Busy.to_string()
 }

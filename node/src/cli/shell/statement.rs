@@ -48,10 +48,10 @@ pub(super) fn passing(sql: &str) -> Option<&'static str> {
     if is(0, &["create"]) && is(1, &["temp", "temporary"]) {
         return Some("what is temporary");
     }
-    let at = if words.get(2) == Some(&Word::Sign(b'.')) { 3 } else { 1 };
+    let at = if words.get(2) == Some(&Word::Symbol(b'.')) { 3 } else { 1 };
     // Off is the default.
     let sets = is(0, &["pragma"])
-        && matches!(words.get(at + 1), Some(Word::Sign(b'=' | b'(')))
+        && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
         && !is(at + 2, &["off", "no", "false", "0"]);
     (sets && words.get(at).is_some_and(|name| is_setting(&name.name()))).then_some("a setting")
 }
