@@ -69,8 +69,8 @@ enum BackupError {
     Dump(#[from] dump::DumpError),
     #[error(transparent)]
     Database(#[from] DbError),
-#[error(transparent)]
-Export(#[from] ExportError),
+    #[error(transparent)]
+    Export(#[from] ExportError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }

@@ -11,7 +11,7 @@ const MAX_SAMPLE_ROWS: usize = 500;
 
 /// How rows are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Dialect {
+pub(super) struct TextDialect {
     /// An ASCII character that is neither a quote nor a line end.
     pub(super) separator: u8,
     /// `\n`, optionally preceded by `\r`, or `\r` alone, as old Macs have it.
@@ -69,7 +69,7 @@ impl TextSample {
         let end = self.end();
         let (mut sure, mut likely) = (Vec::new(), (0, 0, 0));
         for separator in SEPARATORS {
-            let counts = self.counts(Dialect { separator, end }, skip);
+            let counts = self.counts(TextDialect { separator, end }, skip);
             // A row that can't be read has none.
             let most = counts.iter().copied().filter(|columns| *columns > 1);
             let Some((rows, columns)) =
@@ -91,7 +91,7 @@ impl TextSample {
     }
 
     /// How many columns the rows have.
-    fn counts(&self, dialect: Dialect, skip: u64) -> Vec<usize> {
+    fn counts(&self, dialect: TextDialect, skip: u64) -> Vec<usize> {
         let mut rows = TextRows::new(&self.text[..], dialect);
         let mut counts = Vec::new();
         for _ in 0..skip {

@@ -2,7 +2,7 @@
 //! rows fit. If something is ambiguous, the error names the flag that decides it.
 
 use super::columns::{ValueStats, heading, names};
-use super::dialect::{Dialect, Separator, TextSample};
+use super::dialect::{Separator, TextDialect, TextSample};
 use super::numbers::{Commas, NumberStats, Outliers};
 use super::rows::{Field, TextRow, TextRows};
 use super::{ImportColumn, ImportError, ImportOptions, failed, next};
@@ -42,7 +42,7 @@ pub struct Plan<'a> {
     pub(super) input: &'a Input,
     pub(super) options: &'a ImportOptions,
     pub(super) encoding: &'static Encoding,
-    pub(super) dialect: Dialect,
+    pub(super) dialect: TextDialect,
     /// Rows before the first that goes into the table.
     pub(super) leading_rows: u64,
     /// The number of columns in the file.
@@ -175,7 +175,7 @@ impl<'a> Plan<'a> {
             Some(separator) => separator,
             None => separator(input, &sample, options)?,
         };
-        let dialect = Dialect { separator, end: sample.end() };
+        let dialect = TextDialect { separator, end: sample.end() };
 
         let mut rows = TextRows::new(input.text(encoding).map_err(read_error)?, dialect);
         for _ in 0..leading_rows {

@@ -4,7 +4,7 @@
 //! It has its own parser, as quotes distinguish an empty text from NULL, and crates for CSV don't report
 //! them.
 
-use super::dialect::Dialect;
+use super::dialect::TextDialect;
 use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 
@@ -53,14 +53,14 @@ enum FieldState {
 
 pub(super) struct TextRows<R> {
     input: R,
-    dialect: Dialect,
+    dialect: TextDialect,
     /// Lines read so far.
     lines: u64,
 }
 
 impl<R: BufRead> TextRows<R> {
     /// The input is UTF-8 without a byte-order mark.
-    pub(super) fn new(input: R, dialect: Dialect) -> TextRows<R> {
+    pub(super) fn new(input: R, dialect: TextDialect) -> TextRows<R> {
         TextRows { input, dialect, lines: 0 }
     }
 
@@ -147,9 +147,9 @@ fn parse_field(bytes: &[u8], begin: usize, at: FieldState) -> Result<Field, &'st
 mod tests {
     use super::*;
 
-    const COMMAS: Dialect = Dialect { separator: b',', end: b'\n' };
+    const COMMAS: TextDialect = TextDialect { separator: b',', end: b'\n' };
 
-    fn rows(text: &str, dialect: Dialect) -> Result<Vec<(u64, Vec<String>)>, String> {
+    fn rows(text: &str, dialect: TextDialect) -> Result<Vec<(u64, Vec<String>)>, String> {
         let mut rows = TextRows::new(text.as_bytes(), dialect);
         let mut all = Vec::new();
         while let Some(row) = rows.next().map_err(|why| why.to_string())? {
@@ -177,13 +177,13 @@ mod tests {
             rows("\"a\r\nb\",1\n\n2\n", COMMAS).unwrap(),
             [(1, vec!["a\r\nb".into(), "1".into()]), (3, vec!["".into()]), (4, vec!["2".into()])]
         );
-        let mac = Dialect { end: b'\r', ..COMMAS };
+        let mac = TextDialect { end: b'\r', ..COMMAS };
         assert_eq!(
             rows("a,b\r\"x\ny\",2\r", mac).unwrap(),
             [(1, vec!["a".into(), "b".into()]), (2, vec!["x\ny".into(), "2".into()])]
         );
         assert_eq!(
-            rows("a b|\"c|d\"\n", Dialect { separator: b'|', ..COMMAS }).unwrap(),
+            rows("a b|\"c|d\"\n", TextDialect { separator: b'|', ..COMMAS }).unwrap(),
             [(1, vec!["a b".into(), "c|d".into()])]
         );
     }

@@ -11,9 +11,9 @@ use std::ops::Range;
 
 /// A set of table names. SQLite ignores their ASCII case.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Names(BTreeMap<String, String>);
+pub(super) struct TableNames(BTreeMap<String, String>);
 
-impl Names {
+impl TableNames {
     pub(super) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(&name.to_ascii_lowercase())
     }
@@ -23,16 +23,16 @@ impl Names {
     }
 }
 
-impl<S: Into<String>> Extend<S> for Names {
+impl<S: Into<String>> Extend<S> for TableNames {
     fn extend<I: IntoIterator<Item = S>>(&mut self, names: I) {
         self.0
             .extend(names.into_iter().map(Into::into).map(|name: String| (name.to_ascii_lowercase(), name)));
     }
 }
 
-impl<S: Into<String>> FromIterator<S> for Names {
-    fn from_iter<I: IntoIterator<Item = S>>(names: I) -> Names {
-        let mut all = Names::default();
+impl<S: Into<String>> FromIterator<S> for TableNames {
+    fn from_iter<I: IntoIterator<Item = S>>(names: I) -> TableNames {
+        let mut all = TableNames::default();
         all.extend(names);
         all
     }

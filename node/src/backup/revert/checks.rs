@@ -1,6 +1,6 @@
 //! Checks what depends on some tables, before and after these change.
 
-use super::catalog::Names;
+use super::catalog::TableNames;
 use super::foreign_keys::References;
 use super::virtual_tables::VirtualTable;
 use super::{MAIN, Policy, RevertError, triggers};
@@ -19,7 +19,7 @@ pub(super) struct Checks<'p> {
 impl<'p> Checks<'p> {
     pub(super) fn begin(
         db: &mut Connection,
-        tables: &Names,
+        tables: &TableNames,
         policy: &'p Policy,
     ) -> Result<Checks<'p>, RevertError> {
         let mut indexes = Vec::new();
@@ -37,7 +37,11 @@ impl<'p> Checks<'p> {
     ///
     /// An index that never matched its content, such as one of published posts only, would become another index
     /// by a rebuild. It is accepted if it is among the `maintained` ones, which the change has updated itself.
-    pub(super) fn finish(self, db: &mut Connection, maintained: &Names) -> Result<Vec<String>, RevertError> {
+    pub(super) fn finish(
+        self,
+        db: &mut Connection,
+        maintained: &TableNames,
+    ) -> Result<Vec<String>, RevertError> {
         let Checks { policy, references, broken, indexes } = self;
         if let Some(references) = references {
             references.verify(db, &policy.history)?;

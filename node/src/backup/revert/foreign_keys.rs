@@ -11,7 +11,7 @@
 //! 2. of those, the keys whose children after the change aren't the children that this version of the parent had,
 //! 3. of those, the keys that some commit since the past state has vacated ([`KeyHistory`]).
 
-use super::catalog::{self, Columns, Names, column_list, display_key, is_sql_error, values};
+use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
 use super::{MAIN, PAST, RevertError};
 use crate::core::rows::{Change, Pair, Row, Table, Value};
 use crate::sql::keywords::identifier;
@@ -102,7 +102,7 @@ struct ForeignKey {
 
 impl ForeignKey {
     /// The foreign keys from or to these tables.
-    fn related(db: &Connection, schema: &str, tables: &Names) -> Result<Vec<ForeignKey>> {
+    fn related(db: &Connection, schema: &str, tables: &TableNames) -> Result<Vec<ForeignKey>> {
         let mut select = db.prepare(
             "SELECT id, \"table\", \"from\", \"to\" FROM pragma_foreign_key_list(?1, ?2) ORDER BY id, seq",
         )?;
@@ -259,13 +259,13 @@ impl Suspects {
 
 /// The references from and to some tables, before these change.
 pub(super) struct References {
-    tables: Names,
+    tables: TableNames,
     orphans: HashSet<u64>,
     suspects: Vec<Suspects>,
 }
 
 impl References {
-    pub(super) fn record(db: &Connection, tables: &Names) -> Result<References, RevertError> {
+    pub(super) fn record(db: &Connection, tables: &TableNames) -> Result<References, RevertError> {
         let current = ForeignKey::related(db, MAIN, tables)?;
         let mut references =
             References { tables: tables.clone(), orphans: HashSet::new(), suspects: Vec::new() };

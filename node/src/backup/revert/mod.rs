@@ -51,7 +51,7 @@ pub struct Policy {
 
 /// What was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report<T> {
+pub struct RevertReport<T> {
     pub tables: Vec<T>,
     /// Side effects and omissions that the user should know about, one sentence each.
     pub notes: Vec<String>,

@@ -52,7 +52,7 @@ impl fmt::Display for SkipReason {
 
 /// What a change needs next. Each step is a pass over the changes of all tables, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum UndoStep {
     /// Compares the row with the present one, before any trigger can change that.
     Compare,
     Delete,
@@ -65,14 +65,14 @@ pub(super) enum Step {
 }
 
 /// A table whose rows are undone.
-pub(super) struct Target {
+pub(super) struct UndoTarget {
     table: Arc<Table>,
     /// The positions in a [`Row`] of the columns that aren't generated.
     columns: Vec<usize>,
     sql: Statements,
     has_triggers: bool,
     /// The next step of each change. Every pass delivers the same changes in the same order.
-    steps: Vec<Step>,
+    steps: Vec<UndoStep>,
     position: usize,
     /// Hashes of this target's own writes, if triggers write the table, too.
     own_writes: Option<(RandomState, HashSet<u64>)>,
@@ -93,14 +93,14 @@ struct Statements {
     insert_with_new_rowid: String,
 }
 
-impl Target {
+impl UndoTarget {
     /// `has_triggers`: triggers of the table will fire. `is_logged`: a `TriggerLog` watches it.
     pub(super) fn new(
         db: &Connection,
         table: Arc<Table>,
         has_triggers: bool,
         is_logged: bool,
-    ) -> Result<Target, RevertError> {
+    ) -> Result<UndoTarget, RevertError> {
         let columns: Vec<usize> =
             table.declared().into_iter().filter(|at| !table.columns[*at].is_generated).collect();
         let names: Vec<String> = columns.iter().map(|at| table.columns[*at].name.clone()).collect();
@@ -136,7 +136,7 @@ impl Target {
         };
         let (undone, own_writes) =
             (Undone { table: table.name.clone(), ..Undone::default() }, is_logged.then(Default::default));
-        Ok(Target {
+        Ok(UndoTarget {
             table,
             columns,
             sql,
@@ -150,14 +150,19 @@ impl Target {
     }
 
     /// Starts a pass. Returns whether any change needs it.
-    pub(super) fn begin_pass(&mut self, step: Step) -> bool {
+    pub(super) fn begin_pass(&mut self, step: UndoStep) -> bool {
         self.position = 0;
-        step == Step::Compare || self.steps.contains(&step)
+        step == UndoStep::Compare || self.steps.contains(&step)
     }
 
     /// Takes the next change through this step, if it needs it.
-    pub(super) fn apply(&mut self, db: &Connection, step: Step, change: &Change) -> Result<(), RevertError> {
-        if step == Step::Compare {
+    pub(super) fn apply(
+        &mut self,
+        db: &Connection,
+        step: UndoStep,
+        change: &Change,
+    ) -> Result<(), RevertError> {
+        if step == UndoStep::Compare {
             self.steps.push(step);
         }
         let at = self.position;
@@ -168,7 +173,7 @@ impl Target {
         let Some(row) = change.after.as_ref().or(change.before.as_ref()) else { return Ok(()) };
         self.steps[at] = match self.run_step(db, step, change, row)? {
             Ok(next) => {
-                self.undone.rows += u64::from(next == Step::Done);
+                self.undone.rows += u64::from(next == UndoStep::Done);
                 next
             }
             Err(reason) => {
@@ -176,7 +181,7 @@ impl Target {
                 if self.undone.skipped_rows.len() < MAX_LISTED {
                     self.undone.skipped_rows.push((self.key(row), reason));
                 }
-                Step::Done
+                UndoStep::Done
             }
         };
         Ok(())
@@ -186,37 +191,37 @@ impl Target {
     fn run_step(
         &mut self,
         db: &Connection,
-        step: Step,
+        step: UndoStep,
         change: &Change,
         last: &Row,
-    ) -> Result<Result<Step, SkipReason>, RevertError> {
+    ) -> Result<Result<UndoStep, SkipReason>, RevertError> {
         let before = change.before.as_ref();
         Ok(Ok(match (step, before) {
-            (Step::Compare, _) if change.after.is_none() => Step::Insert,
-            (Step::Compare, _) => match self.find(db, last)? {
+            (UndoStep::Compare, _) if change.after.is_none() => UndoStep::Insert,
+            (UndoStep::Compare, _) => match self.find(db, last)? {
                 Some(now) if !self.is_row(&now, last) => {
                     let is_undone = before.is_some_and(|before| self.is_row(&now, before));
                     return Ok(Err(if is_undone { SkipReason::AlreadyUndone } else { SkipReason::Changed }));
                 }
-                Some(_) if self.has_triggers && before.is_some() => Step::Update,
-                Some(_) => Step::Delete,
+                Some(_) if self.has_triggers && before.is_some() => UndoStep::Update,
+                Some(_) => UndoStep::Delete,
                 None => return Ok(Err(SkipReason::Deleted)),
             },
-            (Step::Delete, _) => {
+            (UndoStep::Delete, _) => {
                 let (condition, key) = self.condition(last);
                 let sql = format!("{} WHERE {condition}", self.sql.delete);
                 // A trigger may have deleted it already.
                 if self.write(db, "delete", &sql, key, last)? == 0 && self.find(db, last)?.is_some() {
                     return Err(self.prevented(last));
                 }
-                if before.is_some() { Step::Insert } else { Step::Done }
+                if before.is_some() { UndoStep::Insert } else { UndoStep::Done }
             }
-            (Step::Update, Some(before)) => {
+            (UndoStep::Update, Some(before)) => {
                 let (condition, key) = self.condition(last);
                 let sql = format!("{} WHERE {condition}", self.sql.update);
                 self.restore(db, "update", &sql, self.values(before).into_iter().chain(key).collect(), last)?
             }
-            (Step::Insert, Some(before)) => {
+            (UndoStep::Insert, Some(before)) => {
                 let is_deleted = change.after.is_none();
                 match self.find(db, before)? {
                     Some(now) if is_deleted && self.is_row(&now, before) => {
@@ -229,7 +234,7 @@ impl Target {
                         self.restore(db, "insert", &self.sql.insert.clone(), self.values(before), before)?
                     }
                     _ if self.select(db, &self.sql.by_rowid, &[Value::Integer(before.rowid)])?.is_some() => {
-                        Step::Relocate
+                        UndoStep::Relocate
                     }
                     _ => {
                         let values =
@@ -238,7 +243,7 @@ impl Target {
                     }
                 }
             }
-            (Step::Relocate, Some(before)) => {
+            (UndoStep::Relocate, Some(before)) => {
                 self.relocated += 1;
                 self.restore(
                     db,
@@ -248,7 +253,7 @@ impl Target {
                     before,
                 )?
             }
-            _ => Step::Done,
+            _ => UndoStep::Done,
         }))
     }
 
@@ -260,8 +265,12 @@ impl Target {
         sql: &str,
         values: Vec<Value>,
         row: &Row,
-    ) -> Result<Step, RevertError> {
-        if self.write(db, action, sql, values, row)? == 0 { Err(self.prevented(row)) } else { Ok(Step::Done) }
+    ) -> Result<UndoStep, RevertError> {
+        if self.write(db, action, sql, values, row)? == 0 {
+            Err(self.prevented(row))
+        } else {
+            Ok(UndoStep::Done)
+        }
     }
 
     fn write(

@@ -1,11 +1,11 @@
 //! Reverts tables to the past state, with their rows, rowids, indexes and triggers. No trigger fires, and all other
 //! tables stay as they are.
 
-use super::catalog::{self, Columns, Names, SchemaObject, column_list};
+use super::catalog::{self, Columns, SchemaObject, TableNames, column_list};
 use super::checks::Checks;
 use super::triggers::Usage;
 use super::virtual_tables::VirtualTable;
-use super::{MAIN, PAST, Policy, Report, RevertError};
+use super::{MAIN, PAST, Policy, RevertError, RevertReport};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 
@@ -22,9 +22,9 @@ pub fn revert_tables(
     db: &mut Connection,
     names: &[String],
     policy: &Policy,
-) -> Result<Report<Reverted>, RevertError> {
+) -> Result<RevertReport<Reverted>, RevertError> {
     let tables = names.iter().map(|name| find(db, name)).collect::<Result<Vec<_>, _>>()?;
-    let names: Names = tables.iter().map(|table| table.name.as_str()).collect();
+    let names: TableNames = tables.iter().map(|table| table.name.as_str()).collect();
     let (objects, usage) = (catalog::objects(db, MAIN)?, Usage::of_writing(db, &names)?);
     let checks = Checks::begin(db, &names, policy)?;
     let tables = tables.iter().map(|table| recreate(db, table)).collect::<Result<_, _>>()?;
@@ -37,19 +37,19 @@ pub fn revert_tables(
     {
         return Err(RevertError::Maintained(stale.name.clone()));
     }
-    let mut notes = checks.finish(db, &Names::default())?;
+    let mut notes = checks.finish(db, &TableNames::default())?;
     let remaining = catalog::objects(db, MAIN)?;
     for SchemaObject { kind, name, .. } in
         objects.iter().filter(|old| !remaining.iter().any(|new| new.is(old)))
     {
         notes.push(format!("The {kind} {name} is dropped, as it was created later."));
     }
-    let written: Names = usages.iter().flat_map(|usage| usage.written_by_triggers.iter()).collect();
+    let written: TableNames = usages.iter().flat_map(|usage| usage.written_by_triggers.iter()).collect();
     let is_virtual = |name: &str| virtual_tables.iter().any(|table| table.name.eq_ignore_ascii_case(name));
     for table in written.iter().filter(|table| !names.contains(table) && !is_virtual(table)) {
         notes.push(format!("Triggers of the reverted tables write {table}, which is not reverted."));
     }
-    Ok(Report { tables, notes })
+    Ok(RevertReport { tables, notes })
 }
 
 /// The table of the past state, if it can be reverted on its own.

@@ -111,7 +111,7 @@ impl History {
         (from, to): (usize, usize),
         selection: Selection<'_>,
         force: bool,
-    ) -> Result<Report<Undone>, RevertError> {
+    ) -> Result<RevertReport<Undone>, RevertError> {
         let all = self.changes(from, to);
         let source = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
             for (pair, changes) in &all {
@@ -123,13 +123,13 @@ impl History {
     }
 
     /// Undoes one commit.
-    fn undo(&mut self, state: usize, tables: &[&str]) -> Result<Report<Undone>, RevertError> {
+    fn undo(&mut self, state: usize, tables: &[&str]) -> Result<RevertReport<Undone>, RevertError> {
         let tables: Vec<String> = tables.iter().map(|name| name.to_string()).collect();
         let report = self.undo_range((state - 1, state), Selection { tables: &tables, rows: None }, false);
         report.inspect(|_| _ = self.record())
     }
 
-    fn revert(&mut self, state: usize, table: &str) -> Result<Report<Reverted>, RevertError> {
+    fn revert(&mut self, state: usize, table: &str) -> Result<RevertReport<Reverted>, RevertError> {
         let report = self.run((state, state), false, |db, policy| revert_tables(db, &[table.into()], policy));
         report.inspect(|_| _ = self.record())
     }

@@ -4,7 +4,7 @@
 //! use to the authorizer. So no SQL is parsed here, and chains through views and other triggers are included.
 
 use super::MAIN;
-use super::catalog::{self, Columns, Names, column_list, display_key, is_sql_error, values};
+use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
 use crate::core::lock::lock;
 use crate::core::rows::Value;
 use crate::sql::keywords::identifier;
@@ -19,8 +19,8 @@ const MAX_NAMED: usize = 1000;
 /// The tables that some statements use.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    pub(super) read: Names,
-    pub(super) written_by_triggers: Names,
+    pub(super) read: TableNames,
+    pub(super) written_by_triggers: TableNames,
     /// Why a statement doesn't compile. The lists are then incomplete.
     pub(super) error: Option<String>,
 }
@@ -62,12 +62,12 @@ impl Usage {
     }
 
     /// Of any write to those of these tables that have triggers.
-    pub(super) fn of_writing(db: &mut Connection, tables: &Names) -> Result<Usage> {
+    pub(super) fn of_writing(db: &mut Connection, tables: &TableNames) -> Result<Usage> {
         let objects = catalog::objects(db, MAIN)?;
         let triggers =
             objects.iter().filter(|object| object.kind == "trigger" && tables.contains(&object.table));
         let mut statements = Vec::new();
-        for table in triggers.map(|trigger| trigger.table.as_str()).collect::<Names>().iter() {
+        for table in triggers.map(|trigger| trigger.table.as_str()).collect::<TableNames>().iter() {
             let columns = Columns::of(db, MAIN, table)?.writable;
             let set: Vec<String> =
                 columns.iter().map(|name| format!("{0} = {0}", identifier(name))).collect();
@@ -87,7 +87,7 @@ pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
         ["function", "no such collation", "no such module", "tokenizer", "no query solution"];
     let mut broken = BTreeMap::new();
     let objects = catalog::objects(db, MAIN)?;
-    let with_triggers: Names = objects
+    let with_triggers: TableNames = objects
         .iter()
         .filter(|object| object.kind == "trigger")
         .map(|trigger| trigger.table.as_str())
@@ -96,7 +96,7 @@ pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
         let (object, usage) = match kind.as_str() {
             "view" => (format!("the view {name}"), Usage::of_reading(db, name)?),
             "table" if with_triggers.contains(name) => {
-                (format!("a trigger of {name}"), Usage::of_writing(db, &Names::from_iter([name]))?)
+                (format!("a trigger of {name}"), Usage::of_writing(db, &TableNames::from_iter([name]))?)
             }
             _ => continue,
         };
@@ -124,7 +124,7 @@ impl Watched {
 }
 
 impl TriggerLog {
-    pub(super) fn start(db: &Connection, written: &Names) -> Result<TriggerLog> {
+    pub(super) fn start(db: &Connection, written: &TableNames) -> Result<TriggerLog> {
         let mut tables = Vec::new();
         let objects = catalog::objects(db, MAIN)?;
         let is_table = |object: &&catalog::SchemaObject| object.kind == "table" && !object.is_virtual;

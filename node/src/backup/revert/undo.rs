@@ -6,12 +6,12 @@
 //! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers
 //! with their definitions. What was created stays. An altered table can only be reverted.
 
-use super::catalog::{self, Names, SchemaObject};
+use super::catalog::{self, SchemaObject, TableNames};
 use super::checks::Checks;
-use super::rows::{Step, Target, Undone};
+use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
-use super::{MAIN, PAST, Policy, Report, RevertError, UNTIL, tables};
+use super::{MAIN, PAST, Policy, RevertError, RevertReport, UNTIL, tables};
 use crate::core::rows::{Change, Go, Pair, RowsError, Table};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
@@ -53,15 +53,15 @@ pub fn undo(
     changes: ChangeSource<'_>,
     selection: Selection<'_>,
     policy: &Policy,
-) -> Result<Report<Undone>, RevertError> {
+) -> Result<RevertReport<Undone>, RevertError> {
     let (past, until) = (catalog::objects(db, PAST)?, catalog::objects(db, UNTIL)?);
     let undo = Undo { changes, selection, past, until };
     undo.validate_selection(db)?;
     let ChangedTables { changed, dropped } = undo.find_tables(db)?;
-    let names: Names =
+    let names: TableNames =
         changed.iter().map(|table| &table.name).chain(dropped.iter().map(|table| &table.name)).collect();
     let (usage, fires) = (Usage::of_writing(db, &names)?, selection.is_partial());
-    let written = if fires { usage.written_by_triggers.clone() } else { Names::default() };
+    let written = if fires { usage.written_by_triggers.clone() } else { TableNames::default() };
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
 
     // The virtual tables whose shadow tables can be undone row by row, and the others.
@@ -96,12 +96,13 @@ pub fn undo(
         };
         let (has_triggers, is_logged) =
             (fires && objects.iter().any(is_trigger), written.contains(&table.name));
-        targets.insert(table.name.clone(), Target::new(db, table, has_triggers, is_logged)?);
+        targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
     }
 
     let log = TriggerLog::start(db, &written)?;
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires)?;
-    for step in [Step::Compare, Step::Delete, Step::Update, Step::Insert, Step::Relocate] {
+    for step in [UndoStep::Compare, UndoStep::Delete, UndoStep::Update, UndoStep::Insert, UndoStep::Relocate]
+    {
         undo.run_pass(db, step, &mut targets)?;
     }
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
@@ -110,7 +111,7 @@ pub fn undo(
     })?;
 
     let mut is_exact = true;
-    for Target { relocated, undone, .. } in targets.values() {
+    for UndoTarget { relocated, undone, .. } in targets.values() {
         is_exact &= undone.skipped == 0 && *relocated == 0;
         if *relocated > 0 {
             notes.push(format!(
@@ -151,7 +152,7 @@ pub fn undo(
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
     };
     notes.extend(checks.finish(db, &maintained)?);
-    Ok(Report { tables, notes })
+    Ok(RevertReport { tables, notes })
 }
 
 struct Undo<'a> {
@@ -217,10 +218,10 @@ impl Undo<'_> {
     fn run_pass(
         &self,
         db: &Connection,
-        step: Step,
-        targets: &mut BTreeMap<String, Target>,
+        step: UndoStep,
+        targets: &mut BTreeMap<String, UndoTarget>,
     ) -> Result<(), RevertError> {
-        let mut pending: BTreeMap<&str, &mut Target> = targets
+        let mut pending: BTreeMap<&str, &mut UndoTarget> = targets
             .iter_mut()
             .filter_map(|(name, target)| target.begin_pass(step).then_some((name.as_str(), target)))
             .collect();

@@ -3,7 +3,7 @@
 //! Shadow tables only make sense together. They are undone row by row only if none of them has changed since;
 //! otherwise a full-text index is rebuilt from its content, and any other virtual table is refused.
 
-use super::catalog::{self, Names, SchemaObject, is_sql_error, values};
+use super::catalog::{self, SchemaObject, TableNames, is_sql_error, values};
 use super::triggers::Usage;
 use super::{MAIN, UNTIL};
 use crate::sql::keywords::identifier;
@@ -26,7 +26,7 @@ pub(super) struct VirtualTable {
     pub(super) name: String,
     pub(super) content: Content,
     is_fts5: bool,
-    shadows: Names,
+    shadows: TableNames,
 }
 
 impl VirtualTable {
@@ -80,7 +80,7 @@ impl VirtualTable {
     }
 
     /// Whether it is a full-text index of any of these tables.
-    pub(super) fn indexes(&self, db: &mut Connection, tables: &Names) -> Result<bool> {
+    pub(super) fn indexes(&self, db: &mut Connection, tables: &TableNames) -> Result<bool> {
         match &self.content {
             Content::External(Some(content)) => {
                 let Usage { read, error, .. } = Usage::of_reading(db, content)?;
