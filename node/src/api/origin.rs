@@ -158,7 +158,7 @@ mod tests {
             &[("origin", "http://evil.example:4001")],
         ];
         for browser in browsers {
-            let asks = |host| rebound(&[browser, &[("host", host)]].concat());
+            let is_rebound_at = |host| rebound(&[browser, &[("host", host)]].concat());
             for bad in [
                 "evil.example",
                 "evil.example:4001",
@@ -170,7 +170,7 @@ mod tests {
                 "xlocal.example",
                 "db.corp.example.evil",
             ] {
-                assert!(asks(bad), "{bad}");
+                assert!(is_rebound_at(bad), "{bad}");
             }
             for good in [
                 "127.0.0.1:4001",
@@ -186,7 +186,7 @@ mod tests {
                 "DB.Corp.Example.:4001",
                 "node.internal:80",
             ] {
-                assert!(!asks(good), "{good}");
+                assert!(!is_rebound_at(good), "{good}");
             }
             assert!(rebound(browser), "no host");
         }

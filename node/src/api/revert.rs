@@ -3,7 +3,7 @@
 //!
 //! `to=NAME` makes this new database of the state, and leaves the other one as it is.
 //!
-//! The answer is `{"database", "pages", "index", "at": {"index", "time"}}`.
+//! The response is `{"database", "pages", "index", "at": {"index", "time"}}`.
 //!
 //! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that say
 //! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. It is a route of its

@@ -322,7 +322,7 @@ async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Dur
             peer.http_addr
         ));
     }
-    let answers = async {
+    let responds = async {
         match cluster::ask(node, id, &PeerRequest::Hello, timeout).await {
             PeerResponse::Hello { .. } => Ok(()),
             PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(why),
@@ -336,5 +336,5 @@ async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Dur
             Err(_) => Err(format!("HTTP at {}: no connection within {timeout:?}", peer.http_addr)),
         }
     };
-    tokio::try_join!(answers, connects).map(|_| ())
+    tokio::try_join!(responds, connects).map(|_| ())
 }

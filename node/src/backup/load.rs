@@ -321,29 +321,29 @@ fn open_staged(path: &Path) -> Result<Connection, LoadError> {
 
 /// Checks the header of a SQLite file, and sets rollback journal mode, as its WAL isn't here.
 fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
-    let damaged = |why: String| Err(LoadError::Corrupt(why));
+    let corrupt = |why: String| Err(LoadError::Corrupt(why));
     if bytes < 512 {
-        return damaged(format!("truncated: {bytes} bytes are less than a page"));
+        return corrupt(format!("truncated: {bytes} bytes are less than a page"));
     }
     let file = File::options().read(true).write(true).open(path)?;
     let mut head = [0; DatabaseHeader::SIZE];
     file.read_exact_at(&mut head, 0)?;
     let DatabaseHeader { page_size, pages: header_pages, .. } = match DatabaseHeader::decode(&head) {
         Ok(header) => header,
-        Err(error) => return damaged(format!("damaged: {}", error.reason)),
+        Err(error) => return corrupt(format!("damaged: {}", error.reason)),
     };
     if head[VERSIONS].iter().any(|version| !matches!(version, 1 | 2)) {
-        return damaged("damaged, or of a format that is newer than this program".into());
+        return corrupt("damaged, or of a format that is newer than this program".into());
     }
     let size = u64::from(page_size.get());
     let pages = bytes / size;
     if u64::from(header_pages) > pages {
-        return damaged(format!(
+        return corrupt(format!(
             "truncated: it has {pages} pages of {page_size} bytes, its header says {header_pages}"
         ));
     }
     if !bytes.is_multiple_of(size) {
-        return damaged(format!("truncated: {bytes} bytes are not a multiple of its page size, {page_size}"));
+        return corrupt(format!("truncated: {bytes} bytes are not a multiple of its page size, {page_size}"));
     }
     set_journal(&mut head, JournalMode::Delete);
     file.write_all_at(&head[VERSIONS], VERSIONS.start as u64)?;
@@ -554,15 +554,15 @@ mod tests {
             assert_eq!(connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(200));
         }
         let valid = file(4096);
-        let mut damaged = valid.clone();
-        damaged[4096..4200].fill(0xff);
+        let mut corrupt = valid.clone();
+        corrupt[4096..4200].fill(0xff);
         let mut no_size = valid.clone();
         no_size[16..18].copy_from_slice(&[0, 3]);
         for (bad, expected) in [
             (&valid[..valid.len() - 4096], "truncated"),
             (&valid[..valid.len() - 1], "truncated"),
             (&valid[..300], "truncated"),
-            (&damaged[..], "damaged"),
+            (&corrupt[..], "damaged"),
             (&no_size[..], "page size"),
         ] {
             let why = prepare(upload(&[bad]).unwrap(), None).unwrap_err().to_string();

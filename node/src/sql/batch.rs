@@ -36,7 +36,7 @@ struct BatchItem {
     has_started: bool,
     began: Instant,
     json: Json,
-    /// The error of the whole request.
+    /// The error of the request as a whole.
     error: Option<RequestFailure>,
     /// Statements that aborted a transaction, by index, with their errors. Retries skip them.
     aborted_statements: Vec<(usize, String)>,

@@ -19,7 +19,7 @@ const INITIAL_DEPTH: usize = 8;
 /// A document under construction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Json {
-    /// Written bytes that weren't taken yet.
+    /// Written bytes that the caller hasn't drained yet.
     pub out: Vec<u8>,
     pretty: bool,
     /// Whether each open container has an item.
@@ -340,22 +340,22 @@ mod tests {
     fn long_values_are_written_completely_in_chunks() {
         let text = "aé\"\n€".repeat(CHUNK_BYTES / 3);
         let bytes = [text.as_bytes(), b"\xff", text.as_bytes()].concat();
-        let mut taken = Vec::new();
+        let mut drained = Vec::new();
         let mut json = Json::new(false);
         json.begin_array();
         for value in [ValueRef::Text(&bytes), ValueRef::Blob(&bytes)] {
             let mut peak = 0;
             let mut flush = |json: &mut Json| -> Result<(), Infallible> {
                 peak = peak.max(json.out.len());
-                taken.append(&mut json.out);
+                drained.append(&mut json.out);
                 Ok(())
             };
             json.value_in_chunks(value, false, &mut flush).unwrap();
             assert!(peak < 3 * CHUNK_BYTES, "{peak}");
         }
         json.end_array();
-        taken.append(&mut json.out);
-        let values: Vec<String> = serde_json::from_slice(&taken).unwrap();
+        drained.append(&mut json.out);
+        let values: Vec<String> = serde_json::from_slice(&drained).unwrap();
         assert_eq!(values[0], format!("{text}\u{fffd}{text}"));
         assert_eq!(STANDARD.decode(&values[1]).unwrap(), bytes);
     }

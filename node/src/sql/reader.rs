@@ -505,7 +505,7 @@ mod tests {
                 Results::Stream(..) => panic!("a stream for one row"),
             }
         };
-        let answer =
+        let expected =
             |n| format!(r#"{{"results":[{{"columns":["n"],"types":["integer"],"values":[[{n}]]}}]}}"#);
         // On a busy machine, the first reads may not count as fast.
         while !read(1).await.0 {}
@@ -515,8 +515,8 @@ mod tests {
             read(1).await;
             found = read(slow).await;
         }
-        assert_eq!(found.1, answer(slow));
-        assert_eq!(read(1).await, (false, answer(1)), "the next one takes a thread of its own");
+        assert_eq!(found.1, expected(slow));
+        assert_eq!(read(1).await, (false, expected(1)), "the next one takes a thread of its own");
     }
 
     #[test]

@@ -153,8 +153,8 @@ pub fn parse_json(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
     if statements.is_empty() { Err(ParseError::Empty) } else { Ok(statements) }
 }
 
-/// The statements of a body in plain text: one of the whole text, whose result is that of its last statement, or with
-/// `split` each by itself.
+/// Parses a plain-text body. With `split`, each statement gets its own result; otherwise the text counts as
+/// one statement, whose result is that of its last.
 pub fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, ParseError> {
     let sql = std::str::from_utf8(body)
         .map_err(|why| ParseError::Invalid(format!("the SQL is not UTF-8: {why}")))?;

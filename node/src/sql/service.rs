@@ -115,7 +115,7 @@ impl Reply {
         Reply::request_error(json, message)
     }
 
-    /// The error of a whole request, beside its results, in rqlite's form.
+    /// The error of a request as a whole, beside its results, in rqlite's form.
     pub(super) fn request_error(mut json: super::json::Json, message: &str) -> Reply {
         super::run::end(&mut json, &Default::default(), Some(message), Instant::now(), None);
         Reply::Results(json.out.into())
