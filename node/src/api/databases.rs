@@ -1,9 +1,9 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
-//! `GET /db/list` answers `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"},
-//! …]}`, by name. `POST /db/create?db=NAME&page_size=N` creates one on all nodes, whichever node is asked;
-//! 409 if the name is taken. `POST /db/drop?db=NAME` drops it on all nodes; with `id=N` only if it has that
-//! id.
+//! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"},
+//! …]}`, by name. `POST /db/create?db=NAME&page_size=N` creates one on all nodes, whichever node receives the
+//! request; 409 if the name is taken. `POST /db/drop?db=NAME` drops it on all nodes; with `id=N` only if it
+//! has that id.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
@@ -16,8 +16,8 @@ use quire_vfs::format::PageSize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long dropping a database may take.
-const DROP: Duration = Duration::from_secs(20);
+/// Timeout for dropping a database.
+const DROP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
     let mut databases = api.node.registry().statuses();
@@ -38,7 +38,7 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
 pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     if params.get("db").is_none() {
-        return Err("db=NAME is missing: which database is to be created".into());
+        return Err("db=NAME is missing: name the database to create".into());
     }
     let page_size = params.get("page_size").map(|text| {
         let size = text.parse().ok().and_then(PageSize::new);
@@ -59,23 +59,23 @@ pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
         _ => why.into(),
     });
     let (id, page_size) = created?;
-    let answer = json!({ "name": name, "id": id.0, "page_size": page_size.get() });
-    Ok(body(&answer, params.flag("pretty")))
+    let response = json!({ "name": name, "id": id.0, "page_size": page_size.get() });
+    Ok(body(&response, params.flag("pretty")))
 }
 
 pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     if params.get("db").is_none() {
-        return Err("db=NAME is missing: which database is to be dropped".into());
+        return Err("db=NAME is missing: name the database to drop".into());
     }
     let Some(id) = catalog::find(&api.node, &name).await? else {
         let why = format!("there is no database {name}: `quire db list` lists them");
         return Err(Refused(StatusCode::NOT_FOUND, why));
     };
-    if params.get("id").is_some_and(|asked| asked.parse() != Ok(id.0)) {
-        let why = format!("{name} is another database by now: its id is {id}");
+    if params.get("id").is_some_and(|requested| requested.parse() != Ok(id.0)) {
+        let why = format!("{name} was dropped and created again: its id is {id}");
         return Err(Refused(StatusCode::CONFLICT, why));
     }
-    catalog::drop_database(&api.node, id, DROP).await?;
+    catalog::drop_database(&api.node, id, DROP_TIMEOUT).await?;
     Ok(body(&json!({ "name": name, "id": id.0 }), params.flag("pretty")))
 }

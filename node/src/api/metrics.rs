@@ -18,7 +18,7 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-/// Numbers of one name.
+/// A metric family: all samples with one name.
 struct Family {
     name: &'static str,
     help: &'static str,
@@ -83,14 +83,14 @@ fn render(families: &[Family]) -> String {
     out
 }
 
-/// Numbers that a label tells apart.
+/// A gauge with one sample for each value of a label.
 fn gauges(
     name: &'static str,
     help: &'static str,
     label: &str,
     values: impl IntoIterator<Item = (impl Display, f64)>,
 ) -> Family {
-    // What is in labels needs no escaping: see `crate::core::name` for databases.
+    // Label values need no escaping: see `crate::core::name` for databases.
     let sample = |(of, value)| ("", format!("{label}=\"{of}\""), value);
     Family { name, help, kind: "gauge", samples: values.into_iter().map(sample).collect() }
 }
@@ -103,14 +103,19 @@ fn counter(name: &'static str, help: &'static str, value: f64) -> Family {
     Family { kind: "counter", ..gauge(name, help, value) }
 }
 
-fn histogram<const N: usize>(name: &'static str, help: &'static str, per: f64, of: &Histogram<N>) -> Family {
+fn histogram<const N: usize>(
+    name: &'static str,
+    help: &'static str,
+    divisor: f64,
+    of: &Histogram<N>,
+) -> Family {
     let (buckets, count, sum) = of.snapshot();
     let mut samples: Vec<_> = buckets
         .into_iter()
-        .map(|(bound, n)| ("_bucket", format!("le=\"{}\"", bound as f64 / per), n as f64))
+        .map(|(bound, n)| ("_bucket", format!("le=\"{}\"", bound as f64 / divisor), n as f64))
         .collect();
     samples.push(("_bucket", "le=\"+Inf\"".into(), count as f64));
-    samples.push(("_sum", String::new(), sum as f64 / per));
+    samples.push(("_sum", String::new(), sum as f64 / divisor));
     samples.push(("_count", String::new(), count as f64));
     Family { name, help, kind: "histogram", samples }
 }
@@ -120,7 +125,7 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
     let each = |name, help, of: fn(&FeedStatus) -> Option<f64>| {
         gauges(name, help, "db", status.databases.iter().filter_map(|feed| Some((&feed.name, of(feed)?))))
     };
-    let gaps = "Times that the change feed has begun anew, as something was missing.";
+    let gaps = "Times that the change feed restarted after a gap.";
     let read = "Last entry that the change feeds have read.";
     vec![
         gauge("quire_changes_read_index", read, status.index as f64),
@@ -131,7 +136,9 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
             feed.newest.map(|index| index as f64)
         }),
         each("quire_changes_bytes", "Size of the change feed.", |feed| Some(feed.bytes as f64)),
-        each("quire_changes_readers", "Who reads the change feed now.", |feed| Some(feed.readers as f64)),
+        each("quire_changes_readers", "Current readers of the change feed.", |feed| {
+            Some(feed.readers as f64)
+        }),
         Family { kind: "counter", ..each("quire_changes_gaps_total", gaps, |feed| Some(feed.gaps as f64)) },
     ]
 }
@@ -142,7 +149,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let number = |value: Option<u64>| value.unwrap_or(0) as f64;
     let last = status.last_log_index.unwrap_or(0);
     let archive = node.archive().status().unwrap_or_default();
-    // A new leader knows nothing of a member's log until that answers.
+    // A new leader knows nothing of a member's log until the member responds.
     let known = status.replication.iter().filter(|(_, at)| **at > 0);
     let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
     let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
@@ -154,7 +161,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_uptime_seconds", "Since this node was started.", node.started().1.as_secs_f64()),
         gauge(
             "quire_ready",
-            "Whether what the log held at the start has been applied, and the log is not rolled back.",
+            "Whether the log has been replayed since startup, and the log is not rolled back.",
             flag(crate::cluster::report::is_ready(node)),
         ),
         gauge(
@@ -164,7 +171,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         ),
         gauge(
             "quire_disk_stalled",
-            "Whether one of the two is stalled.",
+            "Whether the disk of the log or of the databases is stalled.",
             flag(node.disk_stalled().is_some()),
         ),
         gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
@@ -181,7 +188,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_archive_size_bytes", "Size of the archive.", archive.size as f64),
         gauge(
             "quire_archive_oldest_timestamp_seconds",
-            "The oldest moment in the archive, since 1970; 0 if it is empty.",
+            "The oldest point in time in the archive, since 1970; 0 if it is empty.",
             number(archive.oldest) / 1000.0,
         ),
         gauge(
@@ -289,11 +296,9 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         Some(flag(db.lagging.is_some()))
     });
     each("quire_db_waiting_writers", "Writers that wait for the lease.", &|db| Some(db.waiting as f64));
-    each(
-        "quire_db_fenced",
-        "Whether the copy here isn't what the checksum says, or can't be served.",
-        &|db| Some(flag(db.fenced.is_some())),
-    );
+    each("quire_db_fenced", "Whether this replica fails its checksum, or can't be served.", &|db| {
+        Some(flag(db.fenced.is_some()))
+    });
     each("quire_db_kept_files", "Copies that were set aside, and wait for a decision.", &|db| {
         Some(db.kept.len() as f64)
     });
@@ -346,9 +351,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_what_prometheus_reads() {
+    fn output_is_in_prometheus_text_format() {
         let stats = crate::sql::stats::Stats::default();
-        stats.committed(3, true, std::time::Duration::from_millis(2));
+        stats.record_commit(3, true, std::time::Duration::from_millis(2));
         let text = render(&[
             counter("a_total", "What it is.", 7.0),
             histogram("b", "How many.", 1.0, &stats.batch),

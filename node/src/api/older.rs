@@ -1,7 +1,7 @@
-//! Gets changes that this node's feed has removed: from another member that still has them, or else from the
-//! archive.
+//! Fetches changes that this node's feed no longer retains: from another member that still has them, or else
+//! from the archive.
 
-use super::common::{ARCHIVE, Api};
+use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use crate::archive::changes::{Changes, ChangesError, Event, Wanted};
 use crate::archive::diff::MayGoOn;
@@ -36,7 +36,7 @@ impl Older {
 pub(super) struct ArchivedChanges {
     api: Arc<Api>,
     changes: Changes,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl ArchivedChanges {
@@ -45,14 +45,14 @@ impl ArchivedChanges {
             return Err(String::new());
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");
-        let place = api.place_to_compare().map_err(|Refused(_, why)| text(&why))?;
+        let permit = api.compare_permit().map_err(|Refused(_, why)| text(&why))?;
         let moments = (Moment::Entry(from), Moment::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
+        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await;
         let changes = changes.map_err(|why| text(&why))?;
-        Ok(ArchivedChanges { api: api.clone(), changes, _place: place })
+        Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
     }
 
-    /// Delivers those of some tables, or of all. Blocks.
+    /// Passes the changes of some tables, or of all, to `take`. Blocks.
     pub(super) fn read(
         &self,
         tables: Vec<String>,

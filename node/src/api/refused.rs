@@ -2,19 +2,22 @@
 
 use super::error;
 use crate::archive::ArchiveError;
+use crate::backup::import::ImportOptionError;
 use crate::backup::load::LoadError;
 use crate::cluster::LeaderError;
 use crate::cluster::catalog::OpenError;
+use crate::sql::params::ParamError;
+use crate::sql::service::InvalidCall;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use tokio::task::JoinError;
 
 /// Status and reason of a refusal. A reason without a status means an invalid request.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{1}")]
 pub struct Refused(pub StatusCode, pub String);
 
-/// The answer to a request, or its refusal.
+/// A handler's result.
 pub(super) type HttpResult = Result<Response, Refused>;
 
 impl Refused {
@@ -42,10 +45,21 @@ impl From<&str> for Refused {
     }
 }
 
-impl From<anyhow::Error> for Refused {
-    /// Other errors may be temporary.
-    fn from(error: anyhow::Error) -> Refused {
-        error.downcast().unwrap_or_else(|error| Refused::unavailable(error.to_string()))
+impl From<ParamError> for Refused {
+    fn from(error: ParamError) -> Refused {
+        error.to_string().into()
+    }
+}
+
+impl From<InvalidCall> for Refused {
+    fn from(error: InvalidCall) -> Refused {
+        error.to_string().into()
+    }
+}
+
+impl From<ImportOptionError> for Refused {
+    fn from(error: ImportOptionError) -> Refused {
+        error.to_string().into()
     }
 }
 
@@ -63,11 +77,11 @@ impl From<LoadError> for Refused {
         let code = match &error {
             LoadError::Empty
             | LoadError::Foreign(_)
-            | LoadError::Damaged(_)
+            | LoadError::Corrupt(_)
             | LoadError::Script(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,
             LoadError::Stopped(_) => StatusCode::REQUEST_TIMEOUT,
-            LoadError::NoRoom { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            LoadError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
             LoadError::Refused(_) | LoadError::Database(_) => StatusCode::SERVICE_UNAVAILABLE,
             LoadError::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
             LoadError::Io(_) | LoadError::Sqlite { .. } => StatusCode::INTERNAL_SERVER_ERROR,
@@ -95,6 +109,6 @@ impl From<ArchiveError> for Refused {
 
 impl From<JoinError> for Refused {
     fn from(_: JoinError) -> Refused {
-        Refused(StatusCode::INTERNAL_SERVER_ERROR, "loading failed; the node's log says why".into())
+        Refused(StatusCode::INTERNAL_SERVER_ERROR, "loading failed; see the node's log".into())
     }
 }

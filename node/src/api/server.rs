@@ -3,10 +3,9 @@
 //! or at SIGHUP.
 
 use super::auth::Auth;
-use super::door::Door;
+use super::middleware::Middleware;
 use crate::core::lock::lock;
 use crate::sql::service::Service;
-use anyhow::{Context as _, anyhow};
 use axum::body::Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -25,14 +24,33 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
-/// Connections at the same time, at most.
+/// Limit for concurrent connections.
 const MAX_CONNECTIONS: usize = 8192;
 /// A TLS handshake must be over within this time.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The head of a request must be there within this time, counted from the end of the last one.
-const HEAD: Duration = Duration::from_secs(300);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the files are checked.
-const LOOK: Duration = Duration::from_secs(5);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Why a file has no valid certificate or key.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    #[error("{}: {error}", path.display())]
+    Read { path: PathBuf, error: std::io::Error },
+    #[error("{}: no {what} in PEM", path.display())]
+    Missing { path: PathBuf, what: &'static str },
+    #[error("{}: no {what} in PEM: {error}", path.display())]
+    Malformed { path: PathBuf, what: &'static str, error: pem::Error },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("--http-cert, --http-key: {0}")]
+    Pem(PemError),
+    #[error("--http-cert, --http-key: {}: {error}", cert.display())]
+    Rejected { cert: PathBuf, error: rustls::Error },
+}
 
 /// A certificate with its key, from files.
 #[derive(Debug)]
@@ -43,12 +61,12 @@ pub struct Tls {
 }
 
 impl Tls {
-    pub fn load(cert: &Path, key: &Path) -> anyhow::Result<Tls> {
+    pub fn load(cert: &Path, key: &Path) -> Result<Tls, TlsError> {
         let config = Mutex::new(read(cert, key)?);
         Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), config })
     }
 
-    fn reload(&self) -> anyhow::Result<()> {
+    fn reload(&self) -> Result<(), TlsError> {
         let config = read(&self.cert, &self.key)?;
         *lock(&self.config) = config;
         Ok(())
@@ -59,52 +77,55 @@ impl Tls {
     }
 }
 
-/// The certificates of a file in PEM, of which there must be one.
-pub fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+/// Reads the certificates of a PEM file, which must have at least one.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let certs = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certs {
         Ok(certs) if !certs.is_empty() => Ok(certs),
-        Ok(_) => Err(without("certificate", path, pem::Error::NoItemsFound)),
-        Err(why) => Err(without("certificate", path, why)),
+        Ok(_) => Err(pem_error("certificate", path, pem::Error::NoItemsFound)),
+        Err(why) => Err(pem_error("certificate", path, why)),
     }
 }
 
-/// Why a file has no valid certificate or key.
-fn without(what: &str, path: &Path, why: pem::Error) -> anyhow::Error {
-    let shown = path.display();
+fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
+    let path = path.to_owned();
     match why {
-        pem::Error::Io(error) => anyhow!("{shown}: {error}"),
-        pem::Error::NoItemsFound => anyhow!("{shown}: no {what} in PEM"),
-        other => anyhow!("{shown}: no {what} in PEM: {other}"),
+        pem::Error::Io(error) => PemError::Read { path, error },
+        pem::Error::NoItemsFound => PemError::Missing { path, what },
+        error => PemError::Malformed { path, what, error },
     }
 }
 
-fn read(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
-    let read = || {
-        let chain = certificates(cert)?;
-        let secret = PrivateKeyDer::from_pem_file(key).map_err(|why| without("key", key, why))?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let config = builder.with_no_client_auth().with_single_cert(chain, secret);
-        config.with_context(|| cert.display().to_string())
-    };
-    let mut config = read().context("--http-cert, --http-key")?;
+fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
+    let chain = certificates(cert).map_err(TlsError::Pem)?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|error| TlsError::Rejected { cert: cert.to_owned(), error })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
 /// The number of connections that leaves enough descriptors for the log, databases and other nodes.
 fn connection_limit() -> usize {
-    const OTHERS: u64 = 512;
+    const RESERVED_FDS: u64 = 512;
     // At most half of what is left: a reader or a writer may need files for its request.
-    let connections = crate::node::limits::open_files().saturating_sub(OTHERS) / 2;
+    let connections = crate::node::limits::open_files().saturating_sub(RESERVED_FDS) / 2;
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
 }
 
 /// Serves until the runtime ends.
-pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tls: Option<Arc<Tls>>) {
+pub async fn serve(
+    listener: TcpListener,
+    sql: Arc<Service>,
+    middleware: Arc<Middleware>,
+    tls: Option<Arc<Tls>>,
+) {
     let limit = connection_limit();
-    let places = Arc::new(Semaphore::new(limit));
+    let permits = Arc::new(Semaphore::new(limit));
     loop {
         let (stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, Remote(from.ip())),
@@ -114,14 +135,14 @@ pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tl
                 continue;
             }
         };
-        // Less than apps leave, so that an operator can still ask for the status.
+        // A smaller reserve than for apps, so that an operator can still request the status.
         let has_descriptor = crate::node::limits::leaves_descriptors(&stream, 8);
-        let Some(place) = places.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
+        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
             debug!("more than {limit} HTTP connections, or too few file descriptors; one refused");
             continue;
         };
         let _ = stream.set_nodelay(true);
-        let (door, acceptor) = (door.clone(), tls.as_ref().map(|tls| tls.acceptor()));
+        let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
         // It moves to the runtime of its thread.
         let Ok(stream) = stream.into_std() else { continue };
         sql.threads.spawn(async move {
@@ -130,14 +151,16 @@ pub async fn serve(listener: TcpListener, sql: Arc<Service>, door: Arc<Door>, tl
                 Err(error) => return warn!("HTTP: {error}"),
             };
             match acceptor {
-                None => connection(stream, from, door).await,
-                Some(acceptor) => match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
-                    Ok(Ok(stream)) => connection(stream, from, door).await,
-                    Ok(Err(error)) => debug!("TLS: {error}"),
-                    Err(_) => debug!("TLS: no handshake within {HANDSHAKE:?}"),
-                },
+                None => connection(stream, from, middleware).await,
+                Some(acceptor) => {
+                    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                        Ok(Ok(stream)) => connection(stream, from, middleware).await,
+                        Ok(Err(error)) => debug!("TLS: {error}"),
+                        Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
+                    }
+                }
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -149,17 +172,24 @@ pub(super) struct Remote(pub(super) IpAddr);
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: Remote,
-    door: Arc<Door>,
+    middleware: Arc<Middleware>,
 ) {
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
-        let door = door.clone();
-        async move { Ok::<_, Infallible>(door.answer(request.map(Body::new)).await) }
+        let middleware = middleware.clone();
+        async move { Ok::<_, Infallible>(middleware.handle(request.map(Body::new)).await) }
     });
     let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         debug!("HTTP: {error}");
+    }
+}
+
+fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
+    match result {
+        Ok(()) => info!("{what} reloaded"),
+        Err(why) => warn!("{what} not reloaded; keeping the previous version: {why}"),
     }
 }
 
@@ -174,31 +204,28 @@ pub async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
         .map(|auth| auth.path().to_owned())
         .chain(tls.iter().flat_map(|tls| [tls.cert.clone(), tls.key.clone()]))
         .collect();
-    let stamp = || -> Vec<Option<(SystemTime, u64)>> {
+    let file_versions = || -> Vec<Option<(SystemTime, u64)>> {
         let of =
             |path: &PathBuf| std::fs::metadata(path).ok().and_then(|m| Some((m.modified().ok()?, m.len())));
         files.iter().map(of).collect()
     };
-    let mut seen = stamp();
+    let mut seen = file_versions();
     loop {
-        let asked = tokio::select! {
+        let is_sighup = tokio::select! {
             _ = hangup.recv() => true,
-            () = tokio::time::sleep(LOOK) => false,
+            () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,
         };
-        let now = stamp();
-        if !asked && now == seen {
+        let now = file_versions();
+        if !is_sighup && now == seen {
             continue;
         }
         seen = now;
-        let reloaded = |what: &str, result: anyhow::Result<()>| match result {
-            Ok(()) => info!("{what} read again"),
-            Err(why) => warn!("{what} not read again; what was read before stays: {why:#}"),
-        };
+
         if let Some(auth) = &auth {
-            reloaded("users", auth.reload());
+            log_reload("users", auth.reload());
         }
         if let Some(tls) = &tls {
-            reloaded("certificate", tls.reload());
+            log_reload("certificate", tls.reload());
         }
     }
 }

@@ -24,9 +24,9 @@ use tracing::info;
 pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (from, to) = common::moments(&params)?;
-    let (wanted, timeout) = (common::wanted(&params), common::patience(&params)?);
+    let (wanted, timeout) = (common::wanted(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
-    let permit = api.place_to_load()?;
+    let permit = api.load_permit()?;
     let (from, to) = (api.past(&name, from).await?, api.past(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());
@@ -36,7 +36,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+        let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
             diff.changes(&may_go_on, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };

@@ -1,7 +1,7 @@
 //! Runs an undo or a revert of tables on a replicated database: attaches the past states, takes the write lock,
 //! and reads the history of keys when the checks ask for it.
 
-use super::load::{LoadError, PATIENCE, not_written, sqlite};
+use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
 use crate::archive::changes::{Changes, Event, Wanted};
@@ -32,15 +32,15 @@ impl RevertJob {
         for (schema, state) in &self.states {
             state.attach_to(&db, schema).map_err(sqlite("opening the past state"))?;
         }
-        db.busy_timeout(PATIENCE).map_err(sqlite("beginning to write"))?;
+        db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
         // The rows were valid then, and CHECK constraints may need the app's functions.
         db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON; BEGIN IMMEDIATE")
-            .map_err(|error| not_written(&error, gate_log.take()))?;
+            .map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut db).map_err(sqlite("beginning to write"))?;
         let report = match work(&mut db, &self.policy) {
             Ok(report) => report,
             Err(error) => {
-                return match (stop.why(), gate_log.take().outcome) {
+                return match (stop.reason(), gate_log.take().outcome) {
                     (Some(why), _) => Err(LoadError::Stopped(why.into())),
                     (_, Some(Outcome::Refused(why))) => Err(LoadError::Refused(why)),
                     _ => Ok(Err(error)),
@@ -49,7 +49,7 @@ impl RevertJob {
         };
         db.progress_handler(0, None::<fn() -> bool>).map_err(sqlite("committing"))?;
         let end = if self.is_preview { "ROLLBACK" } else { "COMMIT" };
-        db.execute_batch(end).map_err(|error| not_written(&error, gate_log.take()))?;
+        db.execute_batch(end).map_err(|error| write_failure(&error, gate_log.take()))?;
         Ok(Ok(report))
     }
 }
@@ -57,7 +57,7 @@ impl RevertJob {
 /// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
 pub fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
     let wanted = Wanted { tables: history.tables(), ..Wanted::default() };
-    let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
+    let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
     let read = changes.read(&wanted, staging, &may_go_on, &mut |_, event| {
         match event {
             Event::Schema(pair) => history.record(pair, None),

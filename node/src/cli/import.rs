@@ -123,7 +123,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
         Err(error) => bail!("{error}; the database {name} was created for it and is empty"),
     };
     report(args, name, &plan, &options.table, rows);
-    for doubt in &plan.doubts {
+    for doubt in &plan.warnings {
         eprintln!("quire: {}", shell::visible(doubt));
     }
     Ok(ExitCode::SUCCESS)

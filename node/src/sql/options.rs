@@ -1,15 +1,15 @@
-//! The parameters of a request for SQL. A bare key means true.
+//! The options of an SQL request. A bare key means true.
 
-use super::params::Params;
+use super::params::{ParamError, Params};
 use super::request::Output;
 use crate::archive::moment::Moment;
 use std::time::Duration;
 
-/// Default time limit of a request.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest time limit.
+/// Default timeout of a request.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum timeout of a request.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Default limit for the leader's confirmation.
+/// Default timeout for confirming leadership with a quorum.
 const LINEARIZABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How fresh a read must be.
@@ -29,17 +29,17 @@ pub enum Level {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How results look.
+    /// The result format.
     pub output: Output,
     /// All or nothing.
     pub transaction: bool,
-    /// Answer at once, write later.
+    /// Respond at once, write later.
     pub queue: bool,
-    /// Answer when what is queued has been written.
+    /// Respond once the queued write has been executed.
     pub wait: bool,
-    /// Time limit of the whole request.
+    /// Timeout of the entire request.
     pub timeout: Duration,
-    /// For its statements.
+    /// Timeout of its statements.
     pub db_timeout: Option<Duration>,
     /// How often to retry; by default as often as the time allows.
     pub retries: Option<u32>,
@@ -51,20 +51,44 @@ pub struct Options {
     pub freshness: Option<Duration>,
     /// Also requires that this node has applied everything that it knows to be committed.
     pub freshness_strict: bool,
-    /// Limit for a quorum to confirm the leader.
+    /// Timeout for a quorum to confirm the leader.
     pub linearizable_timeout: Duration,
     /// Each statement of a plain text has a result of its own.
     pub split: bool,
     pub database: String,
-    /// Read the state at this moment.
+    /// Read the state at this point in time.
     pub at: Option<Moment>,
-    /// With `at`: attach the state at this moment as the schema `was`.
+    /// With `at`: attach the state at this point in time as the schema `was`.
     pub against: Option<Moment>,
 }
 
+impl Default for Options {
+    /// The options of a request without parameters.
+    fn default() -> Options {
+        Options {
+            output: Output::default(),
+            transaction: false,
+            queue: false,
+            wait: false,
+            timeout: DEFAULT_TIMEOUT,
+            db_timeout: None,
+            retries: None,
+            redirect: false,
+            level: Level::Weak,
+            freshness: None,
+            freshness_strict: false,
+            linearizable_timeout: LINEARIZABLE_TIMEOUT,
+            split: false,
+            database: "main".to_owned(),
+            at: None,
+            against: None,
+        }
+    }
+}
+
 impl Options {
-    /// Reads them; the error is for the client.
-    pub fn new(params: &Params) -> Result<Options, String> {
+    /// Parses the options; the error is for the client.
+    pub fn new(params: &Params) -> Result<Options, ParamError> {
         let level = match params.get("level").map(str::to_lowercase).as_deref() {
             Some("none") => Level::None,
             Some("linearizable") => Level::Linearizable,
@@ -75,21 +99,34 @@ impl Options {
         let freshness = params.duration("freshness")?;
         let freshness_strict = params.flag("freshness_strict");
         if freshness_strict && freshness.is_none() {
-            return Err("freshness_strict needs freshness, such as freshness=1s".into());
+            return Err(ParamError::Requires {
+                key: "freshness_strict",
+                other: "freshness",
+                example: "freshness=1s",
+            });
         }
         let retries = match params.get("retries") {
             None | Some("") => None,
-            Some(text) => {
-                Some(text.parse().map_err(|_| format!("retries={text}: give a whole number from 0 on"))?)
-            }
+            Some(text) => Some(text.parse().map_err(|_| ParamError::Unexpected {
+                key: "retries".into(),
+                value: text.into(),
+                expected: "a non-negative integer",
+            })?),
         };
         let database = params.get("db").unwrap_or("main");
-        crate::core::name::check(database).map_err(|why| why.to_string())?;
-        let moment =
-            |key| params.get(key).map(|text| text.parse().map_err(|why| format!("{key}: {why}"))).transpose();
+        crate::core::name::check(database).map_err(|why| ParamError::DatabaseName(why.to_string()))?;
+        let moment = |key: &'static str| {
+            params
+                .get(key)
+                .map(|text| {
+                    text.parse::<Moment>()
+                        .map_err(|why| ParamError::PointInTime { key, why: why.to_string() })
+                })
+                .transpose()
+        };
         let (at, against) = (moment("at")?, moment("against")?);
         if at.is_none() && against.is_some() {
-            return Err("against needs at, such as at=-0s for now".into());
+            return Err(ParamError::Requires { key: "against", other: "at", example: "at=-0s for now" });
         }
         Ok(Options {
             output: Output {
@@ -104,7 +141,7 @@ impl Options {
             transaction: params.flag("transaction"),
             queue: params.flag("queue"),
             wait: params.flag("wait"),
-            timeout: params.duration("timeout")?.unwrap_or(TIMEOUT).min(MAX_TIMEOUT),
+            timeout: params.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT),
             db_timeout: params.duration("db_timeout")?.filter(|timeout| !timeout.is_zero()),
             retries,
             redirect: params.flag("redirect"),
@@ -124,13 +161,14 @@ impl Options {
 mod tests {
     use super::*;
 
-    fn options(query: &str) -> Result<Options, String> {
+    fn options(query: &str) -> Result<Options, ParamError> {
         Options::new(&Params::parse(query))
     }
 
     #[test]
     fn defaults() {
         let all = options("").unwrap();
+        assert_eq!(all, Options::default());
         assert_eq!(all.output, Output::default());
         assert!(
             !(all.transaction || all.queue || all.wait || all.redirect || all.freshness_strict || all.split)
@@ -142,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn each() {
+    fn every_option_is_parsed() {
         let all = options(
             "pretty&timings&associative&blob_array&exact&qualify_columns&raft_index&transaction&queue&wait&timeout=5s&db_timeout=20ms&\
              retries=2&redirect&level=none&freshness=1s&freshness_strict&linearizable_timeout=2s&db=other&\
@@ -182,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ones() {
+    fn invalid_options_are_rejected() {
         for bad in [
             "timeout=5",
             "timeout",

@@ -4,14 +4,14 @@
 //! `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error replaces the
 //! result; after the first row, it follows the rows.
 
-use super::MAX_RESULT;
+use super::MAX_RESULT_BYTES;
 use super::ffi;
 use super::guard::Guard;
 use super::json::{Json, infinity};
-use super::nesting::{Nesting, TxnEffect};
+use super::nesting::{Nesting, NestingError, TxnEffect};
 use super::request::{Kind, Output, Param, Statement};
 use super::time;
-use super::words::asks_journal_mode;
+use super::words::queries_journal_mode;
 use crate::db::memory;
 use crate::sql::splitter;
 use rusqlite::config::DbConfig;
@@ -19,44 +19,55 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
 use rusqlite::{Batch, Connection, Error, ErrorCode};
 use std::cell::RefCell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Receives long results.
 pub trait Sink {
-    /// Called after each row, and between the pieces of a long value. May take the written bytes; an error
+    /// Called after each row, and between the chunks of a long value. May take the written bytes; an error
     /// ends the statement.
-    fn written(&mut self, json: &mut Json) -> Result<(), String>;
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError>;
+}
+
+/// Why a [`Sink`] accepts no more results.
+#[derive(Debug, thiserror::Error)]
+pub enum SinkError {
+    #[error("the results of the request exceed {} MiB", .0 >> 20)]
+    TooLarge(usize),
+    #[error("the client is gone")]
+    Disconnected,
+    #[error("the results were cut off, as the client read nothing for {} s", .0.as_secs())]
+    Stalled(Duration),
 }
 
 /// Keeps results in memory, up to a size.
 #[derive(Debug)]
-pub struct Bounded(pub usize);
+pub struct BoundedSink(pub usize);
 
-impl Sink for Bounded {
-    fn written(&mut self, json: &mut Json) -> Result<(), String> {
+impl Sink for BoundedSink {
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError> {
         if json.out.len() > self.0 {
-            return Err(format!("the results of the request exceed {} MiB", self.0 >> 20));
+            return Err(SinkError::TooLarge(self.0));
         }
         Ok(())
     }
 }
 
-/// SQLite's words.
-pub(super) const FOREIGN_KEY: &str = "FOREIGN KEY constraint failed";
-/// A statement or a request has one end of a transaction without the other.
-pub(super) const NOT_WHOLE: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
+/// SQLite's message.
+pub(super) const FOREIGN_KEY_ERROR: &str = "FOREIGN KEY constraint failed";
+/// A request begins a transaction without ending it, or vice versa.
+pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
                                     use the parameter transaction, or POST /tx";
 
 #[derive(Debug)]
 pub struct Failure {
     pub message: String,
-    /// What SQLite says.
+    /// SQLite's error code.
     pub code: Option<ErrorCode>,
-    /// The error was written after rows: the statement had begun to answer.
+    /// The error is already in the results, after the statement's rows.
     pub(super) written: bool,
 }
 
-/// The context of statements.
+/// Runs the statements of one request.
 #[derive(Debug)]
 pub struct Runner<'a> {
     pub connection: &'a Connection,
@@ -65,7 +76,7 @@ pub struct Runner<'a> {
     pub(super) nesting: &'a RefCell<Nesting>,
     /// The endpoint of the request.
     pub kind: Kind,
-    /// How results look.
+    /// The result format.
     pub output: Output,
 }
 
@@ -81,8 +92,7 @@ pub fn begin(output: &Output) -> Json {
 pub fn end(json: &mut Json, output: &Output, error: Option<&str>, began: Instant, index: Option<u64>) {
     json.end_array();
     if let Some(error) = error {
-        json.key("error");
-        json.string(error);
+        json.error(error);
     }
     if output.timings {
         json.seconds("time", began.elapsed());
@@ -95,8 +105,7 @@ pub fn end(json: &mut Json, output: &Output, error: Option<&str>, began: Instant
 
 pub fn write_error(json: &mut Json, message: &str) {
     json.begin_object();
-    json.key("error");
-    json.string(message);
+    json.error(message);
     json.end_object();
 }
 
@@ -129,15 +138,15 @@ impl Runner<'_> {
         json: &mut Json,
         sink: &mut dyn Sink,
     ) -> Result<(), Failure> {
-        let _ = self.guard.denied();
+        let _ = self.guard.take_denial();
         let began = Instant::now();
         let ran = if is_single(&statement.sql) {
-            self.single(statement, &mut Out { json, sink, began })
+            self.run_single(statement, &mut Out { json, sink, began })
         } else {
             let depth = self.nesting.borrow().depth();
             // Results that may be undone must not be sent yet.
-            let sink = &mut Bounded(MAX_RESULT);
-            let ran = self.several(statement, &mut Out { json, sink, began });
+            let sink = &mut BoundedSink(MAX_RESULT_BYTES);
+            let ran = self.run_multiple(statement, &mut Out { json, sink, began });
             // The rest of the text doesn't run, so its open transactions don't end.
             if ran.is_err() {
                 let undo = self.nesting.borrow_mut().undo(depth);
@@ -154,46 +163,47 @@ impl Runner<'_> {
         ran
     }
 
-    fn single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
-        if let Some(step) = TxnEffect::read(&statement.sql) {
-            return self.step(step, out);
+    fn run_single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+        if let Some(effect) = TxnEffect::read(&statement.sql) {
+            return self.apply_effect(effect, out);
         }
         self.nesting.borrow().check()?;
-        self.guard.expect(&statement.sql);
+        self.guard.allow_vacuum(&statement.sql);
         match self.connection.prepare_cached(&statement.sql) {
             Ok(mut prepared) => {
                 bind(&mut prepared, &statement.params, &mut 0, true)?;
-                self.prepared(&mut prepared, out)
+                self.run_prepared(&mut prepared, out)
             }
             Err(Error::Empty) => {
                 out.json.begin_object();
                 out.json.end_object();
                 Ok(())
             }
-            Err(_) if self.keys_are_switched() => {
-                self.changed(None, out);
+            Err(_) if self.try_switch_foreign_keys() => {
+                self.write_changes(None, out);
                 Ok(())
             }
             Err(error) => Err(self.failure(error)),
         }
     }
 
-    /// Whether the refused statement switches foreign keys, which the node has done instead. SQLite ignores
-    /// that within a transaction, even if it is the node's and the client has begun none.
-    fn keys_are_switched(&self) -> bool {
-        let Some(on) = self.guard.wanted_keys() else { return false };
-        let may_switch = self.nesting.borrow().depth() == 0 && !ffi::unresolved_foreign_keys(self.connection);
+    /// If the denied statement sets `foreign_keys`, sets it on its behalf and returns true. SQLite ignores
+    /// the pragma within a transaction, even if that is the node's and the client has begun none.
+    fn try_switch_foreign_keys(&self) -> bool {
+        let Some(on) = self.guard.take_denied_foreign_keys() else { return false };
+        let may_switch =
+            self.nesting.borrow().depth() == 0 && !ffi::has_foreign_key_violations(self.connection);
         let switch = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         let is_done = may_switch && self.connection.set_db_config(switch, on).is_ok_and(|now| now == on);
         if is_done {
-            self.guard.keys_are_set(on);
+            self.guard.record_foreign_keys_set(on);
         }
         is_done
     }
 
     /// Runs several statements in one text, and returns the result of the last one. SQLite gets each by
     /// itself, as it would copy the rest of the text for each.
-    fn several(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_multiple(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
         self.nesting.borrow().check()?;
         let mut used = 0;
         // The next statement can only be parsed after this one has run, so the last one isn't known before.
@@ -201,53 +211,57 @@ impl Runner<'_> {
         out.json.begin_object();
         out.json.end_object();
         for part in splitter::split(&statement.sql) {
-            if let Some(step) = TxnEffect::read(part) {
+            if let Some(effect) = TxnEffect::read(part) {
                 out.json.reset(start);
-                self.step(step, out)?;
+                self.apply_effect(effect, out)?;
                 continue;
             }
             let mut batch = Batch::new(self.connection, part);
             while let Some(mut prepared) = match batch.next() {
-                Err(_) if self.keys_are_switched() => None,
+                Err(_) if self.try_switch_foreign_keys() => None,
                 next => next.map_err(|error| {
                     out.json.reset(start);
                     self.failure(error)
                 })?,
             } {
                 out.json.reset(start);
-                if self.guard.is_over() {
-                    return Err(self.late());
+                if self.guard.should_interrupt() {
+                    return Err(self.timeout_failure());
                 }
                 bind(&mut prepared, &statement.params, &mut used, false)?;
-                self.prepared(&mut prepared, out)?;
+                self.run_prepared(&mut prepared, out)?;
             }
         }
         Ok(())
     }
 
     /// Begins or ends a transaction of the client's.
-    fn step(&self, step: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn apply_effect(&self, effect: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
         if nesting.check().is_ok()
             && nesting.depth() == 0
-            && matches!(step, TxnEffect::Commit | TxnEffect::Rollback)
+            && matches!(effect, TxnEffect::Commit | TxnEffect::Rollback)
         {
-            return Err(Failure::of(NOT_WHOLE));
+            return Err(Failure::new(UNBALANCED_TRANSACTION));
         }
-        let sql = nesting.take(step, 0)?;
+        let sql = nesting.take(effect, 0)?;
         self.connection.execute_batch(&sql).map_err(|error| self.failure(error))?;
-        self.changed(None, out);
+        self.write_changes(None, out);
         Ok(())
     }
 
-    fn prepared(&self, statement: &mut rusqlite::Statement<'_>, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_prepared(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        out: &mut Out<'_>,
+    ) -> Result<(), Failure> {
         // EXPLAIN doesn't run its statement.
         let reads = statement.readonly()
             || statement.is_explain() != 0
             || self.kind == Kind::Query
-                && statement.expanded_sql().is_some_and(|sql| asks_journal_mode(&sql));
+                && statement.expanded_sql().is_some_and(|sql| queries_journal_mode(&sql));
         if self.kind == Kind::Query && !reads {
-            return Err(Failure::of("attempt to change database via query operation"));
+            return Err(Failure::new("attempt to change database via query operation"));
         }
         let is_query = if reads { self.kind != Kind::Execute } else { statement.column_count() > 0 };
         if is_query && statement.column_count() > 0 {
@@ -257,13 +271,13 @@ impl Runner<'_> {
         let mut rows = statement.raw_query();
         while rows.next().map_err(|error| self.failure(error))?.is_some() {}
         drop(rows);
-        self.changed(Some(before), out);
+        self.write_changes(Some(before), out);
         Ok(())
     }
 
     /// Writes the result of a statement without rows. `before` is the connection's earlier number of changed
     /// rows.
-    fn changed(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
+    fn write_changes(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
         json.begin_object();
         if before.is_some_and(|before| self.connection.total_changes() != before) {
             // Written even if it is 0, as clients consider a result without it one that changed nothing.
@@ -303,7 +317,7 @@ impl Runner<'_> {
             let start = out.json.mark();
             if let Err(why) = self.row(&columns, current, out) {
                 out.json.reset(start);
-                failure = Some(Failure::of(why));
+                failure = Some(Failure::new(why.to_string()));
                 break;
             }
             row = match rows.next() {
@@ -319,8 +333,7 @@ impl Runner<'_> {
             json.end_array();
         }
         if let Some(failure) = &failure {
-            json.key("error");
-            json.string(&failure.message);
+            json.error(&failure.message);
         }
         if self.output.timings {
             json.seconds("time", began.elapsed());
@@ -349,7 +362,7 @@ impl Runner<'_> {
         json.end_array();
     }
 
-    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), String> {
+    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
         let associative = self.output.associative;
         out.json.begin(if associative { b'{' } else { b'[' });
         for (i, column) in columns.iter().enumerate() {
@@ -367,11 +380,11 @@ impl Runner<'_> {
         out.sink.written(out.json)
     }
 
-    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), String> {
+    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
         let Out { json, sink, .. } = out;
         let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
         let text = match (kind, value) {
-            // Many parsers refuse an answer with a number that is too large for them.
+            // Many parsers reject a response with a number that is too large for them.
             (_, ValueRef::Real(value)) if !self.output.exact => infinity(value).map(str::to_owned),
             (ColumnKind::Time, ValueRef::Text(text)) => {
                 std::str::from_utf8(text).ok().and_then(time::normalize)
@@ -385,20 +398,20 @@ impl Runner<'_> {
         };
         match text {
             Some(text) => json.string(&text),
-            None => json.pieces(value, self.output.blob_array, |json| sink.written(json))?,
+            None => json.value_in_chunks(value, self.output.blob_array, |json| sink.written(json))?,
         }
         Ok(())
     }
 
     fn failure(&self, error: Error) -> Failure {
         let code = error.sqlite_error_code();
-        let denied = self.guard.denied();
-        let message = match (denied, code, error) {
+        let denial = self.guard.take_denial();
+        let message = match (denial, code, error) {
             (Some(why), _, _) => why,
             (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
-                if self.guard.is_late() =>
+                if self.guard.is_past_deadline() =>
             {
-                return self.late();
+                return self.timeout_failure();
             }
             (_, Some(ErrorCode::OutOfMemory), _) => memory::EXHAUSTED.into(),
             (_, _, Error::SqliteFailure(_, Some(message))) => message,
@@ -408,25 +421,31 @@ impl Runner<'_> {
         Failure { message, code, written: false }
     }
 
-    fn late(&self) -> Failure {
+    fn timeout_failure(&self) -> Failure {
         let message = if self.kind == Kind::Query { "query timeout" } else { "execute timeout" };
-        Failure { code: Some(ErrorCode::OperationInterrupted), ..Failure::of(message) }
+        Failure { code: Some(ErrorCode::OperationInterrupted), ..Failure::new(message) }
     }
 }
 
 impl Failure {
     pub(super) fn sqlite(error: &Error) -> Failure {
-        Failure { code: error.sqlite_error_code(), ..Failure::of(error.to_string()) }
+        Failure { code: error.sqlite_error_code(), ..Failure::new(error.to_string()) }
     }
 
-    pub(super) fn of(message: impl Into<String>) -> Failure {
+    pub(super) fn new(message: impl Into<String>) -> Failure {
         Failure { message: message.into(), code: None, written: false }
+    }
+}
+
+impl From<NestingError> for Failure {
+    fn from(error: NestingError) -> Failure {
+        Failure::new(error.to_string())
     }
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        Failure::of(message)
+        Failure::new(message)
     }
 }
 
@@ -471,13 +490,13 @@ fn columns(statement: &rusqlite::Statement<'_>, output: &Output) -> Vec<Column> 
     columns
 }
 
-/// Binds a statement's parameters: by place, from `used` on, or by name.
+/// Binds a statement's parameters: by position, from `used` on, or by name.
 fn bind(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Param],
     used: &mut usize,
     is_only: bool,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let wanted = statement.parameter_count();
     if wanted == 0 && params.is_empty() {
         return Ok(());
@@ -487,7 +506,7 @@ fn bind(
         if let Some(bound) = bound.get_mut(index - 1) {
             *bound = true;
         }
-        statement.raw_bind_parameter(index, &param.value).map_err(|error| error.to_string())
+        statement.raw_bind_parameter(index, &param.value).map_err(|error| Failure::new(error.to_string()))
     };
     let given = params.iter().filter(|p| p.name.is_none()).count();
     for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(wanted).enumerate() {
@@ -505,11 +524,11 @@ fn bind(
     }
     let bound = bound.iter().filter(|&&bound| bound).count();
     if bound < wanted {
-        return Err(format!("not enough args to execute query: want {wanted} got {bound}"));
+        return Err(format!("not enough args to execute query: want {wanted} got {bound}").into());
     }
     *used += wanted.min(given);
     if is_only && given > wanted {
-        return Err(format!("too many args to execute query: want {wanted} got {given}"));
+        return Err(format!("too many args to execute query: want {wanted} got {given}").into());
     }
     Ok(())
 }
