@@ -41,7 +41,7 @@ pub(super) async fn is_sound(folder: &Folder, file: &File) -> Result<bool, Archi
     }
     match read_all(folder, file).await {
         Err(ArchiveError::Damaged { path, reason }) => {
-            warn!("{path} wasn't written to the end ({reason}), and is archived again");
+            warn!("{path} is incomplete ({reason}); removing it, to be archived again");
             folder.remove(file).await?;
             Ok(false)
         }
@@ -81,7 +81,7 @@ pub(super) async fn tidy(folder: &Folder, limit: Option<&Limit>) -> Result<bool,
     let files = folder.list().await?;
     let lost: Vec<&File> = files.all().filter(|file| file.size == 0).collect();
     for file in &lost {
-        warn!("{} is empty, and is removed", folder.name(file));
+        warn!("removing the empty file {}", folder.name(file));
         folder.remove(file).await?;
     }
     if !lost.is_empty() {
@@ -107,7 +107,7 @@ pub(super) async fn tidy(folder: &Folder, limit: Option<&Limit>) -> Result<bool,
         match merge.run(folder).await {
             // The other files can still be merged.
             Err(why @ ArchiveError::Damaged { .. }) => {
-                warn!(database = folder.database, "files of the archive can't be merged: {why}")
+                warn!(database = folder.database, "failed to merge archive files: {why}")
             }
             done => done?,
         }

@@ -150,7 +150,7 @@ fn remove_unfinished(folder: &Path, before: SystemTime) {
         } else if suffix.is_some_and(|suffix| suffix.parse::<u64>().is_ok())
             && found.modified().is_ok_and(|written| written < before)
         {
-            info!("{}: a node was killed while it wrote this; it is removed", path.display());
+            info!("removing {}, which a killed node left unfinished", path.display());
             let _ = std::fs::remove_file(path);
         }
     }

@@ -56,10 +56,10 @@ impl Download {
                     return Ok(Some(bytes));
                 }
                 Ok(Ok(None)) => {
-                    damaged(&self.name, format!("{} of {} bytes have come", self.came, self.size))
+                    damaged(&self.name, format!("received only {} of {} bytes", self.came, self.size))
                 }
                 Ok(Err(error)) => error.into(),
-                Err(_) => ArchiveError::Node(format!("{}: nothing has come for {SILENCE:?}", self.name)),
+                Err(_) => ArchiveError::Node(format!("{}: received nothing for {SILENCE:?}", self.name)),
             };
             loop {
                 self.attempts += 1;
@@ -116,6 +116,6 @@ mod tests {
         }
         let ask: RangeRequest = Box::new(|from| Box::pin(async move { Ok(part(from, 0, true)) }));
         let why = read(Download::new("a".into(), SIZE, part(0, 3, true), ask)).await.unwrap_err();
-        assert!(why.contains("nothing has come"), "{why}");
+        assert!(why.contains("received nothing"), "{why}");
     }
 }

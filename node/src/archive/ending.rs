@@ -33,7 +33,9 @@ pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<LastNode<'_
         return None;
     }
     if !node.is_ready() {
-        info!("this node stops before it is ready: what the archive lacks is uploaded after its next start");
+        info!(
+            "stopping before it is ready: this node will upload what the archive lacks after its next start"
+        );
         return None;
     }
     if others_go_on(node).await {

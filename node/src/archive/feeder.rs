@@ -225,7 +225,7 @@ impl<'a> Feeder<'a> {
                 archive.set_head(&head, true).await?;
                 feeder.written = Some(head);
                 if node.archive().begins_anew() && !is_whole {
-                    warn!("the archive is gone: it begins anew with the databases as they are now");
+                    warn!("the archive is gone; starting a new one from snapshots of the current databases");
                     node.archive().update(|status| status.gaps += 1);
                 }
                 if !is_whole {
@@ -268,7 +268,7 @@ impl<'a> Feeder<'a> {
             }
         }
         let archived = feeder.next - 1;
-        info!(archived, "this node feeds the archive");
+        info!(archived, "this node uploads to the archive");
         node.archive()
             .update(|status| (status.uploads, status.foreign, status.index) = (true, false, Some(archived)));
         Ok(feeder)
@@ -299,7 +299,7 @@ impl<'a> Feeder<'a> {
                 warn!(
                     from = self.next,
                     to = first - 1,
-                    "the log was purged before it was archived; the archive goes on with the databases as they are now"
+                    "the log was purged before it was archived; continuing with snapshots of the current databases"
                 );
                 self.node.archive().update(|status| status.gaps += 1);
                 self.begin_anew().await?;
@@ -354,7 +354,7 @@ impl<'a> Feeder<'a> {
                         warn!(
                             database = chain.name,
                             index = position.index,
-                            "the archive lacks an entry; it goes on with all pages"
+                            "the archive lacks an entry; continuing with a full snapshot"
                         );
                         self.begin_after_gap(head.database).await?;
                     }
@@ -411,7 +411,7 @@ impl<'a> Feeder<'a> {
             self.node.archive().update(|status| status.newest_time = status.newest_time.max(chain.newest.1));
         }
         if newest < chain.archived {
-            warn!(database = chain.name, "files of the archive are gone: it goes on with all pages");
+            warn!(database = chain.name, "files of the archive are gone; continuing with a full snapshot");
             self.begin_after_gap(id).await?;
         }
         Ok(())

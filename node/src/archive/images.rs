@@ -32,7 +32,8 @@ impl Images {
         let at = self.free.pop().unwrap_or(self.end);
         if at == self.end {
             if self.end / LOOK != (self.end + size) / LOOK && limits::free(&self.directory)? < SPARE {
-                let why = "too little room on this node's disk for the pages that have changed since; ask for a shorter time";
+                let why =
+                    "not enough free disk space on this node for the changed pages; request a shorter period";
                 return Err(io::Error::new(io::ErrorKind::StorageFull, why));
             }
             self.end += size;

@@ -230,7 +230,7 @@ impl<'a> History<'a> {
             let last =
                 self.last(chain).await?.map(|last| format!("; the last one there is that of {}", say(last)));
             return Err(ArchiveError::Late(format!(
-                "the present state of {} is yet to be archived{}",
+                "the current state of {} is not archived yet{}",
                 self.folder.database,
                 last.unwrap_or_default()
             )));
@@ -353,11 +353,11 @@ impl<'a> History<'a> {
             (self.last(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
         let nearest = match (before, after) {
             (Some(before), Some(after)) => {
-                format!("the nearest whole states are those of {} and {}", say(before), say(after))
+                format!("the nearest complete states are those of {} and {}", say(before), say(after))
             }
-            (Some(before), None) => format!("the last whole state is that of {}", say(before)),
-            (None, Some(after)) => format!("the first whole state is that of {}", say(after)),
-            (None, None) => "no state is whole".into(),
+            (Some(before), None) => format!("the last complete state is that of {}", say(before)),
+            (None, Some(after)) => format!("the first complete state is that of {}", say(after)),
+            (None, None) => "no state is complete".into(),
         };
         Ok(ArchiveError::Gap(format!(
             "{} can't be restored as of {moment}: the archive lacks files after entry {}; {nearest}",
@@ -393,7 +393,7 @@ mod tests {
         sample.has_entry(20, 20).await;
         for index in [29, 30, 45, 50] {
             sample
-                .lacks(index, "lacks files after entry 20; the last whole state is that of entry 20 (1970")
+                .lacks(index, "lacks files after entry 20; the last complete state is that of entry 20 (1970")
                 .await;
         }
         let why = sample.restored(Moment::Newest).await.unwrap_err();
@@ -405,7 +405,7 @@ mod tests {
             sample
                 .lacks(
                     index,
-                    "the nearest whole states are those of entry 20 (1970-01-01T00:00:20.000Z) and entry 50",
+                    "the nearest complete states are those of entry 20 (1970-01-01T00:00:20.000Z) and entry 50",
                 )
                 .await;
         }
@@ -427,7 +427,7 @@ mod tests {
         sample.lose(30).await;
         sample.has_entry(20, 20).await;
         for index in [30, 34, 36] {
-            sample.lacks(index, "the last whole state is that of entry 20").await;
+            sample.lacks(index, "the last complete state is that of entry 20").await;
         }
         assert!(sample.restored(Moment::Newest).await.is_err());
         let future = Moment::Time(crate::archive::moment::now() + 5000);
@@ -455,7 +455,7 @@ mod tests {
         sample.lose(130).await;
         sample.has_entry(120, 120).await;
         for index in [130, 150, 200] {
-            sample.lacks(index, "the nearest whole states are those of entry 120").await;
+            sample.lacks(index, "the nearest complete states are those of entry 120").await;
         }
         sample.has(210, 220).await;
     }
@@ -481,7 +481,7 @@ mod tests {
         sample.has_entry(30, 30).await;
         sample.lose(10).await;
         let why = sample.restored(Moment::Entry(30)).await.unwrap_err();
-        assert!(why.contains("is damaged"), "{why}");
+        assert!(why.contains("is corrupt"), "{why}");
     }
 
     /// The file with all pages may never have come, nor that with the changed ones.

@@ -25,11 +25,11 @@ pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError>
     let failed = failed(index);
     let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
     let Some(Committed { payload: Payload::Command(bytes), .. }) = entries.first() else {
-        return Err(failed(&"it is gone"));
+        return Err(failed(&"it was purged"));
     };
     match Command::decode(bytes) {
         Ok(Command::Part { body, .. }) => Ok(body),
-        _ => Err(failed(&"it is no part of a transaction")),
+        _ => Err(failed(&"it is not a part of a large transaction")),
     }
 }
 

@@ -89,7 +89,7 @@ pub enum ArchiveError {
     /// The store refuses, or can't be reached.
     #[error("{}", with_causes(.0))]
     Store(object_store::Error),
-    #[error("{path} is damaged: {reason}")]
+    #[error("{path} is corrupt: {reason}")]
     Damaged { path: String, reason: String },
     /// The archive doesn't have the requested state.
     #[error("{0}")]
@@ -101,10 +101,10 @@ pub enum ArchiveError {
     #[error("{0}")]
     Late(String),
     #[error(
-        "quire.json is gone, which says how far the archive is: if its disk is away, mount it; otherwise the archive begins anew soon"
+        "quire.json is missing: if the archive's disk is unmounted, mount it; otherwise a new archive will be started shortly"
     )]
     Gone,
-    #[error("quire.json was changed by somebody else: the node looks again how far the archive is")]
+    #[error("quire.json was changed by another writer; reloading it")]
     Changed,
     #[error("the archive has no whole state of {0}")]
     Empty(String),

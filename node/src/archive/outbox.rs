@@ -67,7 +67,7 @@ impl Outbox {
         match timeout(ABORT, self.store.abort_multipart(path, upload)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(error.into()),
-            Err(_) => Err(ArchiveError::Node("the store doesn't answer".into())),
+            Err(_) => Err(ArchiveError::Node("the store timed out".into())),
         }
     }
 }
@@ -223,7 +223,7 @@ impl Sending {
         }
         let lost = |error| match error {
             Error::NotFound { .. } => {
-                let why = format!("{}: the store has lost the parts that it had of it", self.path);
+                let why = format!("{}: the store has lost the uploaded parts", self.path);
                 ArchiveError::Node(why)
             }
             error => error.into(),

@@ -315,7 +315,7 @@ impl Past {
     /// A page of the past file, in rollback journal mode. Blocks.
     pub fn image(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
         let image = self.page(page).inspect_err(|error| {
-            warn!(database = self.folder.database, entry = self.index, "reading the past: {error}");
+            warn!(database = self.folder.database, entry = self.index, "historical read failed: {error}");
         })?;
         if page != PageNo(1) {
             return Ok(image);

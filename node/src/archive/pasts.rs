@@ -137,7 +137,7 @@ async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Re
     while !is_readable(node, archive).await? {
         if Instant::now() >= deadline {
             return Err(ArchiveError::Late(
-                "the archive has yet to be compared with the cluster's history".into(),
+                "the archive has not been verified against the cluster's history yet".into(),
             ));
         }
         sleep(RETRY).await;
@@ -176,7 +176,7 @@ fn resolve(node: &Node, moment: Moment) -> Result<Moment, ArchiveError> {
 async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u64, ArchiveError> {
     let newest = async || {
         let index = confirmed::newest(node, read_index, deadline).await;
-        index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier moment can be read")))
+        index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))
     };
     let index = match moment {
         Moment::Entry(index) if index > node.taken() => {

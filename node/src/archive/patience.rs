@@ -95,7 +95,7 @@ impl StoreTimeouts {
         }
         let silent = |_| Error::Generic {
             store: "object",
-            source: format!("the store has not answered within {deadline:?}").into(),
+            source: format!("the store has not responded within {deadline:?}").into(),
         };
         answer.map_err(silent)?
     }
@@ -137,7 +137,7 @@ impl<'a> Trouble<'a> {
 
     fn is(&self, error: &Error) {
         let why = with_causes(error);
-        warn!("the archive: {why}; this is repeated");
+        warn!("archive request failed, retrying: {why}");
         self.all.send_modify(|all| _ = all.insert(self.number, why));
     }
 }

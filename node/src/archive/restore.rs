@@ -159,7 +159,7 @@ impl Target {
             return Err(ArchiveError::Damaged {
                 path: format!("the archive of {}", self.folder.database),
                 reason: format!(
-                    "the state at entry {} has the checksum {found} instead of {}; restore another moment with --at",
+                    "the state at entry {} has the checksum {found} instead of {}; restore another point in time with --at",
                     state.index, state.checksum
                 ),
             });

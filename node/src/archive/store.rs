@@ -490,7 +490,7 @@ pub(super) async fn prompt<T>(
 ) -> Result<T, ArchiveError> {
     match tokio::time::timeout(REQUEST, request).await {
         Ok(done) => Ok(done?),
-        Err(_) => Err(ArchiveError::Node(format!("the store has not answered within {REQUEST:?}"))),
+        Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST:?}"))),
     }
 }
 

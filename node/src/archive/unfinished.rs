@@ -81,12 +81,12 @@ impl OpenUploads {
             let (path, file) = (begun.path.clone(), note.path.display().to_string());
             match abort(begun).await {
                 Ok(()) => {
-                    info!("{path}: its upload had been given up, and the store has removed the parts");
+                    info!("{path}: aborted an abandoned upload");
                     note.remove();
                 }
                 Err(why) => warn!(
-                    "{path}: the store keeps parts of an upload that was given up, as it can't be aborted: {why}. The node tries \
-                     again later; remove {file} to forget it"
+                    "{path}: an abandoned upload can't be aborted, so the store keeps its parts: {why}. The node will \
+                     retry; remove {file} to stop that"
                 ),
             }
         }

@@ -187,12 +187,12 @@ pub(super) async fn upload_all(
             let failed = |why: String| ArchiveError::Node(format!("{}: {why}", ours.name));
             if !view.is_sound(page, &mut image).map_err(|error| failed(error.to_string()))? {
                 ours.damaged(page, view.position.index);
-                return Err(failed(format!("page {page} is damaged on this node, and is being repaired")));
+                return Err(failed(format!("page {page} is corrupt on this node, and is being repaired")));
             }
             encoder.page(page, &image);
             piece.append(&mut encoder.take());
             if piece.len() >= PIECE && hand.blocking_send(std::mem::take(&mut piece)).is_err() {
-                return Err(failed("the upload was given up".into()));
+                return Err(failed("the upload was cancelled".into()));
             }
         }
         piece.append(&mut encoder.finish());

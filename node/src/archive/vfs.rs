@@ -22,7 +22,7 @@ static OPEN: LazyLock<Mutex<HashMap<String, Weak<Past>>>> = LazyLock::new(Mutex:
 /// Without the VFS, SQLite says that there is none of its name.
 static REGISTERED: LazyLock<()> = LazyLock::new(|| {
     if let Err(error) = sqlite_vfs::register(NAME.to_str().unwrap_or_default(), Moments, false) {
-        error!("past states can't be read: {error}");
+        error!("historical reads are unavailable: {error}");
     }
 });
 

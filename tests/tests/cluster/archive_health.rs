@@ -211,7 +211,7 @@ fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
     archived.test.start_node(1);
     let is_missed = || {
         let why = archived.status(1)["error"].take();
-        why.as_str().is_some_and(|why| why.contains("if its disk is away, mount it"))
+        why.as_str().is_some_and(|why| why.contains("disk is unmounted, mount it"))
     };
     archived.test.wait("the archive to be missed", is_missed);
     archived.write(5);

@@ -310,7 +310,7 @@ fn what_can_not_be_run_or_imported_changes_nothing() {
 
     let node = machine.start(&[], "echo up; exec sleep 600");
     std::fs::write(place.join("notes.txt"), "no database, but a text").unwrap();
-    assert!(run(&["--db", "notes.txt"]).contains("this is no SQLite database"));
+    assert!(run(&["--db", "notes.txt"]).contains("this is not a SQLite database"));
     assert!(run(&["--db", "."]).contains("this is a directory"));
     assert!(run(&["--db", "missing/app.db"]).contains("missing: No such file"));
 

@@ -159,7 +159,7 @@ impl Feeder<'_> {
         self.tidying.spawn(async move {
             let done = compact::tidy(&archive.of(&name), limit.as_ref()).await;
             let has_more = done.unwrap_or_else(|why| {
-                warn!(database = name, "the archive's files can't be merged or removed now: {why}");
+                warn!(database = name, "archive compaction failed: {why}");
                 false
             });
             has_more.then_some(name)
@@ -183,7 +183,7 @@ impl Feeder<'_> {
                     self.survey_at = Instant::now() + pause.max(took * SHARE);
                     self.take_survey(found).await?;
                 }
-                Err(why) => warn!("the archive's files can't be looked at: {why}"),
+                Err(why) => warn!("failed to list the archive's files: {why}"),
             }
         }
         // The first files of a new archive may have been written since.
@@ -235,7 +235,7 @@ impl Feeder<'_> {
             if found.is_whole && !found.has_pages {
                 info!(
                     database = chain.name,
-                    "a file with pages is missing in the archive: all are uploaded again"
+                    "an LTX file is missing from the archive; uploading a full snapshot"
                 );
             }
             let needs_whole =
@@ -244,7 +244,7 @@ impl Feeder<'_> {
             if !found.is_whole {
                 broken.push(*id);
             } else if chain.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
-                warn!(database = chain.name, "files of the archive are gone, and states with them");
+                warn!(database = chain.name, "files of the archive are gone; some states can't be restored");
                 self.node.archive().update(|status| status.gaps += 1);
             }
         }
@@ -252,7 +252,7 @@ impl Feeder<'_> {
             if let Some(chain) = self.chains.get(&id) {
                 warn!(
                     database = chain.name,
-                    "files of the archive are gone: it goes on with all pages, and lacks states before"
+                    "files of the archive are gone; continuing with a full snapshot, and some earlier states can't be restored"
                 );
             }
             self.begin_after_gap(id).await?;

@@ -74,7 +74,7 @@ impl Feeder<'_> {
     fn delay(&mut self, id: DbId, name: &str, why: String) {
         let before = self.delayed.remove(&id);
         if before.as_ref().is_none_or(|before| before.why != why) {
-            warn!(database = name, "all of it is to be archived, and can't be read now: {why}");
+            warn!(database = name, "can't read the database for a snapshot: {why}");
         }
         let pause = before.map_or(RETRY.0, |before| (2 * before.pause).min(RETRY.1));
         let again = Instant::now() + pause;
@@ -138,13 +138,13 @@ impl Feeder<'_> {
             let Some(chain) = self.chains.get_mut(&id) else { continue };
             match done {
                 Ok(_) => {
-                    info!(database = chain.name, index, "all of it is archived");
+                    info!(database = chain.name, index, "archived a full snapshot");
                     (chain.has_base, chain.is_coming_whole) = (true, false);
                     chain.whole_from = Instant::now();
                 }
                 // A database that has a file with all pages continues without another one.
                 Err(ArchiveError::Node(why)) if chain.has_base => {
-                    warn!(database = chain.name, "its files can't be made fewer: {why}");
+                    warn!(database = chain.name, "failed to upload a new snapshot; will retry: {why}");
                     (chain.is_coming_whole, chain.whole_from) = (false, Instant::now() + LATER);
                 }
                 Err(ArchiveError::Node(why)) => {
@@ -201,9 +201,12 @@ impl Feeder<'_> {
         let time = self.node.machine().calendar().now();
         for name in names.into_iter().filter(|name| !is_known(name)) {
             match compact::end(&self.archive.of(&name), index, time).await {
-                Ok(true) => info!(database = name, "the archive had not been told that it was dropped"),
+                Ok(true) => info!(database = name, "recorded in the archive that the database was dropped"),
                 Ok(false) => {}
-                Err(why) => warn!(database = name, "the archive can't be told that it was dropped: {why}"),
+                Err(why) => warn!(
+                    database = name,
+                    "failed to record in the archive that the database was dropped: {why}"
+                ),
             }
         }
     }

@@ -457,7 +457,7 @@ impl Databases {
     pub(super) fn undo(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
             AppPath::Ordinary(file) => {
-                note!("{} is no replicated database; nothing to undo", file.display());
+                note!("{} is not a replicated database; nothing to undo", file.display());
                 return Ok(());
             }
             AppPath::Interrupted { link, .. } => return put_back(&link),

@@ -51,7 +51,7 @@ impl Catalog {
             catalog.0.query_one(first, [], |row| row.get(0)).is_ok_and(|sql: String| sql == SCHEMA);
         ensure!(
             is_catalog && pragma("user_version")? == VERSION,
-            "this database is no catalog of a directory, or is that of a newer Quire; choose another --name, or upgrade"
+            "this database is not a directory catalog, or belongs to a newer Quire; choose another --name, or upgrade"
         );
         Ok(catalog)
     }

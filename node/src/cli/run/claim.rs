@@ -35,7 +35,7 @@ impl ClaimRequest {
                     "the node runs an earlier version of Quire, which has no --single; upgrade it ({refusal})"
                 )
             }
-            other => bail!("malformed answer from the node: {other:?}"),
+            other => bail!("malformed response from the node: {other:?}"),
         }
     }
 

@@ -123,7 +123,7 @@ pub(super) fn find(program: &OsStr) -> anyhow::Result<PathBuf> {
         let path = PathBuf::from(program);
         let found = path.metadata().with_context(|| shown.to_string())?;
         if !found.is_file() || !is_program(&path) {
-            bail!("{shown} is no program: it is a directory, or lacks the permission to be executed");
+            bail!("{shown} is not a program: it is a directory, or lacks the permission to be executed");
         }
         return Ok(path);
     }

@@ -46,7 +46,9 @@ pub(in crate::cli) enum AppPath {
 pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
     let (mut path, mut link) = (std::path::absolute(file)?, None);
     for _ in 0..MAX_LINKS {
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { bail!("this is no file") };
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            bail!("this is not a file")
+        };
         let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
         let there = parent.join(name);
         if parent.join(MARKER).exists() {
@@ -60,7 +62,7 @@ pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
         path = parent.join(target);
         link = Some(there);
     }
-    bail!("too many links lead to each other")
+    bail!("too many levels of symbolic links")
 }
 
 /// A file's absolute path, without links but for the file itself.

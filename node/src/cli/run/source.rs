@@ -13,7 +13,7 @@ use std::time::Duration;
 /// What is added to the name of the app's file after its import.
 pub(super) const KEPT: &str = ".before-quire";
 pub(super) const NO_DATABASE: &str =
-    "this is no SQLite database, or an encrypted one, which can't be replicated";
+    "this is not a SQLite database, or is an encrypted one, which can't be replicated";
 /// How long to wait for another process that has the app's file locked.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,7 +35,7 @@ pub(super) fn set_journal(file: &Path, journal: &str) -> rusqlite::Result<()> {
 
 pub(super) fn page_size(database: &Connection) -> anyhow::Result<PageSize> {
     let size = database.pragma_query_value(None, "page_size", |row| row.get(0))?;
-    PageSize::new(size).with_context(|| format!("{size} is no page size"))
+    PageSize::new(size).with_context(|| format!("{size} is not a valid page size"))
 }
 
 /// Whether a database has the tables and rows of another one, in the same order: it is a copy.
