@@ -14,7 +14,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-fn pages(body: &[u8]) -> Result<(), String> {
+fn pages(body: &[u8]) -> Result<(), ltx::LtxError> {
     let (mut decoder, mut last) = (ltx::LtxDecoder::default(), 0);
     for bytes in body.chunks(97) {
         decoder.push(bytes);
@@ -27,8 +27,8 @@ fn pages(body: &[u8]) -> Result<(), String> {
     decoder.finish()
 }
 
-fn transactions(body: &[u8]) -> Result<(), String> {
-    let mut decoder = journal::JournalDecoder::new().map_err(|error| error.to_string())?;
+fn transactions(body: &[u8]) -> Result<(), journal::JournalError> {
+    let mut decoder = journal::JournalDecoder::new()?;
     for bytes in body.chunks(97) {
         decoder.push(bytes);
         while decoder.read()?.is_some() {}

@@ -339,7 +339,7 @@ async fn start_cluster(
     members: BTreeMap<NodeId, Peer>,
     archive: Option<String>,
 ) -> Result<(), String> {
-    if bootstrap::restore_cluster(node, members.clone(), archive).await? {
+    if bootstrap::restore_cluster(node, members.clone(), archive).await.map_err(|error| error.to_string())? {
         return Ok(());
     }
     node.raft().initialize(members).await.map_err(|error| error.to_string())
@@ -375,7 +375,7 @@ pub async fn stop(node: &Arc<Node>) {
     // Apps could open their databases until now; from now on they wait for the next start.
     let _ = std::fs::remove_file(node.socket_path());
     parting::lend_vote(node).await;
-    let last = ending::last(node, until).await;
+    let last = ending::last_node(node, until).await;
     if let Some(last) = &last {
         last.catch_up().await;
     }

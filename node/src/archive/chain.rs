@@ -1,81 +1,79 @@
-//! Chooses the files that lead to a state of a database: the newest one with all pages, then, at any level,
-//! the file that reaches farthest without a gap. Litestream chooses by the same rule. Journals lead on from
-//! there, transaction by transaction.
+//! Selects the files that restore a state of a database: the newest snapshot, then repeatedly the file of any level
+//! that reaches farthest without a gap. Litestream uses the same rule. Journals continue from there, transaction by
+//! transaction.
 //!
-//! A file of a database's first transactions has a MIN of 1, whatever came before it in the folder: a database may have
-//! the name of an earlier one that was dropped. The journal of those transactions leads to each of them from an empty
-//! database.
+//! A name can be reused after its database was dropped. The first files of each incarnation have a MIN of 1,
+//! whatever precedes them in the folder, and its first journal applies to an empty database.
 
 use super::reader::Journal;
 use super::store::Folder;
-use super::{ArchiveError, damaged, journal, ltx};
+use super::{ArchiveError, corrupt, journal, ltx};
 use std::collections::HashSet;
 
-/// The level of files that have all pages.
+/// The level of full snapshots.
 pub(crate) const SNAPSHOT: u8 = 9;
 /// The highest level that files are merged into.
-pub(crate) const HIGHEST: u8 = 3;
-/// Stands for the folder of journals.
+pub(crate) const MAX_LEVEL: u8 = 3;
+/// The pseudo-level of journals.
 pub(crate) const JOURNAL: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct File {
     pub(crate) level: u8,
-    /// The first entry that it may have.
+    /// The first entry that it covers.
     pub(crate) min: u64,
-    /// The last entry that it has.
+    /// The last entry that it covers.
     pub(crate) max: u64,
     /// Size in bytes; expected size for a file that isn't written yet.
     pub(crate) size: u64,
-    /// Whether it was copied from another kind of store, where folders have other names.
-    pub(crate) is_moved: bool,
+    /// Whether it was copied from another kind of store, which names the folders differently.
+    pub(crate) is_foreign_layout: bool,
     /// In a directory, the time of its last transaction; in a store, its upload time. In milliseconds since
     /// 1970.
     pub(crate) changed: u64,
 }
 
-/// Journals without transactions are shorter than this; those with any are longer, as ids and checksums are
-/// random.
-const END_SIZE: u64 = 32;
+/// A journal is smaller than this if and only if it has no transactions, as ids and checksums don't compress.
+const MAX_TOMBSTONE_SIZE: u64 = 32;
 
 impl File {
     /// A file that isn't written yet.
     pub(crate) fn new(level: u8, min: u64, max: u64) -> File {
-        File { level, min, max, size: 0, is_moved: false, changed: 0 }
+        File { level, min, max, size: 0, is_foreign_layout: false, changed: 0 }
     }
 
-    /// Whether it needs no file before it.
-    pub(crate) fn is_first(&self) -> bool {
+    /// Whether it needs no earlier file: it is a snapshot, or the first journal of an incarnation.
+    pub(crate) fn is_initial(&self) -> bool {
         self.min == 1
     }
 
-    /// Whether it records that its last entry dropped the database.
-    pub(crate) fn is_end(&self) -> bool {
-        self.level == JOURNAL && (1..END_SIZE).contains(&self.size)
+    /// Whether it is an empty journal, which records that its last entry dropped the database.
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.level == JOURNAL && (1..MAX_TOMBSTONE_SIZE).contains(&self.size)
     }
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ArchiveFiles {
-    /// By `max`.
+    /// Sorted by `max`.
     pub(crate) ltx: Vec<File>,
     pub(crate) journals: Vec<File>,
 }
 
-/// A state of a database, and the files that lead to it.
+/// A state of a database, and the files that restore it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chain {
     /// To be applied in this order.
     pub(crate) files: Vec<File>,
-    /// The journals that lead from there to the state.
+    /// The journals to replay after those files.
     pub(crate) journals: Vec<File>,
     /// The last entry of the state.
     pub(crate) through: u64,
 }
 
-/// The fewest files that lead from the entry `at` to `through`, or up to the first gap.
+/// The fewest files that cover the entries after `at` up to `through`, or up to the first gap.
 pub(crate) fn cover<'a>(files: impl Iterator<Item = &'a File>, mut at: u64, through: u64) -> Vec<File> {
-    let mut all: Vec<File> = files.filter(|file| !file.is_first() && file.max > at).copied().collect();
+    let mut all: Vec<File> = files.filter(|file| !file.is_initial() && file.max > at).copied().collect();
     all.sort_unstable_by_key(|file| file.min);
     let (mut chosen, mut best, mut rest) = (Vec::new(), None::<File>, all.into_iter().peekable());
     while at < through {
@@ -94,7 +92,7 @@ impl ArchiveFiles {
         for file in files {
             match file.level {
                 JOURNAL => self.journals.push(file),
-                0..=HIGHEST | SNAPSHOT => self.ltx.push(file),
+                0..=MAX_LEVEL | SNAPSHOT => self.ltx.push(file),
                 // A file of another program.
                 _ => {}
             }
@@ -102,14 +100,13 @@ impl ArchiveFiles {
     }
 
     pub(crate) fn sorted(mut self) -> ArchiveFiles {
-        // If two end with the same entry, the one with all pages comes first.
+        // If two end with the same entry, the snapshot comes first.
         self.ltx.sort_unstable_by_key(|file| (file.max, file.min));
         self.journals.sort_unstable_by_key(|file| (file.max, file.min));
         self
     }
 
-    /// The files that lead towards the state after the entry `through` from the newest one with all pages: [`Chain::reach`]
-    /// says how far.
+    /// The chain from the newest snapshot towards entry `through`. It may end earlier: see [`Chain::reach`].
     pub(crate) fn chain(&self, through: u64) -> Chain {
         let fits = |file: &&File| file.max <= through;
         let base = self.ltx.iter().filter(fits).rfind(|file| file.level == SNAPSHOT);
@@ -122,74 +119,75 @@ impl ArchiveFiles {
         Chain { files, journals, through }
     }
 
-    /// The files that lead there from the state at the entry `at`.
+    /// The chain from the state at entry `at` towards `through`.
     pub(crate) fn chain_after(&self, at: u64, through: u64) -> Chain {
         let files = cover(self.ltx.iter().filter(|file| file.max <= through), at, through);
         let at = files.last().map_or(at, |file| file.max);
         Chain { files, journals: cover(self.journals.iter(), at, through), through }
     }
 
-    /// The journals that lead to that state from an empty database, beginning with `first`.
+    /// The chain from an empty database towards `through`, starting with the journal `first`.
     pub(crate) fn chain_from(&self, first: File, through: u64) -> Chain {
         let rest = cover(self.journals.iter(), first.max, through);
         Chain { files: Vec::new(), journals: [vec![first], rest].concat(), through }
     }
 
-    /// The journals of databases' first transactions that have some after an entry.
-    pub(crate) fn lives_after(&self, at: u64) -> impl DoubleEndedIterator<Item = File> + '_ {
-        self.journals.iter().filter(move |file| file.is_first() && file.max > at).copied()
+    /// The first journals of incarnations, if they end after entry `at`.
+    pub(crate) fn incarnations_after(&self, at: u64) -> impl DoubleEndedIterator<Item = File> + '_ {
+        self.journals.iter().filter(move |file| file.is_initial() && file.max > at).copied()
     }
 
     /// The last entry that is archived without a gap before it.
     pub(crate) fn newest(&self) -> Option<u64> {
         let chain = self.chain(u64::MAX);
-        let life = self.lives_after(chain.reach()).next_back();
-        let chain = life.map_or(chain, |first| self.chain_from(first, u64::MAX));
+        let incarnation = self.incarnations_after(chain.reach()).next_back();
+        let chain = incarnation.map_or(chain, |first| self.chain_from(first, u64::MAX));
         (!chain.is_empty()).then(|| chain.reach())
     }
 
-    /// The last entry that files with pages lead to, without journals: what Litestream restores.
-    pub(crate) fn newest_pages(&self) -> Option<u64> {
+    /// The last entry that LTX files reach without journals, which is what Litestream restores.
+    pub(crate) fn newest_ltx(&self) -> Option<u64> {
         self.chain(u64::MAX).files.last().map(|file| file.max)
     }
 
-    /// The last entry up to which both kinds of files lead on from the entry `at`. 0 stands for the first transactions of the
-    /// database that the entry `created` has created.
+    /// The last entry that both LTX files and journals reach from entry `at`. If `at` is 0, they start with the
+    /// first files of the database created by entry `created`.
     pub(crate) fn complete_after(&self, at: u64, created: u64) -> u64 {
         let reach = |files: &[File]| {
-            let first = files.iter().find(|file| file.is_first() && file.max > created);
+            let first = files.iter().find(|file| file.is_initial() && file.max > created);
             let at = if at > 0 { at } else { first?.max };
             Some(cover(files.iter(), at, u64::MAX).last().map_or(at, |file| file.max))
         };
         reach(&self.ltx).min(reach(&self.journals)).unwrap_or_default()
     }
 
-    /// The file with the first state after an entry up to which files lead.
-    pub(crate) fn next_whole(&self, after: u64) -> Option<File> {
-        let leads_on = |file: &&File| file.max > after && (file.is_first() || file.min <= after + 1);
-        self.ltx.iter().find(leads_on).copied()
+    /// The first LTX file after this entry that yields a complete state: a snapshot, or a file that continues
+    /// without a gap.
+    pub(crate) fn next_complete(&self, after: u64) -> Option<File> {
+        let continues = |file: &&File| file.max > after && (file.is_initial() || file.min <= after + 1);
+        self.ltx.iter().find(continues).copied()
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &File> {
         self.ltx.iter().chain(&self.journals)
     }
 
-    /// The file with the highest entry, also after a gap. Pages are preferred, as their header has the checksum.
+    /// The file with the highest entry, even after a gap. LTX files are preferred, as their header has the checksum.
     pub(crate) fn last_file(&self) -> Option<File> {
         self.all().max_by_key(|file| (file.max, file.level != JOURNAL)).copied()
     }
 
-    /// The others.
-    pub(crate) fn without(&self, gone: &HashSet<File>) -> ArchiveFiles {
+    /// All files except those in `removed`.
+    pub(crate) fn without(&self, removed: &HashSet<File>) -> ArchiveFiles {
         let mut files = self.clone();
-        files.ltx.retain(|file| !gone.contains(file));
-        files.journals.retain(|file| !gone.contains(file));
+        files.ltx.retain(|file| !removed.contains(file));
+        files.journals.retain(|file| !removed.contains(file));
         files
     }
 }
 
 impl Chain {
-    /// The last entry up to which the state stays the same, as far as the files show.
+    /// The last entry that the chain's files cover.
     pub(crate) fn reach(&self) -> u64 {
         let last = |files: &[File]| files.last().map_or(0, |file| file.max);
         last(&self.files).max(last(&self.journals))
@@ -205,16 +203,16 @@ impl Chain {
     }
 }
 
-/// The name and size of a file.
+/// Reads the header of an LTX file.
 pub(crate) async fn header(folder: &Folder, file: &File) -> Result<ltx::Header, ArchiveError> {
     if file.size < ltx::HEADER_SIZE as u64 {
-        return Err(damaged(&folder.name(file), format!("it has only {} bytes", file.size)));
+        return Err(corrupt(&folder.name(file), format!("it has only {} bytes", file.size)));
     }
     let bytes = folder.range(file, 0..ltx::HEADER_SIZE as u64).await?;
-    ltx::Header::decode(&bytes).map_err(|why| damaged(&folder.name(file), why))
+    ltx::Header::decode(&bytes).map_err(|why| corrupt(&folder.name(file), why))
 }
 
-/// The first and last transaction of a journal.
+/// Reads the records of all transactions in a journal.
 pub(crate) async fn records(
     folder: &Folder,
     file: &File,
@@ -243,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_takes_the_longest_way_without_a_gap() {
+    fn a_chain_reaches_as_far_as_possible_without_a_gap() {
         let all = files(&[
             (9, 1, 10),
             (0, 11, 12),
@@ -264,20 +262,23 @@ mod tests {
         assert_eq!(names(15), [(9, 10), (0, 12), (JOURNAL, 20)]);
         assert_eq!(names(20), [(9, 10), (1, 20)]);
         assert_eq!(names(27), [(9, 10), (1, 20), (0, 25), (JOURNAL, 30)]);
-        assert_eq!((all.newest(), all.chain(45).reach(), all.next_whole(30)), (Some(30), 30, None));
+        assert_eq!((all.newest(), all.chain(45).reach(), all.next_complete(30)), (Some(30), 30, None));
     }
 
-    /// An upload may have ended between the two files of some transactions.
+    /// An upload may have been interrupted between the journal and the LTX file.
     #[test]
-    fn an_archive_goes_on_where_both_kinds_of_files_end() {
+    fn an_archive_resumes_where_both_kinds_of_files_end() {
         let all = files(&[(9, 1, 10), (0, 11, 20), (0, 21, 30), (JOURNAL, 1, 10), (JOURNAL, 11, 40)]);
         assert_eq!([0, 10, 20].map(|at| all.complete_after(at, 5)), [30; 3]);
         // Another database of that name.
         assert_eq!(all.complete_after(0, 12), 0);
-        let begun = files(&[(JOURNAL, 1, 10)]);
-        assert_eq!((begun.complete_after(0, 5), begun.newest_pages(), begun.newest()), (0, None, Some(10)));
+        let started = files(&[(JOURNAL, 1, 10)]);
+        assert_eq!(
+            (started.complete_after(0, 5), started.newest_ltx(), started.newest()),
+            (0, None, Some(10))
+        );
         let all = files(&[(9, 1, 10), (0, 21, 30), (JOURNAL, 1, 30)]);
-        assert_eq!((all.complete_after(10, 5), all.newest_pages(), all.newest()), (10, Some(10), Some(30)));
+        assert_eq!((all.complete_after(10, 5), all.newest_ltx(), all.newest()), (10, Some(10), Some(30)));
     }
 
     #[test]
@@ -291,8 +292,8 @@ mod tests {
             (JOURNAL, 91, 95),
         ]);
         assert_eq!(names(&all.chain(80)), [(9, 10), (JOURNAL, 20)]);
-        let lives: Vec<_> = all.lives_after(20).collect();
-        assert_eq!(names(&all.chain_from(lives[0], 93)), [(JOURNAL, 90), (JOURNAL, 95)]);
-        assert_eq!((lives.len(), all.newest()), (1, Some(95)));
+        let incarnations: Vec<_> = all.incarnations_after(20).collect();
+        assert_eq!(names(&all.chain_from(incarnations[0], 93)), [(JOURNAL, 90), (JOURNAL, 95)]);
+        assert_eq!((incarnations.len(), all.newest()), (1, Some(95)));
     }
 }

@@ -1,5 +1,5 @@
-//! Lists the rows that each transaction has changed between two moments, from a past state and the journals
-//! after it. It needs only the archive.
+//! Lists the rows that each transaction changed between two points in time, by replaying journals on a historical
+//! view. It needs only the archive.
 
 use super::chain::{File, cover};
 use super::diff::{AwaitedPast, MayGoOn};
@@ -7,7 +7,7 @@ use super::past::Past;
 use super::reader::Journal;
 use super::replay::{Replay, ReplayedState};
 use super::store::Folder;
-use super::summary::holes;
+use super::summary::find_gaps;
 use super::written::NextPages;
 use super::{ArchiveError, journal};
 use crate::core::rows::{self, Change, Object, Pair, Row, Table, Value};
@@ -18,10 +18,10 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// How many times in a row files may be missing that were just listed.
-const ATTEMPTS: u32 = 5;
+/// Consecutive retries after a listed file has disappeared, as compaction causes.
+const MAX_ATTEMPTS: u32 = 5;
 
-/// The transactions of a database between two moments.
+/// The transactions of a database between two points in time.
 pub struct Changes {
     folder: Folder,
     /// `None`: there was no database of that name.
@@ -30,7 +30,7 @@ pub struct Changes {
     pub through: u64,
 }
 
-/// The requested rows.
+/// Selects tables and rows.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
     /// Rows of these tables; of all tables if the list is empty.
@@ -65,23 +65,23 @@ pub enum ChangesError {
     Rows(u64, rows::RowsError),
     #[error("there was no table {0} in that time")]
     NoTable(String),
-    /// The pages can't be kept, or the receiver of the changes has ended.
+    /// The pages can't be spilled to disk, or the consumer has stopped.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl Changes {
-    /// The transactions after a state, up to an entry. Fails if the archive lacks some.
+    /// The transactions after `base`, up to entry `through`. Fails if the archive lacks some.
     pub(super) async fn new(
         folder: &Folder,
         base: Option<Arc<Past>>,
         through: u64,
     ) -> Result<Changes, ArchiveError> {
         let after = base.as_ref().map_or(0, |base| base.index);
-        let last = folder.archive.head().await?.map_or(0, |head| head.last_of(&folder.database));
+        let last = folder.archive.manifest().await?.map_or(0, |head| head.last_of(&folder.database));
         let files = folder.list().await?;
         let is_between = |(from, to): &(u64, Option<u64>)| *from < through && to.is_none_or(|to| to > after);
-        if let Some((from, to)) = holes(&files, last).into_iter().find(is_between) {
+        if let Some((from, to)) = find_gaps(&files, last).into_iter().find(is_between) {
             let rest = to.map_or_else(String::new, |to| format!(", or from entry {to} on"));
             return Err(ArchiveError::Gap(format!(
                 "the archive lacks transactions of {} after entry {from}: ask for the changes up to that one{rest}",
@@ -91,12 +91,12 @@ impl Changes {
         Ok(Changes { folder: folder.clone(), base, through })
     }
 
-    /// The last transaction before them; 0: there was no database.
+    /// The entry of the base state; 0 if the database didn't exist.
     pub fn after(&self) -> u64 {
         self.base.as_ref().map_or(0, |base| base.index)
     }
 
-    /// Delivers the changes in order. Written pages are kept in a directory meanwhile. Blocks.
+    /// Passes the changes to `take` in order. Written pages are spilled to `directory`. Blocks.
     pub fn read(
         &self,
         wanted: &Wanted,
@@ -114,7 +114,7 @@ impl Changes {
         loop {
             match reader.read(may_go_on) {
                 Err(ChangesError::Archive(ArchiveError::Store(object_store::Error::NotFound { .. })))
-                    if attempts < ATTEMPTS || reader.at > reached =>
+                    if attempts < MAX_ATTEMPTS || reader.at > reached =>
                 {
                     attempts = if reader.at > reached { 0 } else { attempts + 1 };
                     reached = reader.at;
@@ -136,10 +136,10 @@ impl Changes {
         let (files, mut all) = (self.folder.list().await?, Vec::new());
         while at < self.through {
             let next = cover(files.journals.iter(), at, self.through);
-            // Or it is the first one of another database with this name.
-            let life = files.lives_after(at).next().filter(|_| next.is_empty());
-            let Some(last) = next.last().copied().or(life) else { break };
-            all.extend(next.into_iter().chain(life));
+            // Otherwise, continue with the next incarnation's first journal.
+            let incarnation = files.incarnations_after(at).next().filter(|_| next.is_empty());
+            let Some(last) = next.last().copied().or(incarnation) else { break };
+            all.extend(next.into_iter().chain(incarnation));
             at = last.max;
         }
         Ok(all)
@@ -164,12 +164,12 @@ impl Reader<'_> {
         let runtime = Handle::current();
         let folder = &self.changes.folder;
         for file in runtime.block_on(self.changes.journals(self.at))? {
-            if file.is_end() {
+            if file.is_tombstone() {
                 self.drop_database(At { index: file.max, time: file.changed.max(self.time) })?;
                 continue;
             }
             let mut journal = runtime.block_on(Journal::open(folder, &file))?;
-            let (mut is_first, mut next, mut record) = (file.is_first(), NextPages::default(), None);
+            let (mut is_first, mut next, mut record) = (file.is_initial(), NextPages::default(), None);
             while let Some(found) = runtime.block_on(journal.next())? {
                 match found {
                     journal::JournalItem::Record(found) => {
@@ -178,7 +178,7 @@ impl Reader<'_> {
                             return Ok(());
                         }
                         if std::mem::take(&mut is_first) && found.index > self.at {
-                            self.begin_anew();
+                            self.reset();
                         }
                         record = Some((found, found.pieces)).filter(|_| found.index > self.at);
                     }
@@ -198,8 +198,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Later transactions are of another database.
-    fn begin_anew(&mut self) {
+    /// Resets the state, as later transactions belong to a new incarnation.
+    fn reset(&mut self) {
         self.replay.clear();
         self.changed = Changed::of_nothing();
     }
@@ -207,7 +207,7 @@ impl Reader<'_> {
     fn drop_database(&mut self, at: At) -> Result<(), ChangesError> {
         if at.index <= self.changes.through {
             (self.take)(at, Event::Dropped)?;
-            self.begin_anew();
+            self.reset();
             self.at = at.index;
         }
         Ok(())
@@ -247,20 +247,20 @@ impl Wanted {
         missing: &mut Vec<String>,
     ) -> Result<Vec<Arc<Table>>, rows::RowsError> {
         let mut all = schema::tables(schema)?;
-        let is_it = |table: &Table, name: &String| name.eq_ignore_ascii_case(&table.name);
-        missing.retain(|name| !all.iter().any(|table| is_it(table, name)));
-        all.retain(|table| self.tables.is_empty() || self.tables.iter().any(|name| is_it(table, name)));
+        let matches = |table: &Table, name: &String| name.eq_ignore_ascii_case(&table.name);
+        missing.retain(|name| !all.iter().any(|table| matches(table, name)));
+        all.retain(|table| self.tables.is_empty() || self.tables.iter().any(|name| matches(table, name)));
         Ok(all)
     }
 
-    /// Whether a table is asked for.
+    /// Whether the filter selects a table.
     pub fn has_table(&self, pair: &Pair) -> bool {
-        let is_it =
+        let matches =
             |table: &Arc<Table>| self.tables.iter().any(|name| name.eq_ignore_ascii_case(&table.name));
-        self.tables.is_empty() || pair.old.iter().chain(&pair.new).any(is_it)
+        self.tables.is_empty() || pair.old.iter().chain(&pair.new).any(matches)
     }
 
-    /// Whether a row is.
+    /// Whether the filter selects a row.
     pub fn has(&self, pair: &Pair, change: &Change) -> bool {
         let has = |table: &Option<Arc<Table>>, row: &Option<Row>| {
             table.as_ref().zip(row.as_ref()).is_some_and(|(table, row)| is_key(table, row, &self.key))

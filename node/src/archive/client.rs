@@ -1,5 +1,6 @@
-//! The clients of object stores. Credentials, endpoints and options come from the environment, under the names that each store's own
-//! tools use, or `object_store`'s: `AWS_ACCESS_KEY_ID`, `AZURE_STORAGE_ACCOUNT_KEY`, `AWS_TIMEOUT`, `GOOGLE_PROXY_URL` and so on.
+//! Object store clients. Credentials, endpoints and options come from the environment, under the names that each
+//! store's own tools or `object_store` use: `AWS_ACCESS_KEY_ID`, `AZURE_STORAGE_ACCOUNT_KEY`, `AWS_TIMEOUT`,
+//! `GOOGLE_PROXY_URL` and so on.
 
 use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
 use object_store::azure::MicrosoftAzureBuilder;
@@ -13,16 +14,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A read that gets nothing for this long is repeated.
-const SILENCE: Duration = Duration::from_secs(30);
-/// How long and how often the client itself repeats a request after temporary errors. That must be short, as
-/// it signs a request only once.
-const RETRIES: (Duration, usize) = (Duration::from_secs(70), 5);
+/// A read that receives nothing for this long is retried.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits of the client's own retries after transient errors. They must be short, as it signs a request only once.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(70);
+const MAX_RETRIES: usize = 5;
 
-/// The folder names of levels, and the place of a file's time, as Litestream expects them for each store.
+/// How Litestream names level folders and stores a file's timestamp in each kind of store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
-    /// The time is that of the file's last change.
+    /// The timestamp is the file's modification time.
     File,
     S3,
     Google,
@@ -30,39 +31,39 @@ pub(super) enum Dialect {
 }
 
 impl Dialect {
-    /// The place of a file's time.
-    pub(super) fn time(self) -> Attribute {
+    /// The metadata attribute that holds a file's timestamp.
+    pub(super) fn timestamp_attribute(self) -> Attribute {
         let key = if self == Dialect::Azure { "litestreamtimestamp" } else { "litestream-timestamp" };
         Attribute::Metadata(key.into())
     }
 }
 
-/// Takes files as a whole or in parts.
+/// A store that supports both single and multipart uploads.
 pub(super) trait Uploads: ObjectStore + MultipartStore {}
 
 impl<S: ObjectStore + MultipartStore> Uploads for S {}
 
-/// A store, as files are read from it and written to it.
+/// The clients for reading from a store and for writing to it.
 pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// Requests have no time limit, as a part may be large, and the line slow.
+    /// Has no request timeout, as a part may be large and the network slow.
     pub(super) uploads: Arc<dyn Uploads>,
     pub(super) dialect: Dialect,
 }
 
 impl StoreClient {
-    /// The client of a store on a network; `None` for a directory.
+    /// The client of a remote store; `None` for a directory.
     pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Option<StoreClient>> {
-        let (retry_timeout, max_retries) = RETRIES;
-        let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
+        let retry =
+            RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
         let client = match scheme {
             ObjectStoreScheme::AmazonS3 => {
-                // Files are removed one by one, and not all stores can do more at once.
+                // Files are deleted one by one, as not all stores support bulk deletes.
                 let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
                 let builder = builder.with_disable_bulk_delete(true);
                 StoreClient::new(Dialect::S3, |options| {
                     let builder = builder.clone().with_client_options(from_env("AWS_", options));
-                    let credentials = Explained(builder.clone().build()?.credentials().clone());
+                    let credentials = CredentialsWithAdvice(builder.clone().build()?.credentials().clone());
                     builder.with_credentials(Arc::new(credentials)).build()
                 })
             }
@@ -89,7 +90,7 @@ impl StoreClient {
     ) -> Result<StoreClient> {
         // Self-hosted stores often use HTTP.
         let plain = ClientOptions::new().with_timeout_disabled().with_allow_http(true);
-        let store = Arc::new(build(plain.clone().with_read_timeout(SILENCE))?);
+        let store = Arc::new(build(plain.clone().with_read_timeout(READ_TIMEOUT))?);
         Ok(StoreClient { store, uploads: Arc::new(build(plain)?), dialect })
     }
 
@@ -100,7 +101,7 @@ impl StoreClient {
     }
 }
 
-/// The options of a client, of which the environment may have others.
+/// Overrides client options with those in the environment.
 fn from_env(prefix: &str, options: ClientOptions) -> ClientOptions {
     let found = std::env::vars_os().filter_map(|(name, value)| {
         let key = name.to_str()?.strip_prefix(prefix)?.to_ascii_lowercase().parse().ok()?;
@@ -109,7 +110,7 @@ fn from_env(prefix: &str, options: ClientOptions) -> ClientOptions {
     found.fold(options, |options, (key, value)| options.with_config(key, with_unit(key, value)))
 }
 
-/// A time without a unit is in seconds.
+/// A duration without a unit is in seconds.
 fn with_unit(key: ClientConfigKey, value: String) -> String {
     let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
     match key {
@@ -122,11 +123,11 @@ fn with_unit(key: ClientConfigKey, value: String) -> String {
     }
 }
 
-/// Names the possible credentials, if there are none.
+/// Adds advice to the error for missing credentials.
 #[derive(Debug)]
-struct Explained(AwsCredentialProvider);
+struct CredentialsWithAdvice(AwsCredentialProvider);
 
-impl CredentialProvider for Explained {
+impl CredentialProvider for CredentialsWithAdvice {
     type Credential = AwsCredential;
 
     fn get_credential<'a, 'b>(
@@ -154,9 +155,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct None;
+    struct NoCredentials;
 
-    impl CredentialProvider for None {
+    impl CredentialProvider for NoCredentials {
         type Credential = AwsCredential;
 
         fn get_credential<'a, 'b>(
@@ -172,7 +173,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_credentials_are_explained() {
-        let why = Explained(Arc::new(None)).get_credential().await.unwrap_err().to_string();
+        let why =
+            CredentialsWithAdvice(Arc::new(NoCredentials)).get_credential().await.unwrap_err().to_string();
         assert!(why.contains("AWS_PROFILE") && why.contains("AWS_ACCESS_KEY_ID") && why.contains("no role"));
     }
 

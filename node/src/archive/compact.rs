@@ -1,23 +1,22 @@
-//! Compacts an archive, one database at a time: removes files that a power cut has truncated, merges files,
-//! and removes old ones.
+//! Compacts an archive, one database at a time: removes files truncated by a power loss, merges files, and removes
+//! expired ones.
 //!
-//! Merged files stay until the next round, for readers that have just listed them.
+//! The inputs of a merge stay until the next round, for readers that have just listed them.
 
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File, JOURNAL};
-use super::expire::{Limit, expire};
+use super::expire::{Retention, expire};
 use super::merge;
 use super::reader::{Journal, LtxPages};
 use super::store::Folder;
-use super::upload::upload_end;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::HashSet;
 use tracing::warn;
 
-/// Files that are removed at once.
-const AT_ONCE: usize = 16;
+/// Concurrent deletes.
+const MAX_CONCURRENT_DELETES: usize = 16;
 /// Most merges in one round, so that other databases get their turn.
-const ROUND: usize = 16;
+const MAX_MERGES_PER_ROUND: usize = 16;
 
 /// Reads a whole file, to check that it is complete.
 async fn read_all(folder: &Folder, file: &File) -> Result<(), ArchiveError> {
@@ -33,14 +32,14 @@ async fn read_all(folder: &Folder, file: &File) -> Result<(), ArchiveError> {
     Ok(())
 }
 
-/// Whether files that this one contains can be removed. In a directory, it may be truncated after a power
-/// cut; then it is removed itself.
-pub(super) async fn is_sound(folder: &Folder, file: &File) -> Result<bool, ArchiveError> {
+/// Checks a file before those that it supersedes are removed. In a directory, a power loss may have truncated it;
+/// it is then removed itself, and the result is false.
+pub(super) async fn validate_or_remove(folder: &Folder, file: &File) -> Result<bool, ArchiveError> {
     if !folder.archive.is_directory() {
         return Ok(true);
     }
     match read_all(folder, file).await {
-        Err(ArchiveError::Damaged { path, reason }) => {
+        Err(ArchiveError::Corrupt { path, reason }) => {
             warn!("{path} is incomplete ({reason}); removing it, to be archived again");
             folder.remove(file).await?;
             Ok(false)
@@ -49,42 +48,41 @@ pub(super) async fn is_sound(folder: &Folder, file: &File) -> Result<bool, Archi
     }
 }
 
-/// Removes files with entries after `recorded` that aren't whole: they were being written to a directory when its machine
-/// lost power.
-pub(super) async fn mend(
+/// Removes the files after entry `recorded` that a power loss has truncated.
+pub(super) async fn remove_truncated(
     folder: &Folder,
     files: &mut ArchiveFiles,
     recorded: u64,
 ) -> Result<(), ArchiveError> {
     for files in [&mut files.ltx, &mut files.journals] {
-        let mut whole = Vec::with_capacity(files.len());
+        let mut valid = Vec::with_capacity(files.len());
         for file in std::mem::take(files) {
-            if file.max <= recorded || is_sound(folder, &file).await? {
-                whole.push(file);
+            if file.max <= recorded || validate_or_remove(folder, &file).await? {
+                valid.push(file);
             }
         }
-        *files = whole;
+        *files = valid;
     }
     Ok(())
 }
 
-/// Whether there is something to do in a database's folder.
-pub(super) fn is_due(files: &ArchiveFiles, limit: Option<&Limit>) -> bool {
+/// Whether a database's folder needs compaction.
+pub(super) fn is_due(files: &ArchiveFiles, limit: Option<&Retention>) -> bool {
     files.all().any(|file| file.size == 0)
         || limit.is_some_and(|limit| limit.is_due(files))
-        || !merge::merged(files).is_empty()
+        || !merge::superseded(files).is_empty()
         || !merge::due(files).is_empty()
 }
 
-/// Does a part of the work. True: there is more.
-pub(super) async fn tidy(folder: &Folder, limit: Option<&Limit>) -> Result<bool, ArchiveError> {
+/// Runs one round of compaction. Returns whether more work remains.
+pub(super) async fn compact(folder: &Folder, limit: Option<&Retention>) -> Result<bool, ArchiveError> {
     let files = folder.list().await?;
-    let lost: Vec<&File> = files.all().filter(|file| file.size == 0).collect();
-    for file in &lost {
+    let empty: Vec<&File> = files.all().filter(|file| file.size == 0).collect();
+    for file in &empty {
         warn!("removing the empty file {}", folder.name(file));
         folder.remove(file).await?;
     }
-    if !lost.is_empty() {
+    if !empty.is_empty() {
         return Ok(true);
     }
     if let Some(limit) = limit
@@ -93,34 +91,35 @@ pub(super) async fn tidy(folder: &Folder, limit: Option<&Limit>) -> Result<bool,
         return Ok(true);
     }
     let mut merged = HashSet::new();
-    for (whole, parts) in merge::merged(&files) {
-        if !is_sound(folder, &whole).await? {
+    for (output, inputs) in merge::superseded(&files) {
+        if !validate_or_remove(folder, &output).await? {
             return Ok(true);
         }
-        merged.extend(parts);
+        merged.extend(inputs);
     }
     let files = files.without(&merged);
     let removed = stream::iter(merged).map(|file| async move { folder.remove(&file).await });
-    removed.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+    removed.buffer_unordered(MAX_CONCURRENT_DELETES).try_collect::<()>().await?;
     let merges = merge::due(&files);
-    for merge in merges.iter().take(ROUND) {
+    for merge in merges.iter().take(MAX_MERGES_PER_ROUND) {
         match merge.run(folder).await {
             // The other files can still be merged.
-            Err(why @ ArchiveError::Damaged { .. }) => {
+            Err(why @ ArchiveError::Corrupt { .. }) => {
                 warn!(database = folder.database, "failed to merge archive files: {why}")
             }
             done => done?,
         }
     }
-    Ok(merges.len() > ROUND)
+    Ok(merges.len() > MAX_MERGES_PER_ROUND)
 }
 
-/// Says that a database was dropped, if the archive doesn't have that: it was away then, or an earlier version led. False: it does.
-pub(super) async fn end(folder: &Folder, index: u64, time: u64) -> Result<bool, ArchiveError> {
+/// Uploads a tombstone for a dropped database that has none, because the archive was unavailable or the leader ran
+/// an earlier version. Returns whether it did.
+pub(super) async fn ensure_tombstone(folder: &Folder, index: u64, time: u64) -> Result<bool, ArchiveError> {
     let files = folder.list().await?;
     let last = files.all().max_by_key(|file| file.max);
-    let Some(last) = last.filter(|last| !last.is_end() && last.max < index) else { return Ok(false) };
-    upload_end(folder, (last.max + 1, index), time).await?;
+    let Some(last) = last.filter(|last| !last.is_tombstone() && last.max < index) else { return Ok(false) };
+    folder.upload_tombstone((last.max + 1, index), time).await?;
     Ok(true)
 }
 
@@ -129,9 +128,9 @@ mod tests {
     use super::super::chain::SNAPSHOT;
     use super::super::survey::survey;
     use super::*;
-    use crate::archive::merge::MERGED;
+    use crate::archive::merge::MERGE_FANOUT;
     use crate::archive::moment::Moment;
-    use crate::archive::tests::{Sample, time};
+    use crate::archive::tests::{Fixture, time};
     use std::collections::BTreeMap;
     use std::time::Duration;
 
@@ -139,95 +138,97 @@ mod tests {
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;
 
-    /// Every state can be restored by its entry and its time, before and after files were merged, once and again, and removed.
+    /// Every state is restorable by entry and by time, before and after repeated merges.
     #[tokio::test]
-    async fn merged_files_lead_to_every_state() {
-        let mut sample = Sample::new();
+    async fn merged_files_restore_every_state() {
+        let mut fixture = Fixture::new();
         let mut last = 0;
-        for n in 1..=2 * (MERGED * MERGED) as u64 + 90 {
+        for n in 1..=2 * (MERGE_FANOUT * MERGE_FANOUT) as u64 + 90 {
             last = 3 * n;
             // It grows and shrinks.
-            sample.write(last, 5 + (n as u32 / 7) % 4).await;
+            fixture.write(last, 5 + (n as u32 / 7) % 4).await;
             if n % 70 == 0 {
-                tidy(&sample.archive.of("app"), None).await.unwrap();
+                compact(&fixture.archive.of("app"), None).await.unwrap();
             }
         }
-        let files = sample.archive.of("app").list().await.unwrap();
+        let files = fixture.archive.of("app").list().await.unwrap();
         assert!((1..=2).all(|level| files.ltx.iter().any(|file| file.level == level)), "{files:?}");
-        assert!(files.ltx.len() < 4 * MERGED && files.journals.len() < 4 * MERGED);
-        let early = sample.states.keys().take(3);
-        for &index in sample.states.keys().rev().step_by(419).chain(early) {
-            sample.has(index, index + 3).await;
+        assert!(files.ltx.len() < 4 * MERGE_FANOUT && files.journals.len() < 4 * MERGE_FANOUT);
+        let early = fixture.states.keys().take(3);
+        for &index in fixture.states.keys().rev().step_by(419).chain(early) {
+            fixture.has(index, index + 3).await;
         }
-        assert_eq!(sample.restored(Moment::Newest).await.unwrap().0, last);
-        sample.lacks(2, "no state").await;
+        assert_eq!(fixture.restored(Moment::Newest).await.unwrap().0, last);
+        fixture.lacks(2, "no state").await;
     }
 
-    /// What the leader does every now and then, for a database that it has or had.
-    async fn look(sample: &Sample, is_there: bool, days: u64, now: u64) {
-        let limit = &Limit::new(Duration::from_secs(days * DAY), time(now));
-        sample.record(now, time(now + 1)).await;
-        let last = sample.states.keys().next_back().copied().unwrap_or_default();
-        let expected = BTreeMap::from_iter(is_there.then(|| ("app".to_owned(), last)));
-        let found = survey(&sample.archive, &expected, Some(limit)).await.unwrap();
-        assert!(found.databases.values().all(|found| found.is_whole && found.holes == 0), "{found:?}");
-        if found.databases.values().any(|found| found.needs_whole) {
-            sample.upload_whole().await;
+    /// Runs the leader's periodic maintenance, for an existing or a dropped database.
+    async fn run_maintenance(fixture: &Fixture, exists: bool, days: u64, now: u64) {
+        let limit = &Retention::new(Duration::from_secs(days * DAY), time(now));
+        fixture.record(now, time(now + 1)).await;
+        let last = fixture.states.keys().next_back().copied().unwrap_or_default();
+        let expected = BTreeMap::from_iter(exists.then(|| ("app".to_owned(), last)));
+        let found = survey(&fixture.archive, &expected, Some(limit)).await.unwrap();
+        assert!(found.databases.values().all(|found| found.is_restorable && found.holes == 0), "{found:?}");
+        if found.databases.values().any(|found| found.needs_snapshot) {
+            fixture.upload_snapshot().await;
         }
-        for name in found.untidy {
-            while tidy(&sample.archive.of(&name), Some(limit)).await.unwrap() {}
+        for name in found.to_compact {
+            while compact(&fixture.archive.of(&name), Some(limit)).await.unwrap() {}
         }
     }
 
     /// Weeks of a database that is written in some hours, on some days, or never again.
     #[tokio::test]
-    async fn what_is_too_old_goes_within_a_day_and_the_rest_stays() {
+    async fn expired_states_are_removed_within_a_day_and_the_rest_stays() {
         for (days, hours) in [(1, 1), (2, 5), (1, 31), (5, 100)] {
             let dir = tempfile::tempdir().unwrap();
-            let mut sample = Sample::in_directory(dir.path()).await;
-            let mut wholes = 0;
+            let mut fixture = Fixture::in_directory(dir.path()).await;
+            let mut snapshots = 0;
             for hour in 1..24 * (3 * days + 6) {
                 let now = hour * HOUR;
                 if hour % hours == 0 {
-                    sample.write(now, 4 + hour as u32 % 5).await;
+                    fixture.write(now, 4 + hour as u32 % 5).await;
                 }
-                if sample.states.is_empty() {
+                if fixture.states.is_empty() {
                     continue;
                 }
-                look(&sample, true, days, now).await;
-                let files = sample.archive.of("app").list().await.unwrap();
-                wholes = wholes.max(files.ltx.iter().filter(|file| file.level == SNAPSHOT).count() as u64);
+                run_maintenance(&fixture, true, days, now).await;
+                let files = fixture.archive.of("app").list().await.unwrap();
+                snapshots =
+                    snapshots.max(files.ltx.iter().filter(|file| file.level == SNAPSHOT).count() as u64);
                 if hour % 17 != 0 {
                     continue;
                 }
                 let kept = now.saturating_sub(days * DAY);
-                let first = sample.states.keys().rfind(|index| **index <= kept);
-                let first = first.or(sample.states.keys().next()).copied().unwrap();
-                let states: Vec<u64> = sample.states.range(first..).map(|(index, _)| *index).collect();
+                let first = fixture.states.keys().rfind(|index| **index <= kept);
+                let first = first.or(fixture.states.keys().next()).copied().unwrap();
+                let states: Vec<u64> = fixture.states.range(first..).map(|(index, _)| *index).collect();
                 for n in [0, states.len() / 2, states.len() - 1] {
-                    sample.has(states[n], states.get(n + 1).copied().unwrap_or(now + 1)).await;
+                    fixture.has(states[n], states.get(n + 1).copied().unwrap_or(now + 1)).await;
                 }
-                // What the next transaction has overwritten for long enough is gone.
-                let gone = kept.saturating_sub(DAY.max(days * DAY / 4));
-                let overwritten: Vec<u64> = sample.states.range(..=gone).map(|(index, _)| *index).collect();
+                // States that were superseded long enough ago have expired.
+                let expired = kept.saturating_sub(DAY.max(days * DAY / 4));
+                let overwritten: Vec<u64> =
+                    fixture.states.range(..=expired).map(|(index, _)| *index).collect();
                 if let Some((_, old)) = overwritten.split_last() {
                     for index in old.iter().rev().take(2) {
-                        sample.lacks(*index, "no state").await;
+                        fixture.lacks(*index, "no state").await;
                     }
                     assert!(files.all().all(|file| file.max >= *overwritten.last().unwrap()), "{files:?}");
                 }
             }
-            assert!(wholes <= days + 4, "{wholes} of {days} days");
+            assert!(snapshots <= days + 4, "{snapshots} of {days} days");
         }
     }
 
-    /// What was written shortly before a machine lost power may be there by name, and be empty.
+    /// A file written shortly before a power loss may exist but be empty or truncated.
     #[tokio::test]
-    async fn nothing_is_removed_for_a_file_that_was_lost_with_the_power() {
+    async fn a_file_truncated_by_a_power_loss_supersedes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let mut sample = Sample::in_directory(dir.path()).await;
-        for hour in 1..=MERGED as u64 + 1 {
-            sample.write(hour * HOUR, 4).await;
+        let mut fixture = Fixture::in_directory(dir.path()).await;
+        for hour in 1..=MERGE_FANOUT as u64 + 1 {
+            fixture.write(hour * HOUR, 4).await;
         }
         let now = 100 * DAY;
         let cut = |kind: &str, size: u64, is_lost: fn(&str) -> bool| {
@@ -239,45 +240,45 @@ mod tests {
             file.set_len(size).unwrap();
             file.set_modified(std::time::UNIX_EPOCH).unwrap();
         };
-        sample.record(now, time(now)).await;
-        tidy(&sample.archive.of("app"), None).await.unwrap();
+        fixture.record(now, time(now)).await;
+        compact(&fixture.archive.of("app"), None).await.unwrap();
         cut("ltx/1", 200, |_| true);
-        assert!(tidy(&sample.archive.of("app"), None).await.unwrap());
-        sample.upload_whole().await;
+        assert!(compact(&fixture.archive.of("app"), None).await.unwrap());
+        fixture.upload_snapshot().await;
         cut("ltx/9", 200, |path| !path.contains("-0000000000000e10."));
-        sample.write(DAY * 9, 4).await;
-        sample.upload_whole().await;
+        fixture.write(DAY * 9, 4).await;
+        fixture.upload_snapshot().await;
         cut("ltx/9", 0, |path| path.contains("-00000000000bdd80."));
-        while tidy(&sample.archive.of("app"), Some(&Limit::new(Duration::from_secs(DAY), time(now))))
+        while compact(&fixture.archive.of("app"), Some(&Retention::new(Duration::from_secs(DAY), time(now))))
             .await
             .unwrap()
         {}
-        for hour in (1..=MERGED as u64).step_by(7) {
-            sample.has(hour * HOUR, (hour + 1) * HOUR).await;
+        for hour in (1..=MERGE_FANOUT as u64).step_by(7) {
+            fixture.has(hour * HOUR, (hour + 1) * HOUR).await;
         }
     }
 
     #[tokio::test]
-    async fn a_dropped_database_goes_and_a_later_one_of_its_name_stays() {
+    async fn a_dropped_database_expires_and_its_next_incarnation_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let mut sample = Sample::in_directory(dir.path()).await;
+        let mut fixture = Fixture::in_directory(dir.path()).await;
         for index in [10, 20, 30] {
-            sample.write(index, 4).await;
+            fixture.write(index, 4).await;
         }
-        sample.drop_database(40).await;
-        look(&sample, false, 1, 40 + DAY).await;
-        sample.has(10, 20).await;
-        sample.write(DAY, 5).await;
-        sample.has(20, 30).await;
-        look(&sample, true, 1, 40 + DAY + 2 * HOUR).await;
-        sample.lacks(30, "the first one in it is that of entry 86400").await;
-        sample.has(DAY, DAY + HOUR).await;
+        fixture.drop_database(40).await;
+        run_maintenance(&fixture, false, 1, 40 + DAY).await;
+        fixture.has(10, 20).await;
+        fixture.write(DAY, 5).await;
+        fixture.has(20, 30).await;
+        run_maintenance(&fixture, true, 1, 40 + DAY + 2 * HOUR).await;
+        fixture.lacks(30, "the first one in it is that of entry 86400").await;
+        fixture.has(DAY, DAY + HOUR).await;
         // The archive doesn't know that it was dropped.
-        assert!(end(&sample.archive.of("app"), 3 * DAY, time(3 * DAY)).await.unwrap());
-        assert!(!end(&sample.archive.of("app"), 4 * DAY, time(4 * DAY)).await.unwrap());
-        look(&sample, false, 1, 4 * DAY).await;
-        sample.has(DAY, DAY + HOUR).await;
-        look(&sample, false, 1, 4 * DAY + 2 * HOUR).await;
-        assert_eq!(sample.archive.of("app").list().await.unwrap().all().count(), 0);
+        assert!(ensure_tombstone(&fixture.archive.of("app"), 3 * DAY, time(3 * DAY)).await.unwrap());
+        assert!(!ensure_tombstone(&fixture.archive.of("app"), 4 * DAY, time(4 * DAY)).await.unwrap());
+        run_maintenance(&fixture, false, 1, 4 * DAY).await;
+        fixture.has(DAY, DAY + HOUR).await;
+        run_maintenance(&fixture, false, 1, 4 * DAY + 2 * HOUR).await;
+        assert_eq!(fixture.archive.of("app").list().await.unwrap().all().count(), 0);
     }
 }

@@ -43,12 +43,12 @@ impl Cursor {
         self.unfinished.as_ref()?.entries.first().copied()
     }
 
-    /// Notes an entry of this term, which ends large transactions of earlier ones.
+    /// Discards an unfinished large transaction of an earlier term.
     pub(crate) fn new_term(&mut self, term: u64) {
         self.unfinished.take_if(|parts| parts.term < term);
     }
 
-    /// Notes that a large transaction has ended without a commit.
+    /// Discards a large transaction that was aborted.
     pub(crate) fn void(&mut self, id: TxnId) {
         self.unfinished.take_if(|parts| parts.id == id);
     }
@@ -74,8 +74,8 @@ impl Cursor {
         let is_void = match decision {
             Decision::Accepted => false,
             Decision::Rejected(_) => true,
-            // Entries from before an upgrade have no decision. An archive goes on across them if they fit its
-            // chain; large ones lack their parts.
+            // Entries from before an upgrade have no decision. They count as accepted if they continue the chain;
+            // the parts of large ones are unknown.
             Decision::Unknown => head.lease_term != at.term || head.base < self.last,
         };
         if is_void || at.index <= self.last {

@@ -1,7 +1,7 @@
 //! Compares two states of a database: rows, and the SQL of tables, indexes, views and triggers.
 //!
-//! It reads only pages that may differ, and those above them. In [`Diff::differences`], rows with the same values count as the same,
-//! whatever their rowids; of several equal rows, each counts. [`Diff::changes`] has each row by its key, as it was and as it is.
+//! It reads only the pages that may differ, and their ancestors. [`Diff::differences`] compares rows as multisets
+//! of values, ignoring rowids. [`Diff::changes`] pairs the old and new version of each row by its key.
 
 use super::ArchiveError;
 use super::past::Past;
@@ -17,13 +17,13 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// Rows of a table are kept in memory up to this size; the rest of the table isn't read.
-const HELD: usize = 64 << 20;
+/// Memory limit for a table's differing rows; the rest of the table isn't read.
+const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
-/// Checks whether the work may continue; the error says why not.
+/// Fails, with the reason, if the work was cancelled.
 pub type MayGoOn<'a> = &'a dyn Fn() -> Result<(), String>;
 
-/// A past state, while its client still waits.
+/// A historical view whose reads fail once the request is cancelled.
 pub(super) struct AwaitedPast<'a> {
     pub(super) past: &'a Past,
     pub(super) may_go_on: MayGoOn<'a>,
@@ -47,11 +47,11 @@ pub struct Diff {
     is_backwards: bool,
 }
 
-/// Takes a table with another SQL, or a row of it that has changed.
+/// Receives a table whose SQL differs, or one of its changed rows.
 pub type TakeDifference<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<Go, rows::RowsError>;
 
 /// The schemas and pages of the two states.
-struct Both<'s> {
+struct ComparedStates<'s> {
     was: &'s [Object],
     is: &'s [Object],
     tables: &'s [Arc<Table>],
@@ -69,21 +69,21 @@ impl Diff {
         Ok(Diff { states, changed, is_backwards })
     }
 
-    /// The earlier state, or the first one.
+    /// The `from` state, which may be the later one.
     pub fn from(&self) -> &Arc<Past> {
         &self.states[usize::from(self.is_backwards)]
     }
 
-    /// The other one.
+    /// The `to` state.
     pub fn to(&self) -> &Arc<Past> {
         &self.states[usize::from(!self.is_backwards)]
     }
 
-    /// Reads what both states have, and compares.
+    /// Reads both schemas, and prepares the comparison for `work`.
     fn compare<T>(
         &self,
         may_go_on: MayGoOn<'_>,
-        work: impl FnOnce(Both<'_>) -> Result<T, rows::RowsError>,
+        work: impl FnOnce(ComparedStates<'_>) -> Result<T, rows::RowsError>,
     ) -> Result<T, rows::RowsError> {
         let [old, new] = self.states.each_ref().map(|past| AwaitedPast { past, may_go_on });
         let (old, new) = (Side::new(&old)?, Side::new(&new)?);
@@ -100,12 +100,19 @@ impl Diff {
             parents = Parents::default();
             comparison = Comparison::of_all(&old, &new);
         }
-        work(Both { was: &was, is: &is, tables: &tables, new_tables: &new_tables, comparison, parents })
+        work(ComparedStates {
+            was: &was,
+            is: &is,
+            tables: &tables,
+            new_tables: &new_tables,
+            comparison,
+            parents,
+        })
     }
 
-    /// Hands over the tables that have another SQL, and the rows that have changed, paired by their primary keys. `take` says when it
-    /// has enough of a table. The rows of a table that is gone are left out. Returns the indexes, views and triggers with another SQL, as
-    /// JSON: `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
+    /// Passes to `take` the tables whose SQL differs, and the changed rows, paired by primary key. `take` can skip
+    /// the rest of a table. Rows of dropped tables are omitted. Returns the indexes, views and triggers whose SQL
+    /// differs, as JSON: `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
     pub fn changes(
         &self,
         may_go_on: MayGoOn<'_>,
@@ -113,17 +120,17 @@ impl Diff {
     ) -> Result<Vec<Value>, rows::RowsError> {
         self.compare(may_go_on, |mut both| {
             for pair in rows::pairs(both.tables, both.new_tables) {
-                let told = match self.is_backwards {
+                let oriented = match self.is_backwards {
                     true => Pair { old: pair.new.clone(), new: pair.old.clone() },
                     false => pair.clone(),
                 };
                 let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
-                if old != new && take(&told, None)? == Go::Enough {
+                if old != new && take(&oriented, None)? == Go::Enough {
                     continue;
                 }
                 both.comparison.rows(&pair, &mut both.parents, |change| {
-                    let change = if self.is_backwards { turned(change) } else { change };
-                    take(&told, Some(&change))
+                    let change = if self.is_backwards { invert(change) } else { change };
+                    take(&oriented, Some(&change))
                 })?;
             }
             let others = objects(both.was, both.is).into_iter().filter(|((_, kind, _), _)| *kind != "table");
@@ -131,7 +138,7 @@ impl Diff {
         })
     }
 
-    /// An object of the schema, if it has another SQL.
+    /// Describes a schema object if its SQL differs.
     fn altered(&self, (_, kind, name): Key<'_>, (was, is): Sql<'_>) -> Option<Value> {
         let (was, is) = if self.is_backwards { (is, was) } else { (was, is) };
         (was != is).then(|| json!({ kind: name, "was": was, "is": is }))
@@ -144,10 +151,10 @@ impl Diff {
         self.compare(may_go_on, |both| self.listed(both, limit))
     }
 
-    fn listed(&self, both: Both<'_>, limit: usize) -> Result<Vec<Value>, rows::RowsError> {
-        let Both { was, is, tables, new_tables, comparison, mut parents } = both;
+    fn listed(&self, both: ComparedStates<'_>, limit: usize) -> Result<Vec<Value>, rows::RowsError> {
+        let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = both;
         let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
-        let print = Connection::open_in_memory()?;
+        let formatter = Connection::open_in_memory()?;
         let mut all = Vec::new();
         for (object, sql) in objects(was, is) {
             let (_, kind, name) = object;
@@ -156,25 +163,29 @@ impl Diff {
             all.extend(altered);
             let pair = Pair { old: of(tables, name), new: of(new_tables, name) };
             let (true, Some(old), Some(new)) = (kind == "table", &pair.old, &pair.new) else { continue };
-            let mut found =
-                Found { limit, is_keyless: !is_altered && new.alias.is_none(), ..Found::default() };
+            let mut found = RowDifferences {
+                limit,
+                is_keyless: !is_altered && new.alias.is_none(),
+                ..RowDifferences::default()
+            };
             let mut take =
-                |change: Change| Ok(found.take(if self.is_backwards { turned(change) } else { change }));
+                |change: Change| Ok(found.take(if self.is_backwards { invert(change) } else { change }));
             if is_altered {
                 comparison.rows(&pair, &mut parents, &mut take)?;
             } else {
                 comparison.stored(&pair, &mut parents, &mut take)?;
             }
-            let is_cut = found.size > HELD;
-            let [gone, came] = found.finish();
+            let is_truncated = found.size > MAX_BUFFERED_BYTES;
+            let [removed, added] = found.finish();
             let (from, to) = if self.is_backwards { (new, old) } else { (old, new) };
-            let gone = gone.iter().map(|row| ("-", from, row));
-            let rows = gone.chain(came.iter().map(|row| ("+", to, row))).take(limit + 1);
-            let rows: Vec<Value> =
-                rows.map(|(mark, table, row)| line(&print, mark, table, row)).collect::<Result<_, _>>()?;
+            let removed = removed.iter().map(|row| ("-", from, row));
+            let rows = removed.chain(added.iter().map(|row| ("+", to, row))).take(limit + 1);
+            let rows: Vec<Value> = rows
+                .map(|(mark, table, row)| line(&formatter, mark, table, row))
+                .collect::<Result<_, _>>()?;
             if !rows.is_empty() {
                 let mut found = json!({ "table": name, "rows": rows });
-                if is_cut {
+                if is_truncated {
                     found["more"] = json!(true);
                 }
                 all.push(found);
@@ -185,7 +196,7 @@ impl Diff {
 }
 
 /// The inverse change.
-fn turned(change: Change) -> Change {
+fn invert(change: Change) -> Change {
     Change { before: change.after, after: change.before }
 }
 
@@ -210,19 +221,19 @@ fn objects<'a>(was: &'a [Object], is: &'a [Object]) -> BTreeMap<Key<'a>, Sql<'a>
 
 /// Rows of a table that are only on one side.
 #[derive(Default)]
-struct Found {
+struct RowDifferences {
     limit: usize,
-    /// Equal rows may have another place on the other side.
+    /// Equal rows may have different rowids on the two sides.
     is_keyless: bool,
-    gone: Vec<Row>,
-    came: Vec<Row>,
-    /// By their values: when each came first, and how many more the new side has.
+    removed: Vec<Row>,
+    added: Vec<Row>,
+    /// By row values: the order of first appearance, and the surplus on the new side.
     open: HashMap<Row, (u64, i64)>,
     number: u64,
     size: usize,
 }
 
-impl Found {
+impl RowDifferences {
     fn take(&mut self, change: Change) -> Go {
         // Equal rows can have different bytes.
         if change.before == change.after {
@@ -230,11 +241,15 @@ impl Found {
         }
         if !self.is_keyless {
             // Deleted rows are shown first.
-            let after = change.after.filter(|_| self.came.len() <= self.limit);
+            let after = change.after.filter(|_| self.added.len() <= self.limit);
             self.size += change.before.iter().chain(&after).map(Row::size).sum::<usize>();
-            self.gone.extend(change.before);
-            self.came.extend(after);
-            return if self.gone.len() > self.limit || self.size > HELD { Go::Enough } else { Go::On };
+            self.removed.extend(change.before);
+            self.added.extend(after);
+            return if self.removed.len() > self.limit || self.size > MAX_BUFFERED_BYTES {
+                Go::Enough
+            } else {
+                Go::On
+            };
         }
         for (row, more) in [(change.before, -1), (change.after, 1)] {
             let Some(row) = row else { continue };
@@ -253,38 +268,38 @@ impl Found {
                 }
             }
         }
-        if self.size > HELD { Go::Enough } else { Go::On }
+        if self.size > MAX_BUFFERED_BYTES { Go::Enough } else { Go::On }
     }
 
     /// The removed and the added rows.
     fn finish(self) -> [Vec<Row>; 2] {
-        let (mut gone, mut came) = (self.gone, self.came);
+        let (mut removed, mut added) = (self.removed, self.added);
         let mut open: Vec<_> = self.open.into_iter().collect();
         open.sort_by_key(|(_, (number, _))| *number);
         for (row, (_, more)) in open {
-            let side = if more < 0 { &mut gone } else { &mut came };
+            let side = if more < 0 { &mut removed } else { &mut added };
             let count = usize::try_from(more.unsigned_abs()).unwrap_or(usize::MAX);
             side.extend(std::iter::repeat_n(row, count.min(self.limit + 1)));
         }
-        [gone, came]
+        [removed, added]
     }
 }
 
 /// Formats a row as SQL.
-fn line(print: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rows::RowsError> {
+fn line(formatter: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rows::RowsError> {
     let mut line = vec![json!(mark)];
     for column in table.declared() {
         if !table.columns[column].is_generated {
-            line.push(json!(quoted(print, &row.values[column])?));
+            line.push(json!(quoted(formatter, &row.values[column])?));
         }
     }
     Ok(Value::Array(line))
 }
 
 /// Formats a value as SQL.
-pub(super) fn quoted(print: &Connection, value: &rows::Value) -> Result<String, rows::RowsError> {
+pub(super) fn quoted(formatter: &Connection, value: &rows::Value) -> Result<String, rows::RowsError> {
     let value = ToSqlOutput::Borrowed(schema::value_ref(value));
-    let text = print.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {
+    let text = formatter.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {
         Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes().unwrap_or_default()).into_owned())
     })?;
     Ok(text)

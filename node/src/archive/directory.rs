@@ -1,7 +1,7 @@
-//! Stores an archive's files in a directory. Files that are finished together share a sync, as the log may be
-//! on the same disk, and must not wait for hundreds of syncs per second.
+//! Stores an archive's files in a directory. Files that finish together share one sync: the Raft log may be on the
+//! same disk, and must not wait for hundreds of syncs per second.
 
-use super::{ArchiveError, HEAD};
+use super::{ArchiveError, MANIFEST};
 use crate::core::lock::lock;
 use object_store::ObjectStore;
 use object_store::buffered::BufWriter;
@@ -14,82 +14,82 @@ use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
 use tracing::info;
 
-/// From this many files on, one sync of the whole file system is quicker than one of each.
-const MANY: usize = 8;
+/// From this many files on, one `syncfs` is faster than an `fsync` of each.
+const SYNCFS_THRESHOLD: usize = 8;
 
-/// A file that hasn't grown for this long has no writer any more.
-const UNFINISHED: Duration = Duration::from_secs(24 * 60 * 60);
+/// A temporary file that hasn't been modified for this long is abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A directory whose files are to be durable.
+/// A directory with group sync.
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
-    waiting: Arc<Mutex<Waiting>>,
+    pending: Arc<Mutex<PendingSyncs>>,
     /// Permits one sync at a time. Files that are finished meanwhile share the next one.
-    turn: tokio::sync::Mutex<()>,
+    sync_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingSyncs {
     last: u64,
     files: BTreeMap<u64, PathBuf>,
-    /// Final, as a second sync may not notice what a failed one has lost.
+    /// Permanent, as a later sync may succeed although the failed one has lost data.
     failed: Option<(io::ErrorKind, String)>,
 }
 
 impl Directory {
     pub(super) fn new(path: PathBuf) -> Directory {
-        Directory { path, waiting: Arc::default(), turn: tokio::sync::Mutex::default() }
+        Directory { path, pending: Arc::default(), sync_lock: tokio::sync::Mutex::default() }
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// If the directory lacks the archive's record, its disk may be unmounted, so nothing is written.
-    pub(super) async fn check_there(&self) -> Result<(), ArchiveError> {
-        let path = self.path.join(HEAD);
+    /// Fails if the manifest is missing: the disk may be unmounted, so nothing must be written.
+    pub(super) async fn check_mounted(&self) -> Result<(), ArchiveError> {
+        let path = self.path.join(MANIFEST);
         match tokio::fs::metadata(&path).await {
             Ok(_) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ArchiveError::Gone),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ArchiveError::ManifestMissing),
             Err(error) => Err(ArchiveError::Io { path, error }),
         }
     }
 
-    /// Removes unfinished files of a killed node.
-    pub(super) async fn clear(&self) {
+    /// Removes temporary files that a killed node has left.
+    pub(super) async fn remove_abandoned(&self) {
         let root = self.path.clone();
-        let _ = spawn_blocking(move || remove_unfinished(&root, SystemTime::now() - UNFINISHED)).await;
+        let _ = spawn_blocking(move || remove_unfinished(&root, SystemTime::now() - ABANDONED_AFTER)).await;
     }
 
-    /// Returns once a file that was written, and its name, are on disk.
+    /// Returns once a written file and its directory entry are durable.
     pub(super) async fn sync(&self, file: PathBuf) -> io::Result<()> {
         let number = {
-            let mut waiting = lock(&self.waiting);
-            waiting.last += 1;
-            let number = waiting.last;
-            waiting.files.insert(number, file);
+            let mut pending = lock(&self.pending);
+            pending.last += 1;
+            let number = pending.last;
+            pending.files.insert(number, file);
             number
         };
-        let _turn = self.turn.lock().await;
+        let _guard = self.sync_lock.lock().await;
         let files = {
-            let waiting = lock(&self.waiting);
-            if let Some((kind, why)) = &waiting.failed {
+            let pending = lock(&self.pending);
+            if let Some((kind, why)) = &pending.failed {
                 return Err(io::Error::new(*kind, why.clone()));
             }
-            if !waiting.files.contains_key(&number) {
+            if !pending.files.contains_key(&number) {
                 return Ok(());
             }
-            waiting.files.clone()
+            pending.files.clone()
         };
-        let (root, waiting) = (self.path.clone(), self.waiting.clone());
-        // In a task of its own, which records the result even if the caller has given up.
+        let (root, pending) = (self.path.clone(), self.pending.clone());
+        // A separate task records the result even if the caller is cancelled.
         let synced = spawn_blocking(move || {
             let synced = sync_all(&root, files.values());
-            let mut waiting = lock(&waiting);
+            let mut pending = lock(&pending);
             match &synced {
-                Ok(()) => waiting.files.retain(|number, _| !files.contains_key(number)),
-                Err(error) => waiting.failed = Some((error.kind(), error.to_string())),
+                Ok(()) => pending.files.retain(|number, _| !files.contains_key(number)),
+                Err(error) => pending.failed = Some((error.kind(), error.to_string())),
             }
             synced
         });
@@ -97,29 +97,29 @@ impl Directory {
     }
 }
 
-/// A file on its way to a directory.
-pub(crate) struct Writing {
+/// A file that is being written to a directory.
+pub(crate) struct DirectoryUpload {
     writer: BufWriter,
     directory: Arc<Directory>,
     file: PathBuf,
     time: u64,
 }
 
-impl Writing {
-    /// Begins a file that is to have a time, in milliseconds since 1970.
+impl DirectoryUpload {
+    /// Starts a file whose modification time will be `time`, in milliseconds since 1970.
     pub(super) fn new(
         store: Arc<dyn ObjectStore>,
         directory: Arc<Directory>,
         path: object_store::path::Path,
         time: u64,
-    ) -> Writing {
-        // Its name in the file system; the names of all our files are plain.
+    ) -> DirectoryUpload {
+        // Our file names need no escaping, so the object path is also the file system path.
         let file = directory.path().join(path.as_ref());
-        Writing { writer: BufWriter::new(store, path), directory, file, time }
+        DirectoryUpload { writer: BufWriter::new(store, path), directory, file, time }
     }
 
     pub(super) async fn put(&mut self, bytes: Vec<u8>) -> Result<(), ArchiveError> {
-        self.directory.check_there().await?;
+        self.directory.check_mounted().await?;
         Ok(self.writer.put(bytes.into()).await?)
     }
 
@@ -157,7 +157,7 @@ fn remove_unfinished(folder: &Path, before: SystemTime) {
 }
 
 fn sync_all<'a>(root: &Path, files: impl ExactSizeIterator<Item = &'a PathBuf>) -> io::Result<()> {
-    if files.len() >= MANY {
+    if files.len() >= SYNCFS_THRESHOLD {
         return Ok(nix::unistd::syncfs(File::open(root)?)?);
     }
     let mut folders = BTreeSet::new();
@@ -174,7 +174,7 @@ mod tests {
     use futures_util::future::join_all;
 
     #[tokio::test]
-    async fn files_are_synced_together_and_a_failure_is_everybodys() {
+    async fn files_share_a_sync_and_its_failure() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::new(dir.path().to_owned());
         let write = |name: usize| {
@@ -182,10 +182,10 @@ mod tests {
             std::fs::write(&path, "x").unwrap();
             path
         };
-        for count in [1, MANY - 1, 3 * MANY] {
+        for count in [1, SYNCFS_THRESHOLD - 1, 3 * SYNCFS_THRESHOLD] {
             let synced = join_all((0..count).map(|name| directory.sync(write(name)))).await;
             assert!(synced.into_iter().all(|synced| synced.is_ok()));
-            assert!(lock(&directory.waiting).files.is_empty());
+            assert!(lock(&directory.pending).files.is_empty());
         }
         let error = directory.sync(dir.path().join("missing")).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_node_was_writing_is_removed_later() {
+    fn abandoned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("app/ltx/9");
         std::fs::create_dir_all(&folder).unwrap();
@@ -201,25 +201,25 @@ mod tests {
             std::fs::write(folder.join(name), "x").unwrap();
         }
         let names = || std::fs::read_dir(&folder).unwrap().count();
-        remove_unfinished(dir.path(), SystemTime::now() - UNFINISHED);
+        remove_unfinished(dir.path(), SystemTime::now() - ABANDONED_AFTER);
         assert_eq!(names(), 4);
-        remove_unfinished(dir.path(), SystemTime::now() + UNFINISHED);
+        remove_unfinished(dir.path(), SystemTime::now() + ABANDONED_AFTER);
         assert_eq!(names(), 2);
         assert!(folder.join("1-2.ltx").exists() && folder.join("own#notes").exists());
     }
 
     #[tokio::test]
-    async fn who_gives_up_leaves_his_file_to_others() {
+    async fn the_next_sync_covers_the_file_of_a_cancelled_one() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::new(dir.path().to_owned());
         let (one, other) = (dir.path().join("one"), dir.path().join("other"));
         std::fs::write(&one, "x").unwrap();
         std::fs::write(&other, "x").unwrap();
-        let turn = directory.turn.lock().await;
+        let sync_lock = directory.sync_lock.lock().await;
         let waits = tokio::time::timeout(std::time::Duration::from_millis(1), directory.sync(one)).await;
         assert!(waits.is_err());
-        drop(turn);
+        drop(sync_lock);
         directory.sync(other).await.unwrap();
-        assert!(lock(&directory.waiting).files.is_empty());
+        assert!(lock(&directory.pending).files.is_empty());
     }
 }

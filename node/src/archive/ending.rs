@@ -12,24 +12,24 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// Limit for other nodes to answer whether they continue.
-const ASK: Duration = Duration::from_secs(1);
-/// The time that is kept for uploads after Raft has stopped.
-const LEAST: Duration = Duration::from_secs(1);
+/// Timeout for asking other nodes whether they keep running.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time reserved for uploads after Raft has stopped.
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
 
 /// The node that stops last.
 pub(crate) struct LastNode<'a> {
     node: &'a Arc<Node>,
-    until: Instant,
+    deadline: Instant,
 }
 
-/// This node, if it has an archive and no other node will upload to it.
-pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<LastNode<'_>> {
-    // A node whose log has failed ends at once.
+/// Returns this node if it has an archive and no other node will upload to it.
+pub(crate) async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<LastNode<'_>> {
+    // A node whose log has failed exits at once.
     let status = node.raft_status();
-    let takes_part =
+    let is_member =
         status.running.is_ok() && !status.voters.is_empty() && node.leadership().removed().is_none();
-    if node.archive().url().is_none() || !takes_part {
+    if node.archive().url().is_none() || !is_member {
         return None;
     }
     if !node.is_ready() {
@@ -38,44 +38,45 @@ pub(crate) async fn last(node: &Arc<Node>, until: Instant) -> Option<LastNode<'_
         );
         return None;
     }
-    if others_go_on(node).await {
+    if has_successor(node).await {
         return None;
     }
     node.archive().end(Ending::Soon);
-    Some(LastNode { node, until })
+    Some(LastNode { node, deadline })
 }
 
-/// Whether another leader continues, or enough nodes do to elect one.
-async fn others_go_on(node: &Arc<Node>) -> bool {
+/// Whether another leader keeps running, or enough nodes to elect one.
+async fn has_successor(node: &Arc<Node>) -> bool {
     let status = node.raft_status();
     let needed = status.voters.len() / 2 + 1;
     let others = status.voters.iter().copied().filter(|id| *id != node.id());
-    let mut answers: FuturesUnordered<_> = others.map(async |id| (id, goes_on(node, id).await)).collect();
-    let mut there = 0;
-    while let Some((id, goes_on)) = answers.next().await {
-        there += usize::from(goes_on);
-        if there >= needed || goes_on && status.leader == Some(id) {
+    let mut responses: FuturesUnordered<_> =
+        others.map(async |id| (id, keeps_running(node, id).await)).collect();
+    let mut running = 0;
+    while let Some((id, keeps_running)) = responses.next().await {
+        running += usize::from(keeps_running);
+        if running >= needed || keeps_running && status.leader == Some(id) {
             return true;
         }
     }
     false
 }
 
-async fn goes_on(node: &Arc<Node>, id: NodeId) -> bool {
-    let answer = cluster::ask(node, id, &PeerRequest::Hello, ASK).await;
-    matches!(answer, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
+async fn keeps_running(node: &Arc<Node>, id: NodeId) -> bool {
+    let response = cluster::ask(node, id, &PeerRequest::Hello, PEER_TIMEOUT).await;
+    matches!(response, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
 }
 
 impl LastNode<'_> {
-    fn left(&self) -> Duration {
-        self.until.saturating_duration_since(Instant::now())
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Lets the archive catch up, while apps can still write.
     pub(crate) async fn catch_up(&self) {
         let leads = self.node.raft_status().leader == Some(self.node.id());
-        let patience = self.left().saturating_sub(LEAST);
-        if leads && !self.node.archive().wait_once(self.node.taken(), patience).await {
+        let timeout = self.remaining().saturating_sub(MIN_FLUSH_TIME);
+        if leads && !self.node.archive().wait_once(self.node.taken(), timeout).await {
             info!("the archive is behind");
         }
     }
@@ -84,7 +85,7 @@ impl LastNode<'_> {
     pub(crate) async fn finish(self) {
         let archive = self.node.archive();
         archive.end(Ending::Now);
-        let done = archive.over(self.left().max(LEAST)).await;
+        let done = archive.over(self.remaining().max(MIN_FLUSH_TIME)).await;
         let Err(why) = done else {
             return info!("all that was committed is archived");
         };

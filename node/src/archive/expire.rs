@@ -1,58 +1,60 @@
-//! Removes files that are older than the archive has to keep. An old file can go once a later one with all pages is old
-//! enough, too, so this also says when a database has to be uploaded with all pages.
+//! Removes files that are past the retention period. A file expires only once a later snapshot is old enough too,
+//! so this module also decides when a database needs a new snapshot.
 
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File, SNAPSHOT, cover, header};
-use super::compact::is_sound;
+use super::compact::validate_or_remove;
 use super::store::Folder;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::time::Duration;
 
-/// Files that are removed at once.
-const AT_ONCE: usize = 16;
-const HOUR: u64 = 3_600_000;
-const DAY: u64 = 24 * HOUR;
-/// A reader that has just found the oldest state has this long to read it.
-const READING: u64 = HOUR;
-/// All pages are uploaded again when the files since then are larger than they, and than this.
-const LEAST: u64 = 64 << 20;
+/// Concurrent deletes.
+const MAX_CONCURRENT_DELETES: usize = 16;
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// Extra retention, so that a reader that has just found the oldest state can still read it.
+const READER_GRACE_MS: u64 = HOUR_MS;
+/// A new snapshot is due when the files since the last one exceed both its size and this.
+const MIN_BYTES_BETWEEN_SNAPSHOTS: u64 = 64 << 20;
 
-/// How long states are kept, and the time now. Both in milliseconds.
+/// The retention period and the current time, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limit {
-    keep: u64,
+pub(super) struct Retention {
+    period: u64,
     now: u64,
 }
 
-/// Whether a file can go once `cut` is old: all up to there, but for the one that has all pages as of then.
-fn goes(file: &File, cut: &File) -> bool {
-    file.max <= cut.max && (cut.is_end() || file != cut)
+/// Whether a file expires once `cut` is old enough: every file up to `cut` does, except for a snapshot that is
+/// `cut` itself.
+fn expires_with(file: &File, cut: &File) -> bool {
+    file.max <= cut.max && (cut.is_tombstone() || file != cut)
 }
 
-impl Limit {
-    pub(super) fn new(keep: Duration, now: u64) -> Limit {
-        Limit { keep: keep.as_millis() as u64, now }
+impl Retention {
+    pub(super) fn new(period: Duration, now: u64) -> Retention {
+        Retention { period: period.as_millis() as u64, now }
     }
 
-    /// States from then on are kept.
+    /// The oldest time that must stay restorable.
     fn oldest(&self) -> u64 {
-        self.now.saturating_sub(self.keep + READING)
+        self.now.saturating_sub(self.period + READER_GRACE_MS)
     }
 
-    /// The age at which a file with all pages gets a successor, so that old states are removed at most a day,
-    /// or a quarter of the limit, late. A few hours of that are for readers and for the upload.
-    fn pace(&self) -> u64 {
-        DAY.max(self.keep / 4) - 4 * HOUR
+    /// The age at which a snapshot gets a successor, so that states are removed at most a day, or a quarter of the
+    /// retention period, late. A few hours of that are reserved for readers and for the upload.
+    fn snapshot_interval(&self) -> u64 {
+        DAY_MS.max(self.period / 4) - 4 * HOUR_MS
     }
 
-    /// Entries at which removable files may end, newest first. The files' own times aren't known yet.
+    /// Snapshots and tombstones up to which files may have expired, newest first. It uses the times from the
+    /// listing, which the caller must confirm.
     fn cuts(&self, files: &ArchiveFiles) -> Vec<File> {
         let bases = files.ltx.iter().filter(|file| file.level == SNAPSHOT);
-        let ends = files.journals.iter().filter(|file| file.is_end());
+        let ends = files.journals.iter().filter(|file| file.is_tombstone());
         let old = bases.chain(ends).filter(|file| file.changed <= self.oldest());
         let mut cuts: Vec<File> = old.copied().collect();
-        cuts.sort_unstable_by_key(|cut| std::cmp::Reverse((cut.max, cut.is_end())));
-        cuts.retain(|cut| files.all().any(|file| goes(file, cut)));
+        cuts.sort_unstable_by_key(|cut| std::cmp::Reverse((cut.max, cut.is_tombstone())));
+        cuts.retain(|cut| files.all().any(|file| expires_with(file, cut)));
         cuts
     }
 
@@ -62,26 +64,26 @@ impl Limit {
     }
 }
 
-/// Whether a database has to be uploaded with all pages again.
-pub(super) fn needs_whole(files: &ArchiveFiles, limit: Option<&Limit>) -> bool {
+/// Whether a database needs a new snapshot.
+pub(super) fn needs_snapshot(files: &ArchiveFiles, limit: Option<&Retention>) -> bool {
     let Some(base) = files.ltx.iter().rfind(|file| file.level == SNAPSHOT) else {
-        // The first one never came, though later ones did.
-        return files.all().any(|file| !file.is_first() && !file.is_end());
+        // The first snapshot is missing, although later files exist.
+        return files.all().any(|file| !file.is_initial() && !file.is_tombstone());
     };
     let since = |files: &[File]| -> u64 {
         cover(files.iter(), base.max, u64::MAX).iter().map(|file| file.size).sum()
     };
-    let is_old = |limit: &Limit| base.changed + limit.pace() <= limit.now;
-    let has_changed = files.all().any(|file| file.max > base.max && !file.is_end());
-    since(&files.ltx).max(since(&files.journals)) > base.size.max(LEAST)
+    let is_old = |limit: &Retention| base.changed + limit.snapshot_interval() <= limit.now;
+    let has_changed = files.all().any(|file| file.max > base.max && !file.is_tombstone());
+    since(&files.ltx).max(since(&files.journals)) > base.size.max(MIN_BYTES_BETWEEN_SNAPSHOTS)
         || has_changed && limit.is_some_and(is_old)
 }
 
-/// Removes files that no state within the limit needs. False: there are none.
+/// Removes files that no retained state needs. Returns whether there were any.
 pub(super) async fn expire(
     folder: &Folder,
     files: &ArchiveFiles,
-    limit: &Limit,
+    limit: &Retention,
 ) -> Result<bool, ArchiveError> {
     for cut in limit.cuts(files) {
         let time = match cut.level {
@@ -89,17 +91,17 @@ pub(super) async fn expire(
             _ => folder.time(&cut).await,
         };
         let is_old = match time {
-            Err(ArchiveError::Damaged { .. }) => {
-                is_sound(folder, &cut).await?;
+            Err(ArchiveError::Corrupt { .. }) => {
+                validate_or_remove(folder, &cut).await?;
                 false
             }
             time => time? <= limit.oldest(),
         };
-        if is_old && is_sound(folder, &cut).await? {
-            let others = files.all().filter(|file| goes(file, &cut) && **file != cut);
+        if is_old && validate_or_remove(folder, &cut).await? {
+            let others = files.all().filter(|file| expires_with(file, &cut) && **file != cut);
             remove(folder, others.copied()).await?;
-            // Until then it says that the others can go.
-            if cut.is_end() {
+            // Remove a tombstone last: after an interruption, it shows that the others have expired.
+            if cut.is_tombstone() {
                 folder.remove(&cut).await?;
             }
             return Ok(true);
@@ -108,13 +110,13 @@ pub(super) async fn expire(
     Ok(false)
 }
 
-/// Removes files in an order that never leaves a gap: first those that lead to the oldest states.
+/// Removes files in an order that never leaves a gap: first the snapshots and first journals, oldest first.
 async fn remove(folder: &Folder, files: impl Iterator<Item = File>) -> Result<(), ArchiveError> {
-    let (mut firsts, rest): (Vec<File>, Vec<File>) = files.partition(File::is_first);
+    let (mut firsts, rest): (Vec<File>, Vec<File>) = files.partition(File::is_initial);
     firsts.sort_unstable_by_key(|file| file.max);
     for file in &firsts {
         folder.remove(file).await?;
     }
     let removed = stream::iter(rest).map(|file| async move { folder.remove(&file).await });
-    removed.buffer_unordered(AT_ONCE).try_collect().await
+    removed.buffer_unordered(MAX_CONCURRENT_DELETES).try_collect().await
 }

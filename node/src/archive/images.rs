@@ -1,4 +1,4 @@
-//! Images of pages in a file that has no name, so that memory stays small.
+//! Page images spilled to an unnamed temporary file, to bound memory.
 
 use crate::node::limits;
 use std::fs::File;
@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Free disk space that is left for the node's own writes, and how often that is checked.
-const SPARE: u64 = 256 << 20;
-const LOOK: u64 = 16 << 20;
+/// Free disk space reserved for the node's own writes, and after how many bytes it is checked again.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
-/// Images of one size, by their places in the file.
+/// Images of one size, addressed by their offsets in the file.
 #[derive(Debug)]
 pub(crate) struct Images {
     directory: PathBuf,
@@ -20,18 +20,20 @@ pub(crate) struct Images {
 }
 
 impl Images {
-    /// Begins without images. The file is in this directory.
+    /// Creates an empty spill file in this directory.
     pub(crate) fn new(directory: &Path) -> io::Result<Images> {
         let file = tempfile::tempfile_in(directory)?;
         Ok(Images { directory: directory.to_owned(), file, end: 0, free: Vec::new() })
     }
 
-    /// Stores an image, and returns its place.
+    /// Stores an image, and returns its offset.
     pub(crate) fn add(&mut self, image: &[u8]) -> io::Result<u64> {
         let size = image.len() as u64;
         let at = self.free.pop().unwrap_or(self.end);
         if at == self.end {
-            if self.end / LOOK != (self.end + size) / LOOK && limits::free(&self.directory)? < SPARE {
+            if self.end / SPACE_CHECK_BYTES != (self.end + size) / SPACE_CHECK_BYTES
+                && limits::free(&self.directory)? < MIN_FREE_BYTES
+            {
                 let why =
                     "not enough free disk space on this node for the changed pages; request a shorter period";
                 return Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -50,16 +52,16 @@ impl Images {
         self.free.push(at);
     }
 
-    /// Forgets all images, and frees their disk space.
+    /// Discards all images, and frees their disk space.
     pub(crate) fn clear(&mut self) {
         // If that fails, the file keeps its length and is overwritten.
-        if self.end >= LOOK {
+        if self.end >= SPACE_CHECK_BYTES {
             let _ = self.file.set_len(0);
         }
         (self.end, self.free) = (0, Vec::new());
     }
 
-    /// Bytes of the disk that it takes.
+    /// The file's size.
     #[cfg(test)]
     pub(crate) fn size(&self) -> u64 {
         self.file.metadata().unwrap().len()

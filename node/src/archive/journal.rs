@@ -1,4 +1,4 @@
-//! Journals: transactions one by one, as the log has them. A zstd stream of records, little-endian:
+//! Journals: individual transactions, as in the log. A zstd stream of records, little-endian:
 //!
 //! ```text
 //!  0  u64  index of the entry
@@ -8,22 +8,38 @@
 //!     for each piece: u32 length, and the bytes that `quire_vfs::format::transaction` describes
 //! ```
 //!
-//! 28 zeros end it.
+//! 28 zero bytes end the stream.
 
 use bytes::{Buf, BytesMut};
 use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::Transaction;
 use std::io::Write;
 
-/// Level and window of the compression. The window is large, so that it finds pages that came megabytes
-/// earlier.
-const LEVEL: i32 = 1;
-const WINDOW: u32 = 22;
+/// The compression level and window. The window is large, to match pages written megabytes earlier.
+const ZSTD_LEVEL: i32 = 1;
+const ZSTD_WINDOW_LOG: u32 = 22;
 const HEAD_SIZE: usize = 28;
 /// Pieces above this size aren't valid.
-const MAX_PIECE: usize = 64 << 20;
-/// Bytes that are decompressed at once, as few bytes may become many.
-const STEP: usize = 1 << 10;
+const MAX_PIECE_BYTES: usize = 64 << 20;
+/// Input bytes per decompression step, which bounds the output of one step.
+const DECOMPRESS_STEP_BYTES: usize = 1 << 10;
+
+/// A journal is corrupt.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalError {
+    #[error(transparent)]
+    Decompress(#[from] std::io::Error),
+    #[error("invalid piece length {0}")]
+    PieceLength(usize),
+    #[error(transparent)]
+    Transaction(#[from] quire_vfs::format::FormatError),
+    #[error("transaction {0} has no pages")]
+    NoPages(u64),
+    #[error("unexpected data after the end marker")]
+    TrailingData,
+    #[error("it is truncated")]
+    Truncated,
+}
 
 /// A transaction without its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +56,8 @@ pub struct JournalEncoder(zstd::stream::write::Encoder<'static, Vec<u8>>);
 
 impl JournalEncoder {
     pub fn new() -> std::io::Result<JournalEncoder> {
-        let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), LEVEL)?;
-        encoder.window_log(WINDOW)?;
+        let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL)?;
+        encoder.window_log(ZSTD_WINDOW_LOG)?;
         encoder.include_checksum(true)?;
         Ok(JournalEncoder(encoder))
     }
@@ -81,56 +97,56 @@ pub enum JournalItem<'a> {
     Piece(&'a [u8], Transaction<'a>),
 }
 
-/// Reads a journal as its bytes come.
+/// Decodes a journal incrementally.
 pub struct JournalDecoder {
     decoder: zstd::stream::write::Decoder<'static, Vec<u8>>,
     input: BytesMut,
     /// Decompressed bytes that weren't read yet.
     buffer: BytesMut,
     /// Pieces of the current transaction that are still missing.
-    left: u32,
+    pieces_left: u32,
     piece: BytesMut,
     has_ended: bool,
 }
 
 impl JournalDecoder {
-    /// Begins to read.
+    /// Creates a decoder without input.
     pub fn new() -> std::io::Result<JournalDecoder> {
         let mut decoder = zstd::stream::write::Decoder::new(Vec::new())?;
-        decoder.window_log_max(WINDOW)?;
+        decoder.window_log_max(ZSTD_WINDOW_LOG)?;
         let (input, buffer, piece) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
-        Ok(JournalDecoder { decoder, input, buffer, left: 0, piece, has_ended: false })
+        Ok(JournalDecoder { decoder, input, buffer, pieces_left: 0, piece, has_ended: false })
     }
 
     pub fn push(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// Decompresses a little. False: there is nothing left.
-    fn decompress(&mut self) -> Result<bool, String> {
+    /// Decompresses one step. Returns false if no input is left.
+    fn decompress(&mut self) -> Result<bool, JournalError> {
         if self.input.is_empty() {
             return Ok(false);
         }
-        let some = self.input.split_to(self.input.len().min(STEP));
-        let done = self.decoder.write_all(&some).and_then(|()| self.decoder.flush());
-        done.map_err(|error| error.to_string())?;
+        let chunk = self.input.split_to(self.input.len().min(DECOMPRESS_STEP_BYTES));
+        self.decoder.write_all(&chunk)?;
+        self.decoder.flush()?;
         let plain = self.decoder.get_mut();
         self.buffer.extend_from_slice(plain);
         plain.clear();
         Ok(true)
     }
 
-    /// How many bytes the next piece takes with its length, if that is known.
-    fn piece_size(&self) -> Result<Option<usize>, String> {
+    /// The size of the next piece with its length prefix, once that prefix is available.
+    fn piece_size(&self) -> Result<Option<usize>, JournalError> {
         let Some(length) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
-        if length > MAX_PIECE { Err(format!("a piece of {length} bytes")) } else { Ok(Some(4 + length)) }
+        if length > MAX_PIECE_BYTES { Err(JournalError::PieceLength(length)) } else { Ok(Some(4 + length)) }
     }
 
-    /// Whether all of what comes next is there.
-    pub fn is_ready(&mut self) -> Result<bool, String> {
+    /// Whether the next item is fully buffered.
+    pub fn is_ready(&mut self) -> Result<bool, JournalError> {
         loop {
-            let needed = if self.left == 0 { Some(HEAD_SIZE) } else { self.piece_size()? };
+            let needed = if self.pieces_left == 0 { Some(HEAD_SIZE) } else { self.piece_size()? };
             if needed.is_none_or(|needed| self.buffer.len() < needed) {
                 if !self.decompress()? {
                     return Ok(false);
@@ -138,9 +154,9 @@ impl JournalDecoder {
                 continue;
             }
             if self.has_ended {
-                return Err("something follows its end".into());
+                return Err(JournalError::TrailingData);
             }
-            if self.left > 0 || self.buffer[..HEAD_SIZE] != [0; HEAD_SIZE] {
+            if self.pieces_left > 0 || self.buffer[..HEAD_SIZE] != [0; HEAD_SIZE] {
                 return Ok(true);
             }
             self.buffer.advance(HEAD_SIZE);
@@ -149,31 +165,31 @@ impl JournalDecoder {
     }
 
     /// Reads the next item, if it is complete.
-    pub fn read(&mut self) -> Result<Option<JournalItem<'_>>, String> {
+    pub fn read(&mut self) -> Result<Option<JournalItem<'_>>, JournalError> {
         if !self.is_ready()? {
             return Ok(None);
         }
-        if self.left > 0 {
+        if self.pieces_left > 0 {
             self.piece = self.piece_size()?.map(|size| self.buffer.split_to(size)).unwrap_or_default();
             self.piece.advance(4);
-            self.left -= 1;
-            let txn = Transaction::decode(&self.piece).map_err(|error| error.to_string())?;
+            self.pieces_left -= 1;
+            let txn = Transaction::decode(&self.piece)?;
             return Ok(Some(JournalItem::Piece(&self.piece, txn)));
         }
         let mut head = self.buffer.split_to(HEAD_SIZE);
         let (index, time, checksum) = (head.get_u64_le(), head.get_u64_le(), DbChecksum(head.get_u64_le()));
-        self.left = head.get_u32_le();
-        if self.left == 0 {
-            return Err(format!("transaction {index} has no pages"));
+        self.pieces_left = head.get_u32_le();
+        if self.pieces_left == 0 {
+            return Err(JournalError::NoPages(index));
         }
-        Ok(Some(JournalItem::Record(JournalRecord { index, time, checksum, pieces: self.left })))
+        Ok(Some(JournalItem::Record(JournalRecord { index, time, checksum, pieces: self.pieces_left })))
     }
 
     /// Checks that the journal is complete, after its last byte.
-    pub fn finish(&self) -> Result<(), String> {
+    pub fn finish(&self) -> Result<(), JournalError> {
         match self.has_ended && self.buffer.is_empty() {
             true => Ok(()),
-            false => Err("it ends too early".into()),
+            false => Err(JournalError::Truncated),
         }
     }
 }
@@ -191,7 +207,7 @@ mod tests {
         out
     }
 
-    fn read(bytes: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
+    fn read(bytes: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, JournalError> {
         let (mut decoder, mut found) = (JournalDecoder::new().unwrap(), vec![]);
         for bytes in bytes.chunks(piece) {
             decoder.push(bytes);
@@ -216,9 +232,9 @@ mod tests {
             bytes.extend(encoder.take());
         }
         bytes.extend(encoder.finish().unwrap());
-        let whole = vec![(7, vec![0]), (9, vec![0, 1, 2]), (10, vec![0])];
+        let expected = vec![(7, vec![0]), (9, vec![0, 1, 2]), (10, vec![0])];
         for size in [1, 13, 4096] {
-            assert_eq!(read(&bytes, size).unwrap(), whole);
+            assert_eq!(read(&bytes, size).unwrap(), expected);
         }
         for cut in 0..bytes.len() {
             let found = read(&bytes[..cut], 64);

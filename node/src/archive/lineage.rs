@@ -1,4 +1,4 @@
-//! Proves that an archive has this cluster's history, before the uploader appends to it.
+//! Verifies that an archive has this cluster's history, before the uploader appends to it.
 //!
 //! | evidence | rules out |
 //! |---|---|
@@ -10,7 +10,7 @@
 use super::ArchiveError;
 use super::chain::{File, JOURNAL, header, records};
 use super::moment::{now, rfc3339};
-use super::store::{Archive, ArchiveHead, ArchiveWriter, Folder};
+use super::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use crate::core::command::Command;
 use crate::core::settings::{ClusterSettings, Epoch};
 use crate::node::Node;
@@ -22,9 +22,10 @@ use std::time::Duration;
 
 /// Timeout for a new leader to apply what earlier ones have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Databases that are compared at once.
-const CONCURRENCY: usize = 16;
-const NEW_URL: &str = "keep it, and give the cluster a new one with `quire config set archive URL`";
+/// How many databases are compared concurrently.
+const MAX_CONCURRENT_CHECKS: usize = 16;
+const NEW_ARCHIVE_ADVICE: &str =
+    "keep it, and give the cluster a new one with `quire config set archive URL`";
 
 /// Describes this process as the archive's writer.
 pub(super) fn writer(node: &Node) -> ArchiveWriter {
@@ -43,39 +44,47 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
 }
 
 /// Fails unless this node may continue the archive.
-pub(super) async fn prove(node: &Node, archive: &Archive, head: &ArchiveHead) -> Result<(), ArchiveError> {
-    let mut head = head.clone();
-    // A restore that was given up before it appended anything has only claimed the archive.
-    let (index, is_abandoned) = (head.index, now() >= head.lease_end());
-    head.epochs.pop_if(|last| is_abandoned && last.is_restored() && index < last.first);
-    let head = &head;
-    match check(node, archive, head).await {
-        Err(ArchiveError::History(_)) if is_leader(node) => {
+pub(super) async fn verify(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+) -> Result<(), ArchiveError> {
+    let mut manifest = manifest.clone();
+    // A restore that was abandoned before it appended anything has only claimed the archive.
+    let (index, is_abandoned) = (manifest.index, now() >= manifest.lease_end());
+    manifest.epochs.pop_if(|last| is_abandoned && last.is_restored() && index < last.first);
+    let manifest = &manifest;
+    match check(node, archive, manifest).await {
+        Err(ArchiveError::Diverged(_)) if is_leader(node) => {
             // A new leader may not have applied all that is committed.
             let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
             let unconfirmed =
                 |why| ArchiveError::Node(format!("it can't be compared with the log now: {why}"));
             node.wait_taken(index.map_err(unconfirmed)?).await;
-            check(node, archive, head).await
+            check(node, archive, manifest).await
         }
         checked => checked,
     }
 }
 
-/// The same for an archive without a record.
-pub(super) async fn prove_files(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
+/// Like [`verify`], for an archive without a manifest.
+pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
     let term = node.raft().term_at(0).unwrap_or_default();
-    prove(node, archive, &ArchiveHead { cluster: node.cluster_id(), term, ..ArchiveHead::default() }).await
+    verify(node, archive, &ArchiveManifest { cluster: node.cluster_id(), term, ..ArchiveManifest::default() })
+        .await
 }
 
-/// Notes in an archive of this cluster that another one, or none, has replaced it. Otherwise a node with an outdated
-/// flag and a new disk would restore an outdated state.
+/// Marks an archive of this cluster as replaced by another one, or by none. Otherwise a node with an outdated flag
+/// and a new disk would restore an outdated state.
 pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
     let is_ours = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
-    match archive.head().await? {
-        Some(head) if head.successor.is_none() && head.epochs.last().is_some_and(is_ours) => {
+    match archive.manifest().await? {
+        Some(manifest) if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_ours) => {
             archive
-                .set_head(&ArchiveHead { successor: Some(successor.to_owned()), ..head.clone() }, false)
+                .write_manifest(
+                    &ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() },
+                    false,
+                )
                 .await
         }
         _ => Ok(()),
@@ -86,42 +95,46 @@ fn is_leader(node: &Node) -> bool {
     node.raft_status().state == ServerState::Leader
 }
 
-async fn check(node: &Node, archive: &Archive, head: &ArchiveHead) -> Result<(), ArchiveError> {
+async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let settings = node.settings().cluster().borrow().clone();
-    if head.epochs.is_empty() && head.cluster != node.cluster_id() {
+    if manifest.epochs.is_empty() && manifest.cluster != node.cluster_id() {
         return Err(another_cluster());
     }
-    let limit = branch_point(&settings, head)?;
-    if head.index > limit.min(node.taken()) || has_other_term(node, head) {
-        return Err(lost(head.index));
+    let limit = branch_point(&settings, manifest)?;
+    if manifest.index > limit.min(node.taken()) || has_other_term(node, manifest) {
+        return Err(lost_transactions(manifest.index));
     }
-    if head.epochs == settings.epochs {
-        check_writer(node, head)?;
+    if manifest.epochs == settings.epochs {
+        check_writer(node, manifest)?;
     }
     let mut newest = Vec::new();
     archive.list_all(|name, files| newest.extend(files.last_file().map(|file| (name, file)))).await?;
     if let Some((_, file)) = newest.iter().find(|(_, file)| file.max > limit) {
-        return Err(lost(file.max));
+        return Err(lost_transactions(file.max));
     }
     check_files(node, archive, newest).await
 }
 
-/// What a node that doesn't upload can tell from the archive's record alone, although its log may lag.
-pub(super) fn check_record(node: &Node, head: &ArchiveHead) -> Result<(), ArchiveError> {
+/// The checks that a follower can make from the manifest alone, although its log may lag.
+pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let settings = node.settings().cluster().borrow().clone();
     let (Some(ours), Some(theirs), Some(last)) =
-        (settings.epochs.first(), head.epochs.first(), head.epochs.last())
+        (settings.epochs.first(), manifest.epochs.first(), manifest.epochs.last())
     else {
         return Ok(());
     };
     if ours != theirs || last.is_restored() {
-        branch_point(&settings, head)?;
+        branch_point(&settings, manifest)?;
     }
-    if head.index <= node.taken() && has_other_term(node, head) { Err(lost(head.index)) } else { Ok(()) }
+    if manifest.index <= node.taken() && has_other_term(node, manifest) {
+        Err(lost_transactions(manifest.index))
+    } else {
+        Ok(())
+    }
 }
 
-/// Whether past states may be read from the archive: not until the cluster has continued it in its present epoch.
-/// Fails if it never will.
+/// Whether historical reads may use the archive: not until the cluster has continued it in its current epoch. Fails
+/// if it never will.
 pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, ArchiveError> {
     if node.archive().status().is_some_and(|status| status.foreign) {
         let why = node.archive().fault().unwrap_or_default();
@@ -129,64 +142,64 @@ pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, 
             "the archive has another history, which only `quire restore --from` reads: {why}"
         )));
     }
-    let theirs = archive.head().await?.map(|head| head.epochs).unwrap_or_default();
+    let theirs = archive.manifest().await?.map(|manifest| manifest.epochs).unwrap_or_default();
     let ours = node.settings().cluster().borrow().clone();
     Ok(theirs.is_empty() || theirs == ours.epochs && !ours.needs_epoch(node.raft().recovered_at()))
 }
 
-fn has_other_term(node: &Node, head: &ArchiveHead) -> bool {
-    node.raft().term_at(head.index).is_some_and(|term| term != head.term)
+fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
+    node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
 }
 
 /// The last entry of the archive's epoch that the cluster has kept. Fails if it never had that epoch.
-fn branch_point(settings: &ClusterSettings, head: &ArchiveHead) -> Result<u64, ArchiveError> {
-    let Some(theirs) = head.epochs.last() else { return Ok(u64::MAX) };
+fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Result<u64, ArchiveError> {
+    let Some(theirs) = manifest.epochs.last() else { return Ok(u64::MAX) };
     if let Some(at) = settings.epochs.iter().position(|epoch| epoch == theirs) {
         return Ok(settings.epochs.get(at + 1).map_or(u64::MAX, |next| next.branch));
     }
-    let is_shared = |epoch: &Epoch| head.epochs.contains(epoch);
+    let is_shared = |epoch: &Epoch| manifest.epochs.contains(epoch);
     if !settings.epochs.iter().any(is_shared) {
         return Err(another_cluster());
     }
-    let by = head.writer.as_ref().map(|writer| format!(", by {writer}")).unwrap_or_default();
-    Err(ArchiveError::History(format!(
+    let by = manifest.writer.as_ref().map(|writer| format!(", by {writer}")).unwrap_or_default();
+    Err(ArchiveError::Diverged(format!(
         "a restored or recovered copy of this cluster has taken it over{by}. If that copy replaces this cluster, stop \
-         this one; otherwise {NEW_URL}"
+         this one; otherwise {NEW_ARCHIVE_ADVICE}"
     )))
 }
 
 /// Fails while another process with the id of this lone node may be running.
-fn check_writer(node: &Node, head: &ArchiveHead) -> Result<(), ArchiveError> {
+fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let is_alone = node.raft_status().voters == [node.id()].into();
     let is_other = |other: &&ArchiveWriter| {
         other.node == node.id() && !other.stopped && other.instance != writer(node).instance
     };
-    match head.writer.as_ref().filter(is_other) {
-        Some(other) if is_alone && now() < head.lease_end() && !node.config().archive_takeover => {
+    match manifest.writer.as_ref().filter(is_other) {
+        Some(other) if is_alone && now() < manifest.lease_end() && !node.config().archive_takeover => {
             Err(ArchiveError::Node(format!(
                 "{other} has written it from another directory or before a reboot. Uploads resume at {}, unless it is \
                  written again: then this node is a clone, and needs an archive of its own",
-                rfc3339(head.lease_end())
+                rfc3339(manifest.lease_end())
             )))
         }
         _ => Ok(()),
     }
 }
 
-/// Fails if one of these files of databases ends with a state that the cluster never had.
+/// Fails if one of these files ends with a state that the cluster never had.
 pub(super) async fn check_files(
     node: &Node,
     archive: &Archive,
     newest: Vec<(String, File)>,
 ) -> Result<(), ArchiveError> {
     let checks = newest.into_iter().map(|(name, file)| check_file(node, archive.of(&name), file));
-    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY).try_collect().await
+    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS).try_collect().await
 }
 
 async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
     if file.max > node.taken() {
         // A follower that stops may not know of the last commits.
-        return if is_leader(node) { Err(lost(file.max)) } else { Ok(()) };
+        return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
     }
     let state = match file.level {
         JOURNAL => {
@@ -195,12 +208,12 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
         _ => header(&folder, &file).await.map(|header| Some((header.max, header.checksum))),
     };
     match state {
-        Ok(Some((index, checksum))) if !may_have_had(node, &folder.database, index, checksum).await? => {
-            Err(lost(index))
+        Ok(Some((index, checksum))) if !is_consistent(node, &folder.database, index, checksum).await? => {
+            Err(lost_transactions(index))
         }
         // The survey handles files that are missing, and a restore refuses corrupt ones.
         Ok(_)
-        | Err(ArchiveError::Damaged { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
+        | Err(ArchiveError::Corrupt { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
             Ok(())
         }
         Err(error) => Err(error),
@@ -208,8 +221,8 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
 }
 
 /// Whether the database's head and the log are consistent with this state. The log is purged only up to what the
-/// archive had at an earlier proof, unless it has outgrown its limit.
-async fn may_have_had(
+/// archive had at an earlier verification, unless it has outgrown its limit.
+async fn is_consistent(
     node: &Node,
     name: &str,
     index: u64,
@@ -237,12 +250,12 @@ async fn may_have_had(
 }
 
 fn another_cluster() -> ArchiveError {
-    ArchiveError::History(format!("it belongs to another cluster: {NEW_URL}"))
+    ArchiveError::Diverged(format!("it belongs to another cluster: {NEW_ARCHIVE_ADVICE}"))
 }
 
-fn lost(index: u64) -> ArchiveError {
-    ArchiveError::History(format!(
-        "it has transactions that this cluster has lost, up to entry {index}: {NEW_URL}"
+fn lost_transactions(index: u64) -> ArchiveError {
+    ArchiveError::Diverged(format!(
+        "it has transactions that this cluster has lost, up to entry {index}: {NEW_ARCHIVE_ADVICE}"
     ))
 }
 
@@ -257,7 +270,7 @@ mod tests {
         };
         let compare = |ours: &[u64], theirs: &[u64]| {
             let settings = ClusterSettings { epochs: epochs(ours), ..ClusterSettings::default() };
-            let head = ArchiveHead { epochs: epochs(theirs), ..ArchiveHead::default() };
+            let head = ArchiveManifest { epochs: epochs(theirs), ..ArchiveManifest::default() };
             branch_point(&settings, &head).map_err(|why| why.to_string())
         };
         assert_eq!(compare(&[1, 2], &[]), Ok(u64::MAX));

@@ -1,8 +1,8 @@
-//! Lists the names of a store's files as they come. If the connection breaks, it asks for the rest.
+//! Streams a listing of a store's files. If the connection breaks, it resumes after the last name.
 
 use super::ArchiveError;
-use super::download::{ATTEMPTS, PAUSE};
-use super::store::prompt;
+use super::download::{MAX_ATTEMPTS, RETRY_BACKOFF};
+use super::store::with_timeout;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use object_store::path::Path;
@@ -10,36 +10,37 @@ use object_store::{Error, ObjectMeta, ObjectStore};
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// Such names.
+/// A resumable listing.
 pub(super) struct Listing {
     store: Arc<dyn ObjectStore>,
-    /// What they begin with.
+    /// The prefix of the listed names.
     prefix: Option<Path>,
-    found: BoxStream<'static, object_store::Result<ObjectMeta>>,
+    stream: BoxStream<'static, object_store::Result<ObjectMeta>>,
     last: Option<Path>,
     attempts: u32,
 }
 
-/// Whether another attempt may succeed.
-pub(super) fn is_passing(error: &ArchiveError) -> bool {
+/// Whether a retry may succeed.
+pub(super) fn is_transient(error: &ArchiveError) -> bool {
     matches!(error, ArchiveError::Store(Error::Generic { .. }))
 }
 
 impl Listing {
     pub(super) fn new(store: Arc<dyn ObjectStore>, prefix: Option<Path>) -> Listing {
-        let found = store.list(prefix.as_ref());
-        Listing { store, prefix, found, last: None, attempts: 0 }
+        let stream = store.list(prefix.as_ref());
+        Listing { store, prefix, stream, last: None, attempts: 0 }
     }
 
-    /// The next one. Stores give them in order; a directory doesn't, and doesn't break off either.
+    /// The next file. Object stores list in order, which resuming needs; a directory doesn't, but has no connection
+    /// to break.
     pub(super) async fn next(&mut self) -> Result<Option<ObjectMeta>, ArchiveError> {
         loop {
-            match prompt(self.found.try_next()).await {
-                Err(why) if is_passing(&why) && self.attempts < ATTEMPTS => {
+            match with_timeout(self.stream.try_next()).await {
+                Err(why) if is_transient(&why) && self.attempts < MAX_ATTEMPTS => {
                     self.attempts += 1;
-                    sleep(PAUSE * self.attempts).await;
+                    sleep(RETRY_BACKOFF * self.attempts).await;
                     let prefix = self.prefix.as_ref();
-                    self.found = match &self.last {
+                    self.stream = match &self.last {
                         Some(last) => self.store.list_with_offset(prefix, last),
                         None => self.store.list(prefix),
                     };

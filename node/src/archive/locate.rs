@@ -1,7 +1,7 @@
-//! Finds the state at a moment, and the files that lead there. If the archive lacks something before that
-//! state, or may still get something, it fails, and the error names the nearest complete states.
+//! Finds the state at a point in time, and the files that restore it. If earlier files are missing or may still
+//! arrive, it fails, and the error names the nearest complete states.
 //!
-//! The archive's own record (`quire.json`) has the entry and the time up to which it is complete.
+//! The manifest has the entry and the time up to which the archive is complete.
 
 use super::chain::{ArchiveFiles, Chain, File, cover, header, records};
 use super::moment::{Moment, rfc3339};
@@ -11,44 +11,44 @@ use super::{ArchiveError, journal};
 use crate::core::settings::Epoch;
 use crate::core::uncertain::{UncertainPeriod, Uncertainty};
 
-/// How many times files may be missing that were just listed.
-const ATTEMPTS: u32 = 5;
-/// Larger numbers are probably not entries.
-const SECONDS: u64 = 1_000_000_000;
+/// Attempts if a listed file has disappeared, as compaction causes.
+const MAX_ATTEMPTS: u32 = 5;
+/// A larger entry number is probably meant as a Unix time.
+const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 
-/// The files and records of a database.
+/// A database's files, and what the manifest says about them.
 pub(crate) struct History<'a> {
     folder: &'a Folder,
     pub(crate) files: ArchiveFiles,
-    end: End,
+    end: Progress,
     epochs: Vec<Epoch>,
     uncertain: Vec<UncertainPeriod>,
 }
 
 /// The archive's progress, as far as known.
 #[derive(Clone, Copy, Debug, Default)]
-struct End {
+struct Progress {
     /// The archive has everything up to this entry.
     index: Option<u64>,
     /// The archive has everything that was committed before this time, in milliseconds since 1970.
     time: Option<u64>,
-    /// The last entry that changed the database; all 1s if its state isn't archived yet.
+    /// The last entry that changed the database; `u64::MAX` if its state isn't archived yet.
     last: u64,
 }
 
 /// A complete state: its entry, and the commit time in milliseconds since 1970.
 pub type ArchivedState = (u64, u64);
 
-fn say((index, time): ArchivedState) -> String {
+fn describe((index, time): ArchivedState) -> String {
     format!("entry {index} ({})", rfc3339(time))
 }
 
-/// Finds something in files that it has just listed. They may be merged, or removed, at any time: then it looks again.
+/// Runs a search that lists files and reads them. Compaction may remove a file in between; the search is then retried.
 pub(crate) async fn attempt<T, F>(find: impl Fn() -> F) -> Result<T, ArchiveError>
 where
     F: Future<Output = Result<T, ArchiveError>>,
 {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_ATTEMPTS {
         match find().await {
             Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
             found => return found,
@@ -57,16 +57,16 @@ where
     find().await
 }
 
-/// The first transaction of the database whose files come next after an entry, if the archive has its journal.
+/// The first transaction of the incarnation whose files come next after an entry, if the archive has its journal.
 pub(super) async fn first_transaction(
     folder: &Folder,
     files: &ArchiveFiles,
     after: u64,
 ) -> Result<Option<journal::JournalRecord>, ArchiveError> {
-    let whole = files.next_whole(after);
-    let life = files.lives_after(after).next();
-    match life.filter(|life| whole.is_none_or(|whole| life.max <= whole.max)) {
-        Some(life) => first_record(folder, &life).await,
+    let ltx_file = files.next_complete(after);
+    let incarnation = files.incarnations_after(after).next();
+    match incarnation.filter(|incarnation| ltx_file.is_none_or(|ltx_file| incarnation.max <= ltx_file.max)) {
+        Some(incarnation) => first_record(folder, &incarnation).await,
         None => Ok(None),
     }
 }
@@ -77,17 +77,17 @@ pub(super) async fn next_state(
     files: &ArchiveFiles,
     after: u64,
 ) -> Result<Option<ArchivedState>, ArchiveError> {
-    // The journal of a database's first transactions leads to each of them.
+    // An incarnation's first journal restores each of its transactions.
     let first = first_transaction(folder, files, after).await?;
     if let Some(first) = first.filter(|first| first.index > after) {
         return Ok(Some((first.index, first.time)));
     }
-    let Some(file) = files.next_whole(after) else { return Ok(None) };
+    let Some(file) = files.next_complete(after) else { return Ok(None) };
     Ok(Some((file.max, header(folder, &file).await?.time)))
 }
 
 impl<'a> History<'a> {
-    /// Lists the files, and finds those that lead to the state at a moment.
+    /// Lists the files, and finds the chain for a point in time.
     pub(crate) async fn look_up(
         folder: &'a Folder,
         moment: Moment,
@@ -101,22 +101,24 @@ impl<'a> History<'a> {
         .await
     }
 
-    /// Lists the files. `is_awaited`: the caller has waited until the archive has everything that the moment
-    /// needs.
+    /// Lists the files. `is_awaited` means that the caller has already waited for the archive to reach the point in
+    /// time.
     pub(crate) async fn open(folder: &'a Folder, is_awaited: bool) -> Result<History<'a>, ArchiveError> {
-        // Read first, so that the list has everything that is recorded by then.
-        let head = folder.archive.head().await?;
+        // Read the manifest first, so that the listing has everything that it records.
+        let manifest = folder.archive.manifest().await?;
         let files = folder.list().await?;
-        let mut end = End::default();
-        if let Some(head) = &head {
-            end.last = head.last_of(&folder.database);
-            (end.index, end.time) = if is_awaited { (None, None) } else { (Some(head.index), head.time) };
+        let mut end = Progress::default();
+        if let Some(manifest) = &manifest {
+            end.last = manifest.last_of(&folder.database);
+            (end.index, end.time) =
+                if is_awaited { (None, None) } else { (Some(manifest.index), manifest.time) };
         }
-        let (epochs, uncertain) = head.map(|head| (head.epochs, head.uncertain)).unwrap_or_default();
+        let (epochs, uncertain) =
+            manifest.map(|manifest| (manifest.epochs, manifest.uncertain)).unwrap_or_default();
         Ok(History { folder, files, end, epochs, uncertain })
     }
 
-    /// The files that lead to the state of a moment.
+    /// The chain for a point in time.
     pub(crate) async fn find(&self, moment: Moment) -> Result<Chain, ArchiveError> {
         if self.files.all().next().is_none() {
             return Err(ArchiveError::Empty(self.folder.database.clone()));
@@ -137,13 +139,13 @@ impl<'a> History<'a> {
     /// Fails for an entry that may have been committed, but not archived, before a cluster was restored.
     async fn check_not_lost(&self, index: u64) -> Result<(), ArchiveError> {
         let Some(epoch) = self.epochs.iter().find(|epoch| epoch.may_have_lost(index)) else { return Ok(()) };
-        // The files may be newer than the record was.
+        // The files may be newer than the manifest.
         match self.last(&self.chain(epoch.first - 1).await?.0).await? {
             Some(last) if last.0 < index => Err(ArchiveError::Gap(format!(
                 "entry {index} may be lost, as the cluster was restored from an archive that didn't have it: it \
                  continued with the state of {} at {}",
                 self.folder.database,
-                say(last)
+                describe(last)
             ))),
             _ => Ok(()),
         }
@@ -161,7 +163,9 @@ impl<'a> History<'a> {
                 ),
                 Uncertainty::Clock { paused_at } => {
                     let second = match self.at_time(paused_at).await {
-                        Err(ArchiveError::Late(_)) => self.at_entry(u64::MAX, Moment::Newest).await?,
+                        Err(ArchiveError::NotYetArchived(_)) => {
+                            self.at_entry(u64::MAX, Moment::Newest).await?
+                        }
                         found => found?,
                     };
                     let second = self.last(&second).await?.map_or(first, |(index, _)| index);
@@ -192,28 +196,28 @@ impl<'a> History<'a> {
         Ok(chain)
     }
 
-    /// The files that lead farthest towards an entry, and the first entry of the next database with that
-    /// name, if that begins later.
+    /// The chain that reaches farthest towards an entry, and the first entry of the next incarnation, if one starts
+    /// later.
     async fn chain(&self, through: u64) -> Result<(Chain, Option<u64>), ArchiveError> {
         let chain = self.files.chain(through);
         if chain.reach() >= through {
             return Ok((chain, None));
         }
-        let lives = || self.files.lives_after(chain.reach());
-        // The files of its first transactions may have the entry, or those of the next database of that name.
+        let incarnations = || self.files.incarnations_after(chain.reach());
+        // An incarnation's first journal either contains the entry or starts after it.
         let mut next = None;
-        for life in lives().filter(|life| life.max > through) {
-            if let Some(first) = first_record(self.folder, &life).await? {
+        for incarnation in incarnations().filter(|incarnation| incarnation.max > through) {
+            if let Some(first) = first_record(self.folder, &incarnation).await? {
                 if first.index <= through {
-                    return Ok((self.files.chain_from(life, through), None));
+                    return Ok((self.files.chain_from(incarnation, through), None));
                 }
                 next = Some(first.index);
                 break;
             }
         }
-        // A database whose file with all pages is missing.
-        match lives().rfind(|life| life.max <= through) {
-            Some(life) => Ok((self.files.chain_from(life, through), next)),
+        // An incarnation whose snapshot is missing is restored from its journals.
+        match incarnations().rfind(|incarnation| incarnation.max <= through) {
+            Some(incarnation) => Ok((self.files.chain_from(incarnation, through), next)),
             None => Ok((chain, next)),
         }
     }
@@ -227,9 +231,11 @@ impl<'a> History<'a> {
         let is_lost = |file: &&File| file.max > reach && next.is_none_or(|next| file.max < next);
         let has_later = self.files.all().any(|file| is_lost(&file));
         if next.is_none() && self.end.last == u64::MAX && (moment == Moment::Newest || !has_later) {
-            let last =
-                self.last(chain).await?.map(|last| format!("; the last one there is that of {}", say(last)));
-            return Err(ArchiveError::Late(format!(
+            let last = self
+                .last(chain)
+                .await?
+                .map(|last| format!("; the last one there is that of {}", describe(last)));
+            return Err(ArchiveError::NotYetArchived(format!(
                 "the current state of {} is not archived yet{}",
                 self.folder.database,
                 last.unwrap_or_default()
@@ -238,17 +244,17 @@ impl<'a> History<'a> {
         if has_later || next.is_none() && self.end.last > reach {
             return Err(self.gap(chain, moment).await?);
         }
-        let is_late = match moment {
+        let is_pending = match moment {
             Moment::Newest | Moment::Ago(_) => false,
             Moment::Entry(index) => self.end.index.is_some_and(|end| index > end),
             Moment::Time(time) => self.end.time.is_some_and(|end| time > end),
         };
-        if next.is_some() || !is_late {
+        if next.is_some() || !is_pending {
             return Ok(());
         }
         let newest = match self.last(chain).await? {
             Some(state) => {
-                format!(", and the newest state of {} is that of {}", self.folder.database, say(state))
+                format!(", and the newest state of {} is that of {}", self.folder.database, describe(state))
             }
             None => String::new(),
         };
@@ -260,18 +266,19 @@ impl<'a> History<'a> {
         };
         let until = until.unwrap_or_default();
         let hint = match moment {
-            Moment::Entry(index) if index > SECONDS => {
+            Moment::Entry(index) if index > UNIX_TIME_THRESHOLD => {
                 "; seconds since 1970 are written with an @ before them"
             }
             _ => "",
         };
-        Err(ArchiveError::Late(format!("{moment} is not archived: the archive has {until}{newest}{hint}")))
+        Err(ArchiveError::NotYetArchived(format!(
+            "{moment} is not archived: the archive has {until}{newest}{hint}"
+        )))
     }
 
     async fn at_time(&self, time: u64) -> Result<Chain, ArchiveError> {
         let (folder, moment) = (self.folder, Moment::Time(time));
-        // Times ascend with the entries, so the first file whose last transaction is later has the requested
-        // one.
+        // Times ascend with the entries, so the first file whose last transaction is later contains the requested one.
         let ltx = &self.files.ltx;
         let (mut low, mut high) = (0, ltx.len());
         while low < high {
@@ -286,14 +293,16 @@ impl<'a> History<'a> {
             0 => Vec::new(),
             _ => cover(self.files.journals.iter(), before, after),
         };
-        for life in self.files.lives_after(before).take_while(|life| life.max <= after) {
-            journals.push(life);
-            journals.extend(cover(self.files.journals.iter(), life.max, after));
+        for incarnation in
+            self.files.incarnations_after(before).take_while(|incarnation| incarnation.max <= after)
+        {
+            journals.push(incarnation);
+            journals.extend(cover(self.files.journals.iter(), incarnation.max, after));
         }
         let (mut low, mut high) = (0, journals.len());
         while low < high {
             let middle = low.midpoint(high);
-            let is_before = self.begins_by(&journals[..=middle], time).await?;
+            let is_before = self.starts_by(&journals[..=middle], time).await?;
             if is_before { low = middle + 1 } else { high = middle }
         }
         // The next transaction is known if it was read, or follows directly.
@@ -308,7 +317,7 @@ impl<'a> History<'a> {
             }
         }
         let end = match journals.get(low) {
-            Some(next) if next.is_first() => {
+            Some(next) if next.is_initial() => {
                 first_record(folder, next).await?.map_or(after, |first| first.index)
             }
             Some(_) => return self.at_entry(found, moment).await,
@@ -324,10 +333,10 @@ impl<'a> History<'a> {
         self.at_entry(found, moment).await
     }
 
-    /// Whether the last of some journals begins by a time.
-    async fn begins_by(&self, journals: &[File], time: u64) -> Result<bool, ArchiveError> {
+    /// Whether the last non-empty journal starts at or before `time`.
+    async fn starts_by(&self, journals: &[File], time: u64) -> Result<bool, ArchiveError> {
         for journal in journals.iter().rev() {
-            // A journal without transactions records that there was none.
+            // A tombstone has no transactions.
             if let Some(first) = first_record(self.folder, journal).await? {
                 return Ok(first.time <= time);
             }
@@ -335,7 +344,7 @@ impl<'a> History<'a> {
         Ok(true)
     }
 
-    /// The last transaction of some files.
+    /// The last transaction of a chain.
     async fn last(&self, chain: &Chain) -> Result<Option<ArchivedState>, ArchiveError> {
         for journal in chain.journals.iter().rev() {
             let records = records(self.folder, journal).await?;
@@ -353,10 +362,14 @@ impl<'a> History<'a> {
             (self.last(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
         let nearest = match (before, after) {
             (Some(before), Some(after)) => {
-                format!("the nearest complete states are those of {} and {}", say(before), say(after))
+                format!(
+                    "the nearest complete states are those of {} and {}",
+                    describe(before),
+                    describe(after)
+                )
             }
-            (Some(before), None) => format!("the last complete state is that of {}", say(before)),
-            (None, Some(after)) => format!("the first complete state is that of {}", say(after)),
+            (Some(before), None) => format!("the last complete state is that of {}", describe(before)),
+            (None, Some(after)) => format!("the first complete state is that of {}", describe(after)),
             (None, None) => "no state is complete".into(),
         };
         Ok(ArchiveError::Gap(format!(
@@ -367,9 +380,9 @@ impl<'a> History<'a> {
     }
 
     async fn too_early(&self, moment: Moment) -> Result<ArchiveError, ArchiveError> {
-        let oldest = next_state(self.folder, &self.files, 0)
-            .await?
-            .map_or_else(String::new, |oldest| format!(": the first one in it is that of {}", say(oldest)));
+        let oldest = next_state(self.folder, &self.files, 0).await?.map_or_else(String::new, |oldest| {
+            format!(": the first one in it is that of {}", describe(oldest))
+        });
         Ok(ArchiveError::Missing(format!(
             "the archive has no state of {} at {moment}{oldest}",
             self.folder.database
@@ -380,123 +393,123 @@ impl<'a> History<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::tests::{Sample, time};
+    use crate::archive::tests::{Fixture, time};
 
     #[tokio::test]
-    async fn a_state_is_whole_or_refused_and_the_nearest_ones_are_named() {
-        let mut sample = Sample::new();
+    async fn an_incomplete_state_is_refused_and_the_nearest_ones_are_named() {
+        let mut fixture = Fixture::new();
         for index in [10, 20, 30, 40, 50] {
-            sample.write(index, 4).await;
+            fixture.write(index, 4).await;
         }
-        sample.has(30, 40).await;
-        sample.lose(30).await;
-        sample.has_entry(20, 20).await;
+        fixture.has(30, 40).await;
+        fixture.lose(30).await;
+        fixture.has_entry(20, 20).await;
         for index in [29, 30, 45, 50] {
-            sample
+            fixture
                 .lacks(index, "lacks files after entry 20; the last complete state is that of entry 20 (1970")
                 .await;
         }
-        let why = sample.restored(Moment::Newest).await.unwrap_err();
+        let why = fixture.restored(Moment::Newest).await.unwrap_err();
         assert!(why.contains("the newest state: the archive lacks files after entry 20"), "{why}");
 
-        sample.upload_whole().await;
-        sample.write(60, 4).await;
+        fixture.upload_snapshot().await;
+        fixture.write(60, 4).await;
         for index in [29, 30, 49] {
-            sample
+            fixture
                 .lacks(
                     index,
                     "the nearest complete states are those of entry 20 (1970-01-01T00:00:20.000Z) and entry 50",
                 )
                 .await;
         }
-        sample.has(50, 60).await;
-        sample.has(60, 70).await;
+        fixture.has(50, 60).await;
+        fixture.has(60, 70).await;
     }
 
     #[tokio::test]
-    async fn what_the_archive_had_and_lost_at_its_end_is_missed() {
-        let mut sample = Sample::new();
+    async fn the_loss_of_the_newest_files_is_detected() {
+        let mut fixture = Fixture::new();
         for index in [10, 20, 30] {
-            sample.write(index, 4).await;
+            fixture.write(index, 4).await;
         }
-        sample.record(35, time(35)).await;
-        sample.has(30, 35).await;
-        sample.lacks(36, "is not archived: the archive has").await;
-        let why = sample.restored(Moment::Entry(1_777_630_830)).await.unwrap_err();
+        fixture.record(35, time(35)).await;
+        fixture.has(30, 35).await;
+        fixture.lacks(36, "is not archived: the archive has").await;
+        let why = fixture.restored(Moment::Entry(1_777_630_830)).await.unwrap_err();
         assert!(why.contains("the log up to entry 35") && why.contains("with an @"), "{why}");
-        sample.lose(30).await;
-        sample.has_entry(20, 20).await;
+        fixture.lose(30).await;
+        fixture.has_entry(20, 20).await;
         for index in [30, 34, 36] {
-            sample.lacks(index, "the last complete state is that of entry 20").await;
+            fixture.lacks(index, "the last complete state is that of entry 20").await;
         }
-        assert!(sample.restored(Moment::Newest).await.is_err());
+        assert!(fixture.restored(Moment::Newest).await.is_err());
         let future = Moment::Time(crate::archive::moment::now() + 5000);
-        assert!(sample.restored(future).await.unwrap_err().contains("is in the future"));
+        assert!(fixture.restored(future).await.unwrap_err().contains("is in the future"));
     }
 
-    /// Entries of the second one gave the first one's state.
+    /// Regression: entries of the second incarnation restored the first one's state.
     #[tokio::test]
-    async fn each_database_that_had_a_name_is_found() {
-        let mut sample = Sample::new();
+    async fn each_incarnation_of_a_name_is_found() {
+        let mut fixture = Fixture::new();
         for (first, size) in [(10, 4), (110, 7), (210, 3), (310, 5)] {
             for index in [first, first + 10, first + 20] {
-                sample.write(index, size).await;
+                fixture.write(index, size).await;
             }
-            sample.drop_database(first + 50).await;
+            fixture.drop_database(first + 50).await;
         }
         for first in [10, 110, 210, 310] {
-            sample.has(first, first + 10).await;
-            sample.has(first + 10, first + 20).await;
+            fixture.has(first, first + 10).await;
+            fixture.has(first + 10, first + 20).await;
             // The last state stays until there is another database of that name.
-            sample.has(first + 20, first + 100).await;
+            fixture.has(first + 20, first + 100).await;
         }
-        sample.lacks(9, "the first one in it is that of entry 10").await;
-        // It had one more, and the next one of that name doesn't hide it.
-        sample.lose(130).await;
-        sample.has_entry(120, 120).await;
+        fixture.lacks(9, "the first one in it is that of entry 10").await;
+        // The next incarnation must not hide the loss of this one's last transaction.
+        fixture.lose(130).await;
+        fixture.has_entry(120, 120).await;
         for index in [130, 150, 200] {
-            sample.lacks(index, "the nearest complete states are those of entry 120").await;
+            fixture.lacks(index, "the nearest complete states are those of entry 120").await;
         }
-        sample.has(210, 220).await;
+        fixture.has(210, 220).await;
     }
 
-    /// A file with all pages is no use if it is damaged. Those before it may lead there, too.
+    /// If a snapshot is corrupt, earlier files may still restore the state.
     #[tokio::test]
-    async fn a_damaged_file_is_passed_over_if_others_lead_there() {
-        let mut sample = Sample::new();
+    async fn a_corrupt_snapshot_is_skipped_if_other_files_restore_the_state() {
+        let mut fixture = Fixture::new();
         for index in [10, 20] {
-            sample.write(index, 4).await;
+            fixture.write(index, 4).await;
         }
-        sample.upload_whole().await;
-        sample.write(30, 4).await;
-        let files = sample.archive.of("app").list().await.unwrap();
-        let whole = files.ltx.iter().find(|file| file.is_first() && file.max == 20).unwrap();
-        sample
+        fixture.upload_snapshot().await;
+        fixture.write(30, 4).await;
+        let files = fixture.archive.of("app").list().await.unwrap();
+        let ltx_file = files.ltx.iter().find(|file| file.is_initial() && file.max == 20).unwrap();
+        fixture
             .archive
             .of("app")
-            .create(*whole, time(20))
+            .create(*ltx_file, time(20))
             .finish(b"LTX1, and nothing else".to_vec())
             .await
             .unwrap();
-        sample.has_entry(30, 30).await;
-        sample.lose(10).await;
-        let why = sample.restored(Moment::Entry(30)).await.unwrap_err();
+        fixture.has_entry(30, 30).await;
+        fixture.lose(10).await;
+        let why = fixture.restored(Moment::Entry(30)).await.unwrap_err();
         assert!(why.contains("is corrupt"), "{why}");
     }
 
-    /// The file with all pages may never have come, nor that with the changed ones.
+    /// The snapshot and later LTX files may be missing.
     #[tokio::test]
-    async fn journals_lead_on_alone() {
-        let mut sample = Sample::new();
+    async fn journals_suffice_for_a_restore() {
+        let mut fixture = Fixture::new();
         for index in [10, 20, 30, 40] {
-            sample.write(index, 4).await;
+            fixture.write(index, 4).await;
         }
-        let files = sample.archive.of("app").list().await.unwrap();
+        let files = fixture.archive.of("app").list().await.unwrap();
         for file in files.ltx.iter().filter(|file| [10, 30].contains(&file.max)) {
-            sample.archive.of("app").remove(file).await.unwrap();
+            fixture.archive.of("app").remove(file).await.unwrap();
         }
         for index in [10, 20, 30, 40] {
-            sample.has(index, index + 10).await;
+            fixture.has(index, index + 10).await;
         }
     }
 }

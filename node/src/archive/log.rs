@@ -1,20 +1,22 @@
-//! Reads this node's log for the archive, beside the feeder: the parts of a large transaction, and the entries of a
-//! past state that were not uploaded yet.
+//! Reads this node's log for the archive: the parts of a large transaction, and the entries of a historical view
+//! that aren't uploaded yet.
 
 use super::ArchiveError;
 use super::cursor::{Cursor, Effect};
-use super::past::{Local, Past};
+use super::past::{LocalPages, LocalReplica, Past};
 use crate::core::command::{Command, date_of};
+use crate::db::database::Database;
 use crate::node::Node;
 use bytes::Bytes;
 use quire_raft::{Committed, Payload};
+use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::Transaction;
 use std::sync::Arc;
 
-/// Most bytes of log that are read for one request.
-const MOST: u64 = 32 << 20;
-/// Most pages whose hashes are kept for one, which is 16 MiB.
-const MOST_PAGES: u32 = 1 << 20;
+/// Limit for the log that one request reads.
+const MAX_LOG_BYTES: u64 = 32 << 20;
+/// Limit for the page hashes that one view keeps, which take 16 MiB.
+const MAX_HASHED_PAGES: u32 = 1 << 20;
 
 fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
     move |why| ArchiveError::Node(format!("log entry {index}: {why}"))
@@ -33,9 +35,9 @@ pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError>
     }
 }
 
-/// Adds later changes up to an entry to a state. They come from the log, after the entry `recorded`, which
-/// the archive's own record had before the state was searched. False: the log lacks some, so the caller has
-/// to wait for the archive.
+/// Applies the log's transactions up to entry `through` to a view. It reads the log after entry `recorded`, which
+/// the manifest had before the view was looked up. Returns false if the log lacks some; the caller must then wait
+/// for the archive.
 pub(super) async fn add_recent(
     past: &mut Past,
     node: &Node,
@@ -43,7 +45,7 @@ pub(super) async fn add_recent(
     through: u64,
 ) -> Result<bool, ArchiveError> {
     let Some(id) = node.registry().id_of(past.database()) else { return Ok(false) };
-    if node.raft().bytes_after(recorded) > MOST {
+    if node.raft().bytes_after(recorded) > MAX_LOG_BYTES {
         return Ok(false);
     }
     let (mut cursor, mut next) = (Cursor::new(past.index.max(id.0)), recorded + 1);
@@ -68,9 +70,9 @@ pub(super) async fn add_recent(
                         Effect::Change(parts) => {
                             for index in parts {
                                 let body = part(node, index).await?;
-                                past.change(&Transaction::decode(&body).map_err(|error| failed(&error))?);
+                                past.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
                             }
-                            past.change(&txn);
+                            past.apply(&txn);
                             (past.index, past.checksum) = (position.index, None);
                             let date = date_of(&bytes);
                             let date = date.unwrap_or_else(|| node.machine().calendar().time(position.index));
@@ -90,13 +92,14 @@ pub(super) async fn add_recent(
     Ok(true)
 }
 
-/// This node's copy, for pages that haven't changed since a state. `None`: the log since then is too long, or
-/// was purged.
-pub(super) async fn local(past: &Past, node: &Node) -> Option<Local> {
+/// This node's replica, as a source for pages that haven't changed since the view. `None` if the log since then is
+/// too long, or was purged.
+pub(super) async fn local_pages(past: &Past, node: &Node) -> Option<LocalPages> {
     let registry = node.registry();
     let database = registry.get(registry.id_of(past.database())?)?;
-    let is_small = database.pages() <= MOST_PAGES && node.raft().bytes_after(past.index) <= MOST;
-    // A database that was created later is another one with that name.
+    let is_small =
+        database.pages() <= MAX_HASHED_PAGES && node.raft().bytes_after(past.index) <= MAX_LOG_BYTES;
+    // A database that was created later is another incarnation.
     if !is_small || database.page_size != past.page_size() || database.id.0 > past.index {
         return None;
     }
@@ -127,5 +130,12 @@ pub(super) async fn local(past: &Past, node: &Node) -> Option<Local> {
             }
         }
     }
-    Some(Local { database: Arc::downgrade(&database), hashes })
+    let source: Arc<dyn LocalReplica> = database;
+    Some(LocalPages { source: Arc::downgrade(&source), hashes })
+}
+
+impl LocalReplica for Database {
+    fn try_read(&self, page: PageNo, image: &mut [u8]) -> bool {
+        self.read_as_found(page, image).is_ok()
+    }
 }

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!   0  "LTX1"
-//!   4  u32    flags: 2, no checksums of the format's own kind
+//!   4  u32    flags: 2, no LTX rolling checksums
 //!   8  u32    page size
 //!  12  u32    database size in pages
-//!  16  u64    MIN, the first transaction in it; 1 in a file that has all pages
+//!  16  u64    MIN, the first transaction in it; 1 in a snapshot
 //!  24  u64    MAX, the last one
 //!  32  u64    time of MAX, in milliseconds since 1970
 //!  40  u64    0
-//!  48  24 × 0 nothing came from a WAL
-//!  72  u64    id of the writer, for the writer to choose: the database's checksum after MAX
+//!  48  24 × 0 WAL position and salts, unused
+//!  72  u64    node id, which is free for the writer's use: the database checksum after MAX
 //!  80  20 × 0
 //! 100  for each page, ascending: u32 number, u16 flags (1), u32 length, the page as an LZ4 block
 //!      6 × 0
@@ -37,13 +37,38 @@ const NO_CHECKSUM: u32 = 2;
 const HAS_SIZE: u16 = 1;
 const CHECKSUM_FLAG: u64 = 1 << 63;
 
+/// An LTX file is corrupt.
+#[derive(Debug, thiserror::Error)]
+pub enum LtxError {
+    #[error("{0} bytes are too few for an LTX header")]
+    ShortHeader(usize),
+    #[error("it is not an LTX file")]
+    Magic,
+    #[error("{0} is not a valid page size")]
+    PageSize(u32),
+    #[error("invalid transaction range {min} to {max}")]
+    Range { min: u64, max: u64 },
+    #[error("invalid page {page} of {length} bytes after page {previous}")]
+    PageHeader { page: u32, length: usize, previous: u32 },
+    #[error(transparent)]
+    Decompress(#[from] lz4_flex::block::DecompressError),
+    #[error("a page has {0} bytes")]
+    PageLength(usize),
+    #[error("its page index is invalid")]
+    Index,
+    #[error("its checksum is wrong")]
+    Checksum,
+    #[error("it is truncated")]
+    Truncated,
+}
+
 /// A file's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub page_size: PageSize,
     /// Size of the database after `max`, in pages.
     pub pages: u32,
-    /// The first transaction in it; 1 if it has all pages.
+    /// The first transaction in it; 1 in a snapshot.
     pub min: u64,
     /// The last one.
     pub max: u64,
@@ -72,20 +97,20 @@ impl Header {
     }
 
     /// Reads the first bytes of a file.
-    pub fn decode(bytes: &[u8]) -> Result<Header, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Header, LtxError> {
         let Some(mut bytes) = bytes.get(..HEADER_SIZE) else {
-            return Err(format!("{} bytes are no LTX file", bytes.len()));
+            return Err(LtxError::ShortHeader(bytes.len()));
         };
         if !bytes.starts_with(MAGIC) {
-            return Err("it doesn't begin as an LTX file does".into());
+            return Err(LtxError::Magic);
         }
         bytes.advance(4);
         let _flags = bytes.get_u32();
         let size = bytes.get_u32();
-        let page_size = PageSize::new(size).ok_or_else(|| format!("{size} is no page size"))?;
+        let page_size = PageSize::new(size).ok_or(LtxError::PageSize(size))?;
         let (pages, min, max, time) = (bytes.get_u32(), bytes.get_u64(), bytes.get_u64(), bytes.get_u64());
         if min == 0 || min > max {
-            return Err(format!("it says that it has the transactions {min} to {max}"));
+            return Err(LtxError::Range { min, max });
         }
         bytes.advance(32);
         Ok(Header { page_size, pages, min, max, time, checksum: DbChecksum(bytes.get_u64()) })
@@ -181,7 +206,7 @@ impl LtxEncoder {
     }
 }
 
-/// Reads a file as its bytes come.
+/// Decodes a file incrementally.
 pub struct LtxDecoder {
     header: Option<Header>,
     digest: Digest,
@@ -210,8 +235,8 @@ impl LtxDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The file's header, once its first bytes have come.
-    pub fn header(&mut self) -> Result<Option<Header>, String> {
+    /// The file's header, once it is buffered.
+    pub fn header(&mut self) -> Result<Option<Header>, LtxError> {
         if self.header.is_none() && self.buffer.len() >= HEADER_SIZE {
             let head = self.buffer.split_to(HEADER_SIZE);
             self.header = Some(Header::decode(&head)?);
@@ -220,8 +245,8 @@ impl LtxDecoder {
         Ok(self.header)
     }
 
-    /// The next page, if all of it has come.
-    pub fn page(&mut self) -> Result<Option<(PageNo, &[u8])>, String> {
+    /// The next page, once it is fully buffered.
+    pub fn page(&mut self) -> Result<Option<(PageNo, &[u8])>, LtxError> {
         let Some(header) = self.header()? else { return Ok(None) };
         if self.pages_done || self.buffer.len() < 6 {
             return Ok(None);
@@ -235,9 +260,9 @@ impl LtxDecoder {
         }
         let mut head = &self.buffer[..PAGE_HEADER_SIZE];
         let (page, _flags, length) = (head.get_u32(), head.get_u16(), head.get_u32() as usize);
-        let most = lz4_flex::block::get_maximum_output_size(header.page_size.bytes());
-        if page <= self.last || page > header.pages || length > most {
-            return Err(format!("page {page} of {} bytes comes after page {}", length, self.last));
+        let max_length = lz4_flex::block::get_maximum_output_size(header.page_size.bytes());
+        if page <= self.last || page > header.pages || length > max_length {
+            return Err(LtxError::PageHeader { page, length, previous: self.last });
         }
         if self.buffer.len() < PAGE_HEADER_SIZE + length {
             return Ok(None);
@@ -251,36 +276,36 @@ impl LtxDecoder {
     }
 
     /// Checks the file's checksums, after its last byte.
-    pub fn finish(mut self) -> Result<(), String> {
+    pub fn finish(mut self) -> Result<(), LtxError> {
         if !self.pages_done || self.buffer.len() < 8 {
-            return Err("it ends too early".into());
+            return Err(LtxError::Truncated);
         }
         let checksum = self.buffer.split_off(self.buffer.len() - 8).get_u64();
         self.digest.update(&self.buffer);
         match checksum == CHECKSUM_FLAG | self.digest.finalize() {
             true => Ok(()),
-            false => Err("its checksum is wrong".into()),
+            false => Err(LtxError::Checksum),
         }
     }
 }
 
 /// Reads a page of a file: its number and its image.
-pub fn read_frame(frame: &[u8], page_size: PageSize) -> Result<(PageNo, Vec<u8>), String> {
+pub fn read_frame(frame: &[u8], page_size: PageSize) -> Result<(PageNo, Vec<u8>), LtxError> {
     let Some((mut head, block)) = frame.split_at_checked(PAGE_HEADER_SIZE) else {
-        return Err("a page is cut short".into());
+        return Err(LtxError::Truncated);
     };
     Ok((PageNo(head.get_u32()), decompress(block, page_size)?))
 }
 
-fn decompress(block: &[u8], page_size: PageSize) -> Result<Vec<u8>, String> {
-    let image = lz4_flex::block::decompress(block, page_size.bytes()).map_err(|error| error.to_string())?;
+fn decompress(block: &[u8], page_size: PageSize) -> Result<Vec<u8>, LtxError> {
+    let image = lz4_flex::block::decompress(block, page_size.bytes())?;
     match image.len() == page_size.bytes() {
         true => Ok(image),
-        false => Err(format!("a page has {} bytes", image.len())),
+        false => Err(LtxError::PageLength(image.len())),
     }
 }
 
-/// The place of a page in a file.
+/// The location of a page in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageLocation {
     pub page: PageNo,
@@ -288,25 +313,25 @@ pub struct PageLocation {
     pub length: u32,
 }
 
-/// Bytes at the end of a file that say how long the index before them is.
+/// The size of a file's last bytes, which start with the length of the page index.
 pub const TAIL_SIZE: usize = 8 + TRAILER_SIZE;
 
 /// The length of the index, from the last bytes of a file.
-pub fn index_size(tail: &[u8]) -> Result<u64, String> {
-    tail.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(|| "it is cut short".into())
+pub fn index_size(tail: &[u8]) -> Result<u64, LtxError> {
+    tail.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or(LtxError::Truncated)
 }
 
-pub fn read_index(mut bytes: &[u8]) -> Result<Vec<PageLocation>, String> {
+pub fn read_index(mut bytes: &[u8]) -> Result<Vec<PageLocation>, LtxError> {
     let mut all = Vec::new();
     loop {
-        let mut next = || varint(&mut bytes).ok_or("its index of pages is damaged");
+        let mut next = || varint(&mut bytes).ok_or(LtxError::Index);
         let page = next()?;
         if page == 0 {
             return Ok(all);
         }
         let (offset, length) = (next()?, next()?);
         let (Ok(page), Ok(length)) = (u32::try_from(page), u32::try_from(length)) else {
-            return Err("its index of pages is damaged".into());
+            return Err(LtxError::Index);
         };
         all.push(PageLocation { page: PageNo(page), offset, length });
     }
@@ -335,8 +360,8 @@ mod tests {
         out
     }
 
-    /// All pages of a file that comes in pieces of this size.
-    fn decode(bytes: &[u8], piece: usize) -> Result<(Header, Pages), String> {
+    /// Decodes a file from chunks of this size.
+    fn decode(bytes: &[u8], piece: usize) -> Result<(Header, Pages), LtxError> {
         let (mut decoder, mut pages) = (LtxDecoder::default(), vec![]);
         for piece in bytes.chunks(piece) {
             decoder.push(piece);
@@ -344,7 +369,7 @@ mod tests {
                 pages.push((page.0, image.to_vec()));
             }
         }
-        let header = decoder.header()?.ok_or("no header")?;
+        let header = decoder.header()?.ok_or(LtxError::Truncated)?;
         decoder.finish()?;
         Ok((header, pages))
     }
@@ -364,9 +389,9 @@ mod tests {
 
             let tail = &bytes[bytes.len() - TAIL_SIZE..];
             let end = bytes.len() - TAIL_SIZE;
-            let places = read_index(&bytes[end - index_size(tail).unwrap() as usize..end]).unwrap();
-            for (place, (page, image)) in places.iter().zip(&pages) {
-                let frame = &bytes[place.offset as usize..][..place.length as usize];
+            let locations = read_index(&bytes[end - index_size(tail).unwrap() as usize..end]).unwrap();
+            for (location, (page, image)) in locations.iter().zip(&pages) {
+                let frame = &bytes[location.offset as usize..][..location.length as usize];
                 prop_assert_eq!(read_frame(frame, header(50).page_size).unwrap(), (PageNo(*page), image.clone()));
             }
 
@@ -380,7 +405,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_harm(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_bytes_cause_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let _ = decode(&bytes, 64);
             let mut file = encode(header(3), &[(1, vec![1; 512])]);
             file.truncate(HEADER_SIZE);
@@ -392,7 +417,7 @@ mod tests {
 
     /// A file that Litestream 0.5 has restored.
     #[test]
-    fn the_format_stays() {
+    fn the_format_matches_the_golden_file() {
         let page_size = PageSize::new(512).unwrap();
         let header = Header { page_size, pages: 1, min: 1, max: 2, time: 3, checksum: DbChecksum(4) };
         let hex: String =

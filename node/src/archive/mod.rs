@@ -1,14 +1,14 @@
-//! The archive: every transaction of every database, in an object store or a directory elsewhere.
+//! The archive: every transaction of every database, in an object store or a directory.
 //!
 //! ```text
-//! ROOT/quire.json                     whose archive it is, and up to which entry it is complete
-//! ROOT/NAME/ltx/LEVEL/MIN-MAX.ltx     pages as of entry MAX that changed since the one before MIN; level 9: all pages
+//! ROOT/quire.json                     the manifest: the owning cluster, and the entry up to which it is complete
+//! ROOT/NAME/ltx/LEVEL/MIN-MAX.ltx     pages changed by entries MIN to MAX, as of MAX; level 9: a full snapshot
 //! ROOT/NAME/journal/MIN-MAX.zst       the same transactions one by one
 //! ```
 //!
-//! The LTX files are compatible with Litestream, so that its `restore` reads the archive, too; transaction
-//! ids are indexes of log entries. The journals add what LTX lacks: the state after each single transaction,
-//! with its time and the checksum of the whole database. docs/formats/archive.md has the bytes.
+//! The LTX files are compatible with Litestream, so its `restore` can read the archive; transaction ids are log
+//! indexes. The journals add what LTX lacks: the state after each transaction, with its time and the database
+//! checksum. docs/formats/archive.md specifies the format.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -78,55 +78,55 @@ pub(crate) mod written;
 use std::path::PathBuf;
 use tokio::task::JoinError;
 
-/// The archive's own record: its cluster, and its progress.
-const HEAD: &str = "quire.json";
+/// The manifest's file name.
+const MANIFEST: &str = "quire.json";
 
-/// A request to the archive has failed.
+/// An archive operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     #[error("{url}: {reason}")]
     Url { url: String, reason: String },
-    /// The store refuses, or can't be reached.
+    /// The store rejected the request, or is unreachable.
     #[error("{}", with_causes(.0))]
     Store(object_store::Error),
     #[error("{path} is corrupt: {reason}")]
-    Damaged { path: String, reason: String },
+    Corrupt { path: String, reason: String },
     /// The archive doesn't have the requested state.
     #[error("{0}")]
     Missing(String),
-    /// It lacks files before the state that was asked for.
+    /// Files that precede the requested state are missing.
     #[error("{0}")]
     Gap(String),
     /// The state isn't completely archived yet.
     #[error("{0}")]
-    Late(String),
+    NotYetArchived(String),
     #[error(
         "quire.json is missing: if the archive's disk is unmounted, mount it; otherwise a new archive will be started shortly"
     )]
-    Gone,
+    ManifestMissing,
     #[error("quire.json was changed by another writer; reloading it")]
-    Changed,
+    ManifestChanged,
     #[error("the archive has no whole state of {0}")]
     Empty(String),
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: std::io::Error },
     #[error("there is no directory {}: mount its disk, or correct the archive's URL", .0.display())]
-    Away(PathBuf),
-    /// The archive has another history than the cluster.
+    DirectoryMissing(PathBuf),
+    /// The archive's history has diverged from the cluster's.
     #[error("{0}")]
-    History(String),
-    /// This node can't read its own database or log.
+    Diverged(String),
+    /// A local failure, such as an unreadable database or log, or a timeout.
     #[error("{0}")]
     Node(String),
 }
 
-/// The text of a store's error, with causes that it doesn't mention, such as a refused connection.
+/// Formats a store error with the causes that its own text omits, such as a refused connection.
 fn with_causes(error: &object_store::Error) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {
-        let said = error.to_string();
-        if !text.contains(&said) {
-            text = format!("{text}: {said}");
+        let message = error.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = error.source();
     }
@@ -146,12 +146,12 @@ impl From<JoinError> for ArchiveError {
 }
 
 impl ArchiveError {
-    /// Whether the archive lacks the state for good.
+    /// Whether the requested state is permanently missing.
     pub fn is_absent(&self) -> bool {
         matches!(self, ArchiveError::Missing(_) | ArchiveError::Gap(_) | ArchiveError::Empty(_))
     }
 }
 
-pub(crate) fn damaged(path: &impl std::fmt::Display, reason: impl Into<String>) -> ArchiveError {
-    ArchiveError::Damaged { path: path.to_string(), reason: reason.into() }
+pub(crate) fn corrupt(path: &impl std::fmt::Display, reason: impl std::fmt::Display) -> ArchiveError {
+    ArchiveError::Corrupt { path: path.to_string(), reason: reason.to_string() }
 }

@@ -1,4 +1,4 @@
-//! A moment of a database: a log entry, or a time.
+//! A point in a database's history: a log entry, or a time.
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat, Utc};
 use std::fmt;
@@ -27,7 +27,7 @@ pub fn now() -> u64 {
     u64::try_from(Utc::now().timestamp_millis()).unwrap_or_default()
 }
 
-/// A time as RFC 3339 has it, in UTC.
+/// Formats a time as RFC 3339, in UTC.
 pub fn rfc3339(millis: u64) -> String {
     let time = i64::try_from(millis).ok().and_then(DateTime::from_timestamp_millis);
     time.map_or_else(|| format!("{millis} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
@@ -45,7 +45,7 @@ impl fmt::Display for Moment {
 }
 
 impl Moment {
-    /// The same without [`Moment::Ago`]. Refuses times in the future.
+    /// Converts [`Moment::Ago`] to an absolute time. Rejects times in the future.
     pub fn resolve(self, now: u64) -> Result<Moment, String> {
         match self {
             Moment::Ago(millis) => Ok(Moment::Time(now.saturating_sub(millis))),
@@ -77,7 +77,7 @@ fn ago(mut text: &str) -> Option<u64> {
     Some(total)
 }
 
-/// `@1777630830` or `@1777630830.5`, as `date` has it.
+/// `@1777630830` or `@1777630830.5`, as GNU `date` accepts.
 fn since_1970(text: &str) -> Option<u64> {
     let (seconds, rest) = text.split_once('.').unwrap_or((text, ""));
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_as_people_write_them() {
+    fn common_notations_are_parsed() {
         let at = 1_777_630_830_000;
         for (text, expected) in [
             ("4711", Moment::Entry(4711)),

@@ -1,10 +1,10 @@
-//! Compares the archive's record with this node's own log, and moves the lead to a node that can continue the archive.
+//! Compares the manifest with this node's log, and transfers leadership to a node that can continue the archive.
 //!
-//! It runs beside the requests to the store, so that a request that never returns raises the alarm, too.
+//! It runs independently of requests to the store, so that a request that hangs is also reported.
 
 use super::ArchiveError;
-use super::feeder::{INTERVAL, RECORD, feeds};
-use super::store::{Archive, ArchiveHead, REFRESH};
+use super::feeder::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
+use super::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use crate::cluster::{PeerRequest, PeerResponse, ask};
 use crate::core::uncertain::{UncertainPeriod, Uncertainty};
 use crate::node::Node;
@@ -17,12 +17,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-/// Timeout for the leader's last attempt to read the record before it hands over.
+/// Timeout for the leader's last attempt to read the manifest before it hands over.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a voter that has missing entries to reach the archive. After an outage, it may be in its longest backoff.
+/// Timeout for a voter that has the needed entries to reach the archive. After an outage, it may be in its longest
+/// backoff.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
-const SET_BACK: u64 = 2000;
+const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
 
 /// Never returns.
 pub(super) async fn run(node: &Arc<Node>) {
@@ -30,39 +31,43 @@ pub(super) async fn run(node: &Arc<Node>) {
     let audits = async {
         loop {
             let began = Instant::now();
-            sleep(RECORD).await;
+            sleep(MANIFEST_INTERVAL).await;
             check_clock(node, began.elapsed());
             audit(node);
         }
     };
     let handovers = async {
         loop {
-            sleep(RECORD).await;
+            sleep(MANIFEST_INTERVAL).await;
             hand_over_if_cut_off(node).await;
         }
     };
     tokio::join!(audits, handovers);
 }
 
-/// Notes a failure, and since when transactions wait.
-pub(super) fn fail(node: &Node, why: &str) {
+/// Records a failure, and the commit time of the oldest transaction that waits for its upload.
+pub(super) fn record_failure(node: &Node, why: &str) {
     let (archive, taken) = (node.archive(), node.taken());
-    let there = archive.status().and_then(|status| status.index).unwrap_or_default();
-    let waits = (feeds(node) && taken > there).then(|| node.machine().calendar().time(there + 1));
+    let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
+    let waits = (is_uploader(node) && taken > archived).then(|| node.machine().calendar().time(archived + 1));
     archive.failed(why.to_owned(), taken, waits);
 }
 
-/// Takes the archive's record, as it was just read or written. Fails if it existed before and is missing now.
-pub(super) fn observe(node: &Node, record: Option<&ArchiveHead>) -> Result<(), ArchiveError> {
-    let databases = record.iter().flat_map(|record| &record.databases);
+/// Records the manifest that was just read or written. Fails if it existed before and is missing now.
+pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result<(), ArchiveError> {
+    let databases = manifest.iter().flat_map(|manifest| &manifest.databases);
     node.archive().set_recorded(databases.map(|(id, archived)| (*id, archived.last)).collect());
-    let complete_until = record.and_then(|record| record.time.filter(|_| record.open.is_empty()));
+    let complete_until = manifest.and_then(|manifest| manifest.time.filter(|_| manifest.open.is_empty()));
     node.archive().update(|status| status.complete_until = complete_until);
     audit(node);
-    if node.archive().found(record.map(|record| record.index)) { Ok(()) } else { Err(ArchiveError::Gone) }
+    if node.archive().found(manifest.map(|manifest| manifest.index)) {
+        Ok(())
+    } else {
+        Err(ArchiveError::ManifestMissing)
+    }
 }
 
-/// Compares the last record with the heads of the databases.
+/// Compares the last manifest with the heads of the databases.
 fn audit(node: &Node) {
     let recorded = node.archive().recorded();
     let archived = |id: u64| recorded.get(&id).copied().unwrap_or_default().max(id);
@@ -71,28 +76,29 @@ fn audit(node: &Node) {
     let missing = lasts.into_iter().filter(|(id, last)| *last > archived(id.0));
     let missing =
         missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
-    let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(INTERVAL.1);
-    // A commit waits for its upload, for the record, and for this node's next read.
-    node.archive().update(|status| status.audit(archived, missing, 2 * REFRESH + 3 * interval));
+    let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(STORE_UPLOAD_INTERVAL);
+    // A commit waits for its upload, for the manifest, and for this node's next read.
+    node.archive()
+        .update(|status| status.audit(archived, missing, 2 * MANIFEST_REFRESH_INTERVAL + 3 * interval));
 }
 
-/// Notes the times that the leader's clock passes twice, after it was set back: those since the last check, and until
-/// well after the next one.
+/// After the leader's clock was set back, records the times that it passes twice: from the last check until well
+/// after the next.
 fn check_clock(node: &Node, since_last: Duration) {
     let calendar = node.machine().calendar();
     // After a clean stop, only the archive has the time of the last commit.
     let archived = node.archive().status().map_or(0, |status| status.newest_time);
     let (clock, paused_at) = (calendar.clock(), calendar.now().max(archived));
-    if feeds(node) && paused_at > clock + SET_BACK {
+    if is_uploader(node) && paused_at > clock + CLOCK_SETBACK_THRESHOLD_MS {
         let from = clock.saturating_sub(since_last.as_millis() as u64);
-        let to = paused_at.min(clock + 2 * RECORD.as_millis() as u64);
+        let to = paused_at.min(clock + 2 * MANIFEST_INTERVAL.as_millis() as u64);
         UncertainPeriod { from, to, cause: Uncertainty::Clock { paused_at } }
             .add_to(&mut node.archive().uncertain());
     }
 }
 
-/// Hands the lead over if this node can't read the record, both before and after another voter could. So an outage
-/// of the store causes no leader change.
+/// Transfers leadership if this node can't read the manifest, both before and after another voter could. So an
+/// outage of the store causes no leader change.
 async fn hand_over_if_cut_off(node: &Arc<Node>) {
     let Some(status) = node.archive().status() else { return };
     let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
@@ -102,7 +108,7 @@ async fn hand_over_if_cut_off(node: &Arc<Node>) {
     };
     let mut probe = Box::pin(async {
         let archive = spawn_blocking(move || Archive::open(&status.url, false)).await??;
-        archive.head().await
+        archive.manifest().await
     });
     let probed = timeout(PROBE_TIMEOUT, &mut probe).await;
     if matches!(probed, Ok(Ok(Some(_)))) {
@@ -115,8 +121,8 @@ async fn hand_over_if_cut_off(node: &Arc<Node>) {
     }
 }
 
-/// Hands the lead to a voter whose log has the entry `next`, which the archive needs and this node lacks: it has joined
-/// or caught up by a snapshot. False: there is no such voter, so the archive gets a gap.
+/// Transfers leadership to a voter whose log has entry `next`, which the archive needs and this node lacks because
+/// it was initialized from a snapshot. Returns false if there is no such voter; the archive then gets a gap.
 pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool {
     let deadline = Instant::now() + READER_TIMEOUT;
     while is_leading(node) && Instant::now() < deadline {
@@ -128,10 +134,10 @@ pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool
                 return true;
             }
             _ if readers.is_empty() => return false,
-            _ => sleep(RECORD).await,
+            _ => sleep(MANIFEST_INTERVAL).await,
         }
     }
-    !feeds(node)
+    !is_uploader(node)
 }
 
 fn is_leading(node: &Node) -> bool {
@@ -144,14 +150,15 @@ async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
     done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
 }
 
-/// The other voters that could upload from this entry on, and how long ago each one has read the archive's record;
-/// `None` if it can't now.
+/// The other voters that could upload from this entry on, each with the time since it last read the manifest;
+/// `None` if it can't read it now.
 async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
     let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
-    let answers =
-        others.map(async |id| match ask(node, id, &PeerRequest::ReadsArchive { from }, RECORD).await {
+    let responses = others.map(async |id| {
+        match ask(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {
             PeerResponse::Index(age) => Some((id, (age < u64::MAX).then(|| Duration::from_millis(age)))),
             _ => None,
-        });
-    join_all(answers).await.into_iter().flatten().collect()
+        }
+    });
+    join_all(responses).await.into_iter().flatten().collect()
 }

@@ -1,13 +1,13 @@
-//! Uploads a file to the store, however large it is and however long that takes.
+//! Uploads a file of any size to an object store, without an overall timeout.
 //!
-//! A small file is sent as a whole. Others are sent in parts, of which stores take 10,000: the size of a part follows
-//! from the expected size of the file, and all but the last are equal, as some stores demand. A part that fails is
-//! repeated alone.
+//! A small file takes one request; others use a multipart upload. Stores accept 10,000 parts, so the part size
+//! follows from the file's expected size. All parts but the last are equal, as some stores require. A failed part
+//! is retried on its own.
 
 use super::ArchiveError;
 use super::client::{StoreClient, Uploads};
-use super::patience::StoreTimeouts;
-use super::unfinished::{Note, OpenUpload, OpenUploads};
+use super::patience::Retrier;
+use super::unfinished::{OpenUpload, OpenUploads, UploadMarker};
 use object_store::multipart::PartId;
 use object_store::path::Path;
 use object_store::{Attributes, Error, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload};
@@ -20,51 +20,51 @@ use tokio::time::timeout;
 
 const MIB: u64 = 1 << 20;
 /// Size of a part, at least.
-const PART: u64 = 8 * MIB;
-/// Parts that a file should have at most. Stores take some more, for one that gets larger than expected.
-const PARTS: u64 = 9_000;
-/// Parts on their way at once, of all files, in MiB; a larger one goes alone.
-const ON_THE_WAY: u32 = 64;
-/// Limit for a store to combine the parts, which takes minutes for a large file.
-const COMPLETE: Duration = Duration::from_secs(900);
-/// Limit for aborting a failed upload; the node tries again later.
-const ABORT: Duration = Duration::from_secs(10);
+const MIN_PART_BYTES: u64 = 8 * MIB;
+/// The target limit of parts per file. It leaves a margin for a file that gets larger than expected.
+const MAX_PARTS: u64 = 9_000;
+/// Limit for the parts in flight, over all files. A larger part is sent alone.
+const MAX_IN_FLIGHT_MIB: u32 = 64;
+/// Timeout for a store to combine the parts, which takes minutes for a large file.
+const COMPLETE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for aborting a failed upload; the node retries later.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State that all uploads to a store share.
 #[derive(Clone, Debug)]
-pub(super) struct Outbox {
+pub(super) struct UploadClient {
     url: String,
     store: Arc<dyn Uploads>,
-    room: Arc<Semaphore>,
-    pub(super) patience: StoreTimeouts,
-    /// The uploads that this node has begun.
+    permits: Arc<Semaphore>,
+    pub(super) retrier: Retrier,
+    /// The multipart uploads that this node has started.
     pub(super) unfinished: Option<OpenUploads>,
 }
 
 fn part_size(expected: u64) -> usize {
-    expected.div_ceil(PARTS).next_multiple_of(MIB).max(PART) as usize
+    expected.div_ceil(MAX_PARTS).next_multiple_of(MIB).max(MIN_PART_BYTES) as usize
 }
 
-impl Outbox {
-    pub(super) fn new(url: &str, client: &StoreClient) -> Outbox {
-        Outbox {
+impl UploadClient {
+    pub(super) fn new(url: &str, client: &StoreClient) -> UploadClient {
+        UploadClient {
             url: url.to_owned(),
             store: client.uploads.clone(),
-            room: Arc::new(Semaphore::new(ON_THE_WAY as usize)),
-            patience: StoreTimeouts::default(),
+            permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_MIB as usize)),
+            retrier: Retrier::default(),
             unfinished: None,
         }
     }
 
-    /// Begins a file of about so many bytes.
-    pub(super) fn send(&self, path: Path, attributes: Attributes, expected: u64) -> Sending {
-        let (outbox, part_size) = (self.clone(), part_size(expected));
-        Sending { outbox, path, attributes, part_size, buffer: Vec::new(), parts: None }
+    /// Starts a file of about `expected` bytes.
+    pub(super) fn send(&self, path: Path, attributes: Attributes, expected: u64) -> StoreUpload {
+        let (uploads, part_size) = (self.clone(), part_size(expected));
+        StoreUpload { uploads, path, attributes, part_size, buffer: Vec::new(), parts: None }
     }
 
-    /// Makes the store remove the parts of a file.
+    /// Aborts a multipart upload, so that the store removes its parts.
     pub(super) async fn abort(&self, path: &Path, upload: &String) -> Result<(), ArchiveError> {
-        match timeout(ABORT, self.store.abort_multipart(path, upload)).await {
+        match timeout(ABORT_TIMEOUT, self.store.abort_multipart(path, upload)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(error.into()),
             Err(_) => Err(ArchiveError::Node("the store timed out".into())),
@@ -74,61 +74,61 @@ impl Outbox {
 
 /// A file that is being uploaded to a store.
 #[derive(Debug)]
-pub(crate) struct Sending {
-    outbox: Outbox,
+pub(crate) struct StoreUpload {
+    uploads: UploadClient,
     path: Path,
     attributes: Attributes,
     part_size: usize,
     /// Bytes that weren't sent yet.
     buffer: Vec<u8>,
-    /// Its upload in parts, if it has one.
-    parts: Option<InParts>,
+    /// The multipart upload, once it has started.
+    parts: Option<Multipart>,
 }
 
-/// A file that goes in parts.
+/// A running multipart upload.
 #[derive(Debug)]
-struct InParts {
+struct Multipart {
     upload: String,
-    note: Option<Note>,
+    marker: Option<UploadMarker>,
     /// Bytes that were sent, and the number of parts.
     bytes: u64,
     count: usize,
-    on_the_way: JoinSet<object_store::Result<(usize, PartId)>>,
-    there: BTreeMap<usize, PartId>,
+    in_flight: JoinSet<object_store::Result<(usize, PartId)>>,
+    uploaded: BTreeMap<usize, PartId>,
 }
 
-impl InParts {
-    fn arrived(
+impl Multipart {
+    fn record_part(
         &mut self,
         part: Result<object_store::Result<(usize, PartId)>, JoinError>,
     ) -> object_store::Result<()> {
         let (number, id) = part.map_err(|source| Error::JoinError { source })??;
-        self.there.insert(number, id);
+        self.uploaded.insert(number, id);
         Ok(())
     }
 }
 
-impl Sending {
+impl StoreUpload {
     pub(super) async fn put(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
         let done = self.buffer(bytes).await;
-        self.settle(done, false).await
+        self.clean_up(done, false).await
     }
 
     /// Completes the file.
     pub(super) async fn finish(mut self) -> Result<(), ArchiveError> {
         let done = self.send_rest().await;
-        self.settle(done, true).await
+        self.clean_up(done, true).await
     }
 
     async fn buffer(&mut self, mut bytes: &[u8]) -> object_store::Result<()> {
         while !bytes.is_empty() {
-            // The last part is sent by the end of the file.
+            // Send a full buffer only when more bytes follow: `finish` sends the last part.
             if self.buffer.len() == self.part_size {
                 self.send_part().await?;
                 self.buffer.reserve_exact(self.part_size);
             }
-            let room = self.part_size - self.buffer.len();
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            let free = self.part_size - self.buffer.len();
+            let (now, later) = bytes.split_at(free.min(bytes.len()));
             self.buffer.extend_from_slice(now);
             bytes = later;
         }
@@ -136,70 +136,70 @@ impl Sending {
     }
 
     async fn send_part(&mut self) -> object_store::Result<()> {
-        let (outbox, path) = (self.outbox.clone(), self.path.clone());
+        let (uploads, path) = (self.uploads.clone(), self.path.clone());
         let payload = PutPayload::from(std::mem::take(&mut self.buffer));
         let parts = match self.parts.take() {
             Some(parts) => parts,
             None => self.begin().await?,
         };
         let parts = self.parts.insert(parts);
-        while let Some(part) = parts.on_the_way.try_join_next() {
-            parts.arrived(part)?;
+        while let Some(part) = parts.in_flight.try_join_next() {
+            parts.record_part(part)?;
         }
         let bytes = payload.content_length();
         let mib = (bytes as u64).div_ceil(MIB) as u32;
-        let room = outbox.room.clone().acquire_many_owned(mib.min(ON_THE_WAY)).await;
+        let permit = uploads.permits.clone().acquire_many_owned(mib.min(MAX_IN_FLIGHT_MIB)).await;
         let (number, upload) = (parts.count, parts.upload.clone());
         parts.count += 1;
         parts.bytes += bytes as u64;
-        parts.on_the_way.spawn(async move {
-            let put = || outbox.store.put_part(&path, &upload, number, payload.clone());
-            let part = outbox.patience.repeat(bytes, put).await;
-            drop(room);
+        parts.in_flight.spawn(async move {
+            let put = || uploads.store.put_part(&path, &upload, number, payload.clone());
+            let part = uploads.retrier.retry(bytes, put).await;
+            drop(permit);
             Ok((number, part?))
         });
         Ok(())
     }
 
-    async fn begin(&self) -> object_store::Result<InParts> {
-        let Outbox { url, store, patience, unfinished, .. } = &self.outbox;
+    async fn begin(&self) -> object_store::Result<Multipart> {
+        let UploadClient { url, store, retrier, unfinished, .. } = &self.uploads;
         let options = || PutMultipartOptions::from(self.attributes.clone());
-        let begun = patience.repeat(0, || store.create_multipart_opts(&self.path, options())).await;
+        let begun = retrier.retry(0, || store.create_multipart_opts(&self.path, options())).await;
         let upload = match begun {
-            // Azure takes no metadata with parts, so the file's time is that of its last change.
+            // Azure accepts no metadata on multipart uploads, so the file's timestamp is its modification time.
             Err(Error::NotSupported { .. }) => {
-                patience.repeat(0, || store.create_multipart(&self.path)).await?
+                retrier.retry(0, || store.create_multipart(&self.path)).await?
             }
             begun => begun?,
         };
         let begun = OpenUpload { archive: url.clone(), path: self.path.to_string(), upload: upload.clone() };
         let unfinished = unfinished.as_ref().filter(|_| !upload.is_empty());
-        let note = unfinished.and_then(|unfinished| unfinished.note(&begun));
-        let (on_the_way, there) = (JoinSet::new(), BTreeMap::new());
-        Ok(InParts { upload, note, bytes: 0, count: 0, on_the_way, there })
+        let marker = unfinished.and_then(|unfinished| unfinished.track(&begun));
+        let (in_flight, uploaded) = (JoinSet::new(), BTreeMap::new());
+        Ok(Multipart { upload, marker, bytes: 0, count: 0, in_flight, uploaded })
     }
 
     async fn send_rest(&mut self) -> object_store::Result<()> {
-        let Outbox { store, patience, .. } = &self.outbox.clone();
+        let UploadClient { store, retrier, .. } = &self.uploads.clone();
         if self.parts.is_none() {
             let payload = PutPayload::from(std::mem::take(&mut self.buffer));
             let put = || {
                 let options = PutOptions { attributes: self.attributes.clone(), ..PutOptions::default() };
                 store.put_opts(&self.path, payload.clone(), options)
             };
-            return patience.repeat(payload.content_length(), put).await.map(drop);
+            return retrier.retry(payload.content_length(), put).await.map(drop);
         }
         self.send_part().await?;
         let Some(parts) = &mut self.parts else { return Ok(()) };
-        while let Some(part) = parts.on_the_way.join_next().await {
-            parts.arrived(part)?;
+        while let Some(part) = parts.in_flight.join_next().await {
+            parts.record_part(part)?;
         }
-        let ids: Vec<PartId> = parts.there.values().cloned().collect();
+        let ids: Vec<PartId> = parts.uploaded.values().cloned().collect();
         let complete = || store.complete_multipart(&self.path, &parts.upload, ids.clone());
-        match patience.repeat_within(COMPLETE, 0, complete).await {
+        match retrier.retry_within(COMPLETE_TIMEOUT, 0, complete).await {
             Ok(_) => Ok(()),
-            // The answer to an earlier attempt may have been lost.
-            Err(lost @ Error::NotFound { .. }) => match patience.repeat(0, || store.head(&self.path)).await {
+            // The response to an earlier attempt may have been lost.
+            Err(lost @ Error::NotFound { .. }) => match retrier.retry(0, || store.head(&self.path)).await {
                 Ok(file) if file.size == parts.bytes => Ok(()),
                 _ => Err(lost),
             },
@@ -207,19 +207,19 @@ impl Sending {
         }
     }
 
-    /// Aborts the upload if its last step, `done`, has failed.
-    async fn settle(&mut self, done: object_store::Result<()>, is_end: bool) -> Result<(), ArchiveError> {
-        if done.is_ok() && !is_end {
+    /// Cleans up after the final step or a failed one; a failed multipart upload is aborted.
+    async fn clean_up(&mut self, done: object_store::Result<()>, is_final: bool) -> Result<(), ArchiveError> {
+        if done.is_ok() && !is_final {
             return Ok(());
         }
         let Some(mut parts) = self.parts.take() else { return Ok(done?) };
-        parts.on_the_way.shutdown().await;
-        let is_gone = match &done {
+        parts.in_flight.shutdown().await;
+        let is_closed = match &done {
             Ok(()) => true,
-            Err(_) => self.outbox.abort(&self.path, &parts.upload).await.is_ok(),
+            Err(_) => self.uploads.abort(&self.path, &parts.upload).await.is_ok(),
         };
-        if let Some(note) = parts.note.filter(|_| is_gone) {
-            note.remove();
+        if let Some(marker) = parts.marker.filter(|_| is_closed) {
+            marker.remove();
         }
         let lost = |error| match error {
             Error::NotFound { .. } => {
@@ -240,40 +240,45 @@ mod tests {
     use object_store::azure::MicrosoftAzureBuilder;
 
     #[test]
-    fn ten_thousand_parts_have_the_largest_file() {
+    fn the_largest_file_fits_into_ten_thousand_parts() {
         let tib = 1 << 40;
-        for (expected, size) in [(0, PART), (PART * PARTS, PART), (100 << 30, 12 * MIB), (5 * tib, 583 * MIB)]
-        {
+        for (expected, size) in [
+            (0, MIN_PART_BYTES),
+            (MIN_PART_BYTES * MAX_PARTS, MIN_PART_BYTES),
+            (100 << 30, 12 * MIB),
+            (5 * tib, 583 * MIB),
+        ] {
             let found = part_size(expected) as u64;
             assert_eq!(found, size, "{expected}");
             assert!(expected + expected / 10 <= 10_000 * found, "{expected}: some may be added");
         }
     }
 
-    /// It refuses attributes with parts, and every large file with them. No request is sent here.
+    /// Azure rejects attributes on multipart uploads, which failed every large file. This test sends no request.
     #[tokio::test]
-    async fn a_large_file_begins_on_azure() {
+    async fn a_multipart_upload_starts_on_azure() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = MicrosoftAzureBuilder::new().with_container_name("c").with_use_emulator(true);
-        let outbox = Outbox::new("", &StoreClient::new(Dialect::Azure, |_| builder.clone().build()).unwrap());
+        let uploads =
+            UploadClient::new("", &StoreClient::new(Dialect::Azure, |_| builder.clone().build()).unwrap());
         let time = [(Attribute::Metadata("litestreamtimestamp".into()), "now")];
-        let sending = outbox.send(Path::from("a"), Attributes::from_iter(time), 0);
-        assert_eq!(sending.begin().await.unwrap().count, 0);
+        let upload = uploads.send(Path::from("a"), Attributes::from_iter(time), 0);
+        assert_eq!(upload.begin().await.unwrap().count, 0);
     }
 
     #[tokio::test]
     async fn a_file_arrives_as_it_was_sent() {
         let client = StoreClient::in_memory();
-        let outbox = Outbox::new("", &client);
-        for size in [0, 1, PART, PART + 1, 3 * PART - 5] {
-            let whole: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
-            let mut sending = outbox.send(Path::from("a"), Attributes::default(), 0);
-            for piece in whole.chunks(3 << 20) {
-                sending.put(piece).await.unwrap();
+        let uploads = UploadClient::new("", &client);
+        for size in [0, 1, MIN_PART_BYTES, MIN_PART_BYTES + 1, 3 * MIN_PART_BYTES - 5] {
+            let content: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
+            let mut upload = uploads.send(Path::from("a"), Attributes::default(), 0);
+            for piece in content.chunks(3 << 20) {
+                upload.put(piece).await.unwrap();
             }
-            sending.finish().await.unwrap();
+            upload.finish().await.unwrap();
             let found = client.store.get(&Path::from("a")).await.unwrap().bytes().await.unwrap();
-            assert!(found == whole, "{size}");
+            assert!(found == content, "{size}");
         }
     }
 }

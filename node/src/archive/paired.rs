@@ -1,5 +1,4 @@
-//! Describes the difference between two states as JSON for people: each changed row once, with its values
-//! before and after.
+//! Formats the difference between two states as JSON: each changed row once, with its old and new values.
 
 use super::changes::Wanted;
 use super::diff::{Diff, MayGoOn, quoted};
@@ -8,11 +7,11 @@ use rusqlite::Connection;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
 
-/// Rows are included up to this size, in all tables together; the others are counted.
-const WRITTEN: usize = 16 << 20;
+/// Limit for the rows included, over all tables; further rows are only counted.
+const MAX_ROW_BYTES: usize = 16 << 20;
 
 /// A table that differs.
-struct Found {
+struct TableDiff {
     pair: Pair,
     is_altered: bool,
     inserted: u64,
@@ -31,8 +30,8 @@ impl Diff {
         limit: usize,
         may_go_on: MayGoOn<'_>,
     ) -> Result<Vec<Json>, rows::RowsError> {
-        let print = Connection::open_in_memory()?;
-        let (mut all, mut written) = (Vec::<Found>::new(), 0);
+        let formatter = Connection::open_in_memory()?;
+        let (mut all, mut written) = (Vec::<TableDiff>::new(), 0);
         let others = self.changes(may_go_on, &mut |pair, change| {
             if !wanted.has_table(pair) {
                 return Ok(Go::Enough);
@@ -42,18 +41,18 @@ impl Diff {
             }
             let name = |pair: &Pair| name(pair).to_owned();
             if all.last().is_none_or(|last| name(&last.pair) != name(pair)) {
-                all.push(Found::new(pair, change.is_none()));
+                all.push(TableDiff::new(pair, change.is_none()));
             }
             let (Some(found), Some(change)) = (all.last_mut(), change) else { return Ok(Go::On) };
             found.count(change);
-            if found.rows.len() < limit && written < WRITTEN {
+            if found.rows.len() < limit && written < MAX_ROW_BYTES {
                 written +=
                     [&change.before, &change.after].into_iter().flatten().map(Row::size).sum::<usize>();
-                found.rows.push(row(&print, pair, change)?);
+                found.rows.push(row(&formatter, pair, change)?);
             }
             Ok(Go::On)
         })?;
-        let mut found: Vec<Json> = all.into_iter().map(Found::finish).collect();
+        let mut found: Vec<Json> = all.into_iter().map(TableDiff::finish).collect();
         if wanted.tables.is_empty() {
             found.extend(others);
         }
@@ -66,9 +65,9 @@ pub fn name(pair: &Pair) -> &str {
     pair.new.as_ref().or(pair.old.as_ref()).map_or("", |table| &table.name)
 }
 
-impl Found {
-    fn new(pair: &Pair, is_altered: bool) -> Found {
-        Found { pair: pair.clone(), is_altered, inserted: 0, updated: 0, deleted: 0, rows: Vec::new() }
+impl TableDiff {
+    fn new(pair: &Pair, is_altered: bool) -> TableDiff {
+        TableDiff { pair: pair.clone(), is_altered, inserted: 0, updated: 0, deleted: 0, rows: Vec::new() }
     }
 
     fn count(&mut self, change: &Change) {
@@ -101,14 +100,14 @@ fn columns(table: &Table) -> Vec<&str> {
     own.map(|column| column.name.as_str()).collect()
 }
 
-fn row(print: &Connection, pair: &Pair, change: &Change) -> Result<Json, rows::RowsError> {
+fn row(formatter: &Connection, pair: &Pair, change: &Change) -> Result<Json, rows::RowsError> {
     let shape = pair.new.as_ref().or(pair.old.as_ref()).map_or_else(Vec::new, |table| columns(table));
     // Uses the latest names of the columns, as the table may have been altered.
     let side = |table: &Option<Arc<Table>>, row: &Option<Row>| -> Result<Json, rows::RowsError> {
         let Some((table, row)) = table.as_ref().zip(row.as_ref()) else { return Ok(Json::Null) };
         let values = shape.iter().map(|name| {
             let at = table.columns.iter().position(|column| column.name == *name);
-            at.map(|at| quoted(print, &row.values[at])).transpose()
+            at.map(|at| quoted(formatter, &row.values[at])).transpose()
         });
         Ok(json!(values.collect::<Result<Vec<_>, _>>()?))
     };

@@ -1,14 +1,13 @@
-//! A past state of a database. Each page is fetched from the archive when it is read, by a range request.
-//! Pages that haven't changed since come from this node's own copy, if its log shows that (`Local`).
+//! A historical view of a database. Each page is fetched from the archive on demand, by a range request. Pages that
+//! the log shows to be unchanged since come from this node's replica (`LocalPages`).
 
 use super::chain::{File, cover, header};
 use super::locate::{History, attempt};
 use super::moment::Moment;
 use super::reader::Journal;
 use super::store::Folder;
-use super::{ArchiveError, damaged, journal, ltx};
+use super::{ArchiveError, corrupt, journal, ltx};
 use crate::core::lock::lock;
-use crate::db::database::Database;
 use crate::db::export::{JournalMode, set_journal};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
@@ -23,40 +22,46 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Bytes of a file that are read at once, and how many such blocks a state keeps.
-const BLOCK: u64 = 256 << 10;
-const BLOCKS: usize = 64;
-/// How often the files of a state are searched again for one page.
-const RENEWALS: usize = 3;
-/// A list with at most this many pages that may differ is short enough.
-const FEW: usize = 1000;
-/// Indexes that are read at once.
-const AT_ONCE: usize = 16;
+/// The size of a range request, and how many such blocks a view caches.
+const BLOCK_BYTES: u64 = 256 << 10;
+const MAX_CACHED_BLOCKS: usize = 64;
+/// How often a view's files are looked up again while reading one page.
+const MAX_RELOADS: usize = 3;
+/// A list of possibly changed pages is narrowed down only if it is at least this long.
+const NARROW_THRESHOLD: usize = 1000;
+/// How many page indexes are read concurrently.
+const MAX_CONCURRENT_INDEXES: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
-    /// Its file among [`Past::files`], from 1; 0: it is all zeros.
+struct PageAddress {
+    /// Its file in [`Past::files`], counted from 1; 0 if the page is all zeros.
     file: u32,
     length: u32,
     offset: u64,
 }
 
-/// This node's copy, for a state whose successors are all in the log.
+/// A local replica that a view can read pages from.
+pub(super) trait LocalReplica: Send + Sync {
+    /// Reads the current image of a page, which the caller must verify. Returns false on failure.
+    fn try_read(&self, page: PageNo, image: &mut [u8]) -> bool;
+}
+
+/// This node's replica, for a view whose later transactions are all in the log.
 #[derive(Debug)]
-pub(super) struct Local {
+pub(super) struct LocalPages {
     /// It may be closed meanwhile.
-    pub(super) database: Weak<Database>,
+    pub(super) source: Weak<dyn LocalReplica>,
     /// The hash of each page that hasn't changed since that state.
     pub(super) hashes: Vec<Option<u64>>,
 }
 
-impl Local {
-    /// A page, if the copy still has the same one.
+impl LocalPages {
+    /// A page, if the replica still has the same image.
     fn page(&self, page: PageNo, size: PageSize) -> Option<Bytes> {
         let hash = (*self.hashes.get(page.0 as usize - 1)?)?;
         let mut image = vec![0; size.bytes()];
-        self.database.upgrade()?.read_as_found(page, &mut image).ok()?;
-        (page_hash(page, &image) == hash).then(|| image.into())
+        let is_read = self.source.upgrade()?.try_read(page, &mut image);
+        (is_read && page_hash(page, &image) == hash).then(|| image.into())
     }
 }
 
@@ -72,20 +77,20 @@ pub struct Past {
     pub checksum: Option<DbChecksum>,
     page_size: PageSize,
     files: Vec<File>,
-    places: Vec<Place>,
+    addresses: Vec<PageAddress>,
     /// Pages of that state that no LTX file has.
     newer: BTreeMap<PageNo, Bytes>,
-    pub(super) local: Option<Local>,
-    /// Blocks of the files that were read last, by file and number.
+    pub(super) local: Option<LocalPages>,
+    /// The most recently fetched blocks, by file and block number.
     blocks: Mutex<VecDeque<((u32, u64), Bytes)>>,
-    /// The same state by newer files, after some of these were merged.
-    renewed: Mutex<Option<Arc<Past>>>,
-    /// Its name in the VFS, once it is there.
+    /// The same view over newer files, after compaction has removed some of these.
+    reloaded: Mutex<Option<Arc<Past>>>,
+    /// Its file name in the VFS, once it is registered.
     pub(super) key: String,
 }
 
 impl Past {
-    /// Finds the pages of a state in the archive; the caller adds later ones.
+    /// Locates the pages of a state in the archive. The caller may apply later transactions.
     pub async fn find(folder: &Folder, moment: Moment) -> Result<Past, ArchiveError> {
         attempt(|| Past::find_once(folder, moment)).await
     }
@@ -93,23 +98,23 @@ impl Past {
     async fn find_once(folder: &Folder, moment: Moment) -> Result<Past, ArchiveError> {
         let (_, chain) = History::look_up(folder, moment, true).await?;
         let through = chain.through;
-        let mut places: Vec<Place> = Vec::new();
+        let mut addresses: Vec<PageAddress> = Vec::new();
         let mut newest = None;
         let indexes = stream::iter(chain.files.clone()).map(|file| index(folder, file));
-        let mut indexes = indexes.buffered(AT_ONCE);
+        let mut indexes = indexes.buffered(MAX_CONCURRENT_INDEXES);
         let mut at = 0;
         while let Some((header, found)) = indexes.try_next().await? {
             at += 1;
-            places.resize(header.pages as usize, Place::default());
+            addresses.resize(header.pages as usize, PageAddress::default());
             for ltx::PageLocation { page, offset, length } in found {
-                if let Some(place) = places.get_mut(page.0 as usize - 1) {
-                    *place = Place { file: at, length, offset };
+                if let Some(address) = addresses.get_mut(page.0 as usize - 1) {
+                    *address = PageAddress { file: at, length, offset };
                 }
             }
             newest = Some((header.page_size, header.max, header.time, header.checksum));
         }
         drop(indexes);
-        // Before the first transaction, which says how large its pages are.
+        // Without an LTX file, the first replayed transaction sets the page size.
         let (page_size, index, time, checksum) =
             newest.unwrap_or((PageSize::DEFAULT, 0, 0, DbChecksum::default()));
         let mut past = Past {
@@ -120,11 +125,11 @@ impl Past {
             checksum: Some(checksum),
             page_size,
             files: chain.files,
-            places,
+            addresses,
             newer: BTreeMap::new(),
             local: None,
             blocks: Mutex::default(),
-            renewed: Mutex::default(),
+            reloaded: Mutex::default(),
             key: String::new(),
         };
         for journal in &chain.journals {
@@ -138,36 +143,36 @@ impl Past {
 
     async fn replay(&mut self, file: &File, through: u64) -> Result<(), ArchiveError> {
         let mut journal = Journal::open(&self.folder, file).await?;
-        let mut counts = false;
+        let mut is_new = false;
         while let Some(next) = journal.next().await? {
             match next {
                 journal::JournalItem::Record(record) if record.index > through => return Ok(()),
                 journal::JournalItem::Record(record) => {
-                    counts = record.index > self.index;
-                    if counts {
+                    is_new = record.index > self.index;
+                    if is_new {
                         (self.index, self.time) = (record.index, record.time);
                         self.checksum = Some(record.checksum);
                     }
                 }
-                journal::JournalItem::Piece(_, txn) if counts => self.change(&txn),
+                journal::JournalItem::Piece(_, txn) if is_new => self.apply(&txn),
                 journal::JournalItem::Piece(..) => {}
             }
         }
         Ok(())
     }
 
-    /// Adds what a transaction, or a piece of one, has changed.
-    pub(super) fn change(&mut self, txn: &Transaction<'_>) {
+    /// Applies a transaction, or a piece of one.
+    pub(super) fn apply(&mut self, txn: &Transaction<'_>) {
         if txn.page_size() != self.page_size {
-            // Another database of that name.
+            // Another incarnation.
             self.page_size = txn.page_size();
-            self.places.clear();
+            self.addresses.clear();
             self.newer.clear();
         }
         let images = txn.pages().map(|(page, image)| (page, Bytes::copy_from_slice(image)));
         self.newer.extend(images);
         self.newer.split_off(&PageNo(txn.db_size() + 1));
-        self.places.resize(txn.db_size() as usize, Place::default());
+        self.addresses.resize(txn.db_size() as usize, PageAddress::default());
     }
 
     pub fn database(&self) -> &str {
@@ -179,45 +184,44 @@ impl Past {
     }
 
     pub fn pages(&self) -> u32 {
-        self.places.len() as u32
+        self.addresses.len() as u32
     }
 
     pub fn size(&self) -> u64 {
-        self.places.len() as u64 * u64::from(self.page_size.get())
+        self.addresses.len() as u64 * u64::from(self.page_size.get())
     }
 
-    /// Whether another state reads a page from the same place, so that it is equal.
-    fn has_in_common(&self, other: &Past, page: PageNo) -> bool {
+    /// Whether a page is known to be equal in both views, without fetching it.
+    fn shares_page(&self, other: &Past, page: PageNo) -> bool {
         let at = page.0 as usize - 1;
         let hash = |past: &Past| *past.local.as_ref()?.hashes.get(at)?;
-        if hash(self).is_some_and(|hash_here| hash(other) == Some(hash_here)) {
+        if hash(self).is_some_and(|own_hash| hash(other) == Some(own_hash)) {
             return true;
         }
         match (self.newer.get(&page), other.newer.get(&page)) {
             (None, None) => {}
             (a, b) => return a == b,
         }
-        let place = |past: &Past| {
-            let place = *past.places.get(at)?;
-            let file = past.files.get((place.file as usize).checked_sub(1)?)?;
-            Some((file.level, file.min, file.max, place.offset))
+        let address = |past: &Past| {
+            let address = *past.addresses.get(at)?;
+            let file = past.files.get((address.file as usize).checked_sub(1)?)?;
+            Some((file.level, file.min, file.max, address.offset))
         };
-        place(self).is_some_and(|here| place(other) == Some(here))
+        address(self).is_some_and(|own| address(other) == Some(own))
     }
 
-    /// The pages in which it may differ from an earlier state of the same database, possibly with some equal
-    /// ones.
+    /// A superset of the pages that differ from an earlier view of the same database.
     pub(super) async fn changed_since(
         self: &Arc<Past>,
         earlier: &Arc<Past>,
     ) -> Result<Vec<u32>, ArchiveError> {
-        let (here, there) = (self.clone(), earlier.clone());
+        let (new, old) = (self.clone(), earlier.clone());
         let differing = spawn_blocking(move || {
-            let all = 1..=here.pages().max(there.pages());
-            all.filter(|page| !here.has_in_common(&there, PageNo(*page))).collect()
+            let all = 1..=new.pages().max(old.pages());
+            all.filter(|page| !new.shares_page(&old, PageNo(*page))).collect()
         });
         let mut changed: Vec<u32> = differing.await?;
-        if changed.len() < FEW {
+        if changed.len() < NARROW_THRESHOLD {
             return Ok(changed);
         }
         // The states use different files, so the files between them show what was written.
@@ -229,10 +233,10 @@ impl Past {
         }
         let mut written: HashSet<u32> = self.newer.keys().map(|page| page.0).collect();
         for file in between {
-            written.extend(index(&self.folder, file).await?.1.iter().map(|place| place.page.0));
+            written.extend(index(&self.folder, file).await?.1.iter().map(|address| address.page.0));
         }
-        let least = self.pages().min(earlier.pages());
-        changed.retain(|page| *page > least || written.contains(page));
+        let min_pages = self.pages().min(earlier.pages());
+        changed.retain(|page| *page > min_pages || written.contains(page));
         Ok(changed)
     }
 
@@ -240,11 +244,11 @@ impl Past {
         if let Some((_, block)) = lock(&self.blocks).iter().find(|(key, _)| *key == (file, number)) {
             return Ok(block.clone());
         }
-        let of = &self.files[file as usize - 1];
-        let range = number * BLOCK..((number + 1) * BLOCK).min(of.size);
-        let block = self.runtime.block_on(self.folder.range(of, range))?;
+        let ltx_file = &self.files[file as usize - 1];
+        let range = number * BLOCK_BYTES..((number + 1) * BLOCK_BYTES).min(ltx_file.size);
+        let block = self.runtime.block_on(self.folder.range(ltx_file, range))?;
         let mut blocks = lock(&self.blocks);
-        if blocks.len() >= BLOCKS {
+        if blocks.len() >= MAX_CACHED_BLOCKS {
             blocks.pop_front();
         }
         blocks.push_back(((file, number), block.clone()));
@@ -255,22 +259,22 @@ impl Past {
         if let Some(image) = self.local.as_ref().and_then(|local| local.page(page, self.page_size)) {
             return Ok(image);
         }
-        let mut renewed = lock(&self.renewed).clone();
-        for _ in 0..RENEWALS {
-            match renewed.as_deref().unwrap_or(self).page_of_files(page) {
+        let mut reloaded = lock(&self.reloaded).clone();
+        for _ in 0..MAX_RELOADS {
+            match reloaded.as_deref().unwrap_or(self).archived_page(page) {
                 Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
                 read => return read,
             }
-            renewed = Some(self.renew(renewed.as_ref())?);
+            reloaded = Some(self.reload(reloaded.as_ref())?);
         }
-        renewed.as_deref().unwrap_or(self).page_of_files(page)
+        reloaded.as_deref().unwrap_or(self).archived_page(page)
     }
 
-    /// Finds the state again: others than `before` may have done so already.
-    fn renew(&self, before: Option<&Arc<Past>>) -> Result<Arc<Past>, ArchiveError> {
-        let mut renewed = lock(&self.renewed);
+    /// Looks the files up again, unless another thread has already replaced `before`.
+    fn reload(&self, before: Option<&Arc<Past>>) -> Result<Arc<Past>, ArchiveError> {
+        let mut reloaded = lock(&self.reloaded);
         if let Some(past) =
-            renewed.as_ref().filter(|past| before.is_none_or(|before| !Arc::ptr_eq(past, before)))
+            reloaded.as_ref().filter(|past| before.is_none_or(|before| !Arc::ptr_eq(past, before)))
         {
             return Ok(past.clone());
         }
@@ -283,36 +287,36 @@ impl Past {
             );
             return Err(ArchiveError::Gap(why));
         }
-        *renewed = Some(past.clone());
+        *reloaded = Some(past.clone());
         Ok(past)
     }
 
-    fn page_of_files(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
+    fn archived_page(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
         if let Some(image) = self.newer.get(&page) {
             return Ok(image.clone());
         }
-        let place = self.places.get(page.0 as usize - 1).copied().unwrap_or_default();
-        if place.file == 0 {
+        let address = self.addresses.get(page.0 as usize - 1).copied().unwrap_or_default();
+        if address.file == 0 {
             return Ok(vec![0; self.page_size.bytes()].into());
         }
-        let name = || self.folder.name(&self.files[place.file as usize - 1]);
-        let end = place.offset + u64::from(place.length);
+        let name = || self.folder.name(&self.files[address.file as usize - 1]);
+        let end = address.offset + u64::from(address.length);
         let mut frame = BytesMut::new();
-        for number in place.offset / BLOCK..=(end - 1) / BLOCK {
-            let block = self.block(place.file, number)?;
-            let from = place.offset.saturating_sub(number * BLOCK) as usize;
-            let to = (end - number * BLOCK).min(BLOCK) as usize;
-            let bytes = block.get(from..to).ok_or_else(|| damaged(&name(), "it is cut short"))?;
+        for number in address.offset / BLOCK_BYTES..=(end - 1) / BLOCK_BYTES {
+            let block = self.block(address.file, number)?;
+            let from = address.offset.saturating_sub(number * BLOCK_BYTES) as usize;
+            let to = (end - number * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
+            let bytes = block.get(from..to).ok_or_else(|| corrupt(&name(), ltx::LtxError::Truncated))?;
             frame.extend_from_slice(bytes);
         }
-        let (found, image) = ltx::read_frame(&frame, self.page_size).map_err(|why| damaged(&name(), why))?;
+        let (found, image) = ltx::read_frame(&frame, self.page_size).map_err(|why| corrupt(&name(), why))?;
         match found == page {
             true => Ok(image.into()),
-            false => Err(damaged(&name(), format!("it has page {found} where page {page} should be"))),
+            false => Err(corrupt(&name(), format!("it has page {found} where page {page} should be"))),
         }
     }
 
-    /// A page of the past file, in rollback journal mode. Blocks.
+    /// A page of the view, as in a database in rollback journal mode. Blocks.
     pub fn image(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
         let image = self.page(page).inspect_err(|error| {
             warn!(database = self.folder.database, entry = self.index, "historical read failed: {error}");
@@ -325,7 +329,7 @@ impl Past {
         Ok(first.into())
     }
 
-    /// Reads bytes of that file; blocks.
+    /// Reads a byte range of the view. Blocks.
     pub(super) fn read(&self, out: &mut [u8], offset: u64) -> Result<(), io::Error> {
         if offset + out.len() as u64 > self.size() {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -338,75 +342,75 @@ impl Past {
     }
 }
 
-/// A file's header, and the places of its pages.
+/// An LTX file's header and page index.
 async fn index(folder: &Folder, file: File) -> Result<(ltx::Header, Vec<ltx::PageLocation>), ArchiveError> {
-    let bad = |why: String| damaged(&folder.name(&file), why);
-    // A small file comes whole, by one request.
-    let begin = file.size.saturating_sub(BLOCK);
+    let invalid = |why: ltx::LtxError| corrupt(&folder.name(&file), why);
+    // One request fetches all of a small file.
+    let begin = file.size.saturating_sub(BLOCK_BYTES);
     let end = folder.range(&file, begin..file.size).await?;
     let found = match begin {
-        0 => ltx::Header::decode(&end).map_err(bad)?,
+        0 => ltx::Header::decode(&end).map_err(invalid)?,
         _ => header(folder, &file).await?,
     };
-    let tail = end.len().checked_sub(ltx::TAIL_SIZE).ok_or_else(|| bad("it is cut short".into()))?;
-    let length = ltx::index_size(&end[tail..]).map_err(bad)?;
+    let tail = end.len().checked_sub(ltx::TAIL_SIZE).ok_or_else(|| invalid(ltx::LtxError::Truncated))?;
+    let length = ltx::index_size(&end[tail..]).map_err(invalid)?;
     let index = match usize::try_from(length).ok().and_then(|length| tail.checked_sub(length)) {
         Some(from) => end.slice(from..tail),
         None => {
             let to = file.size - ltx::TAIL_SIZE as u64;
-            let from = to.checked_sub(length).ok_or_else(|| bad("its index of pages is damaged".into()))?;
+            let from = to.checked_sub(length).ok_or_else(|| invalid(ltx::LtxError::Index))?;
             folder.range(&file, from..to).await?
         }
     };
-    Ok((found, ltx::read_index(&index).map_err(bad)?))
+    Ok((found, ltx::read_index(&index).map_err(invalid)?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::compact::tidy;
-    use crate::archive::merge::MERGED;
-    use crate::archive::tests::Sample;
+    use crate::archive::compact::compact;
+    use crate::archive::merge::MERGE_FANOUT;
+    use crate::archive::tests::Fixture;
 
-    /// An app that reads the past got errors after a minute or two.
+    /// Regression: historical reads failed after a minute or two.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_state_stays_while_its_files_are_merged() {
-        let mut sample = Sample::new();
+        let mut fixture = Fixture::new();
         let mut index = 0;
         let mut past = None;
         for _ in 0..3 {
-            for _ in 0..=MERGED {
+            for _ in 0..=MERGE_FANOUT {
                 index += 10;
-                sample.write(index, 40).await;
+                fixture.write(index, 40).await;
             }
-            tidy(&sample.archive.of("app"), None).await.unwrap();
+            compact(&fixture.archive.of("app"), None).await.unwrap();
             past = match past {
-                None => Some(Past::find(&sample.archive.of("app"), Moment::Entry(300)).await.unwrap()),
+                None => Some(Past::find(&fixture.archive.of("app"), Moment::Entry(300)).await.unwrap()),
                 found => found,
             };
         }
         let past = past.unwrap();
-        let there = sample.archive.of("app").list().await.unwrap();
-        assert!(past.files.iter().any(|file| !there.ltx.contains(file)), "{:?}", past.files);
+        let listed = fixture.archive.of("app").list().await.unwrap();
+        assert!(past.files.iter().any(|file| !listed.ltx.contains(file)), "{:?}", past.files);
         let sum = tokio::task::spawn_blocking(move || {
             (1..=past.pages())
                 .map(PageNo)
                 .fold(0, |sum, page| sum ^ page_hash(page, &past.page(page).unwrap()))
         });
-        assert_eq!(DbChecksum(sum.await.unwrap()), sample.states[&300]);
+        assert_eq!(DbChecksum(sum.await.unwrap()), fixture.states[&300]);
     }
 
-    /// All pages of one of them come from another file.
+    /// The two views are based on different snapshots.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn few_pages_may_differ_between_states_with_files_of_their_own() {
-        let (mut sample, pages) = (Sample::new(), FEW as u32 * 2);
+        let (mut fixture, pages) = (Fixture::new(), NARROW_THRESHOLD as u32 * 2);
         for index in [10, 20, 30, 40, 50] {
-            sample.write(index, pages).await;
+            fixture.write(index, pages).await;
             if index == 40 {
-                sample.upload_whole().await;
+                fixture.upload_snapshot().await;
             }
         }
-        let folder = sample.archive.of("app");
+        let folder = fixture.archive.of("app");
         let find = |index| Past::find(&folder, Moment::Entry(index));
         let (old, new) = (Arc::new(find(20).await.unwrap()), Arc::new(find(50).await.unwrap()));
         let mut changed = new.changed_since(&old).await.unwrap();

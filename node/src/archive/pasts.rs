@@ -1,11 +1,11 @@
-//! Finds the past state for a request to this node, and waits until the archive has all of it.
+//! Resolves a request's point in time to a historical view, and waits until the archive has all of it.
 
 use super::ArchiveError;
 use super::changes::Changes;
 use super::last::{before_last, is_before_creation};
 use super::lineage::is_readable;
 use super::locate::History;
-use super::log::{add_recent, local};
+use super::log::{add_recent, local_pages};
 use super::moment::Moment;
 use super::past::Past;
 use super::store::{Archive, Folder};
@@ -19,26 +19,26 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Times this close to the present mean the present, in milliseconds.
-const PRESENT: u64 = 100;
-/// Pause between two searches for a database that isn't in the archive yet.
-const RETRY: Duration = Duration::from_millis(100);
-/// Larger numbers may be meant as seconds since 1970.
-const SECONDS: u64 = 1_000_000_000;
-/// How many states stay open for the next request.
-const KEPT: usize = 8;
+/// A time this close to now means the newest state.
+const NOW_TOLERANCE_MS: u64 = 100;
+/// How often the archive is polled for a database that it doesn't have yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A larger entry number is probably meant as a Unix time.
+const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
+/// How many views stay cached for later requests.
+const MAX_CACHED_VIEWS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Pasts {
-    /// The archive and its URL. It is opened when a state is first asked for.
+    /// The archive and its URL. It is opened on first use.
     archive: Mutex<Option<(String, Archive)>>,
-    /// Recently requested states.
+    /// Recently requested views.
     recent: Mutex<VecDeque<(String, Moment, Arc<Past>)>>,
 }
 
 impl Pasts {
-    /// The archive, opened on a thread of its own: a directory on a disk that doesn't answer blocks it.
-    async fn archive(&self, node: &Node, patience: Duration) -> Result<Archive, ArchiveError> {
+    /// Opens the archive on a blocking thread, as a directory on a hung disk blocks.
+    async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, ArchiveError> {
         let missing = || {
             ArchiveError::Missing(
                 "this node knows no archive; start it with --archive, or use `quire config set archive URL`"
@@ -49,49 +49,50 @@ impl Pasts {
         if let Some((_, archive)) = lock(&self.archive).as_ref().filter(|(opened, _)| *opened == url) {
             return Ok(archive.clone());
         }
-        let (silent, ours) = (format!("{url} doesn't answer"), url.clone());
-        let opening = timeout(patience, spawn_blocking(move || Archive::open(&ours, false)));
-        let archive = opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::Late(silent))??;
+        let (timed_out, owned_url) = (format!("{url} doesn't answer"), url.clone());
+        let opening = timeout(max_wait, spawn_blocking(move || Archive::open(&owned_url, false)));
+        let archive =
+            opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::NotYetArchived(timed_out))??;
         lock(&self.recent).clear();
         *lock(&self.archive) = Some((url, archive.clone()));
         Ok(archive)
     }
 
-    /// The state of a database at a moment, with everything that was committed before.
+    /// A view of a database at a point in time, with everything committed before it.
     pub(crate) async fn get(
         &self,
         node: &Arc<Node>,
         database: &str,
         moment: Moment,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Arc<Past>, ArchiveError> {
-        let folder = self.archive(node, patience).await?.of(database);
+        let folder = self.archive(node, max_wait).await?.of(database);
         let moment = resolve(node, moment)?;
         let known = |(name, at, _): &&(String, Moment, Arc<Past>)| name == database && *at == moment;
         if let Some((_, _, past)) = lock(&self.recent).iter().find(known) {
             return Ok(past.clone());
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + max_wait;
         await_readable(node, &folder.archive, deadline).await?;
         let needed = needed(node, moment, deadline).await?;
         let past = loop {
             match find(node, &folder, moment, needed, deadline).await {
-                // The database is older than the archive, and its pages are still being uploaded.
-                Err(ArchiveError::Empty(_) | ArchiveError::Late(_))
+                // The database is older than the archive, and its snapshot is still being uploaded.
+                Err(ArchiveError::Empty(_) | ArchiveError::NotYetArchived(_))
                     if Instant::now() < deadline && node.registry().id_of(database).is_some() =>
                 {
-                    sleep(RETRY).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 found => {
                     let mut past = found?;
-                    past.local = local(&past, node).await;
+                    past.local = local_pages(&past, node).await;
                     break past.share();
                 }
             }
         };
         if moment != Moment::Newest {
             let mut recent = lock(&self.recent);
-            if recent.len() >= KEPT {
+            if recent.len() >= MAX_CACHED_VIEWS {
                 recent.pop_front();
             }
             recent.push_back((database.to_owned(), moment, past.clone()));
@@ -99,17 +100,17 @@ impl Pasts {
         Ok(past)
     }
 
-    /// The transactions of a database after a moment, up to another one; or the `last` of them, as far as the archive has so many.
+    /// A database's transactions after `from` up to `to`; or at most the `last` ones up to `to`.
     pub(crate) async fn changes(
         &self,
         node: &Arc<Node>,
         database: &str,
         (from, to): (Moment, Moment),
         last: Option<usize>,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Changes, ArchiveError> {
         let (folder, deadline) =
-            (self.archive(node, patience).await?.of(database), Instant::now() + patience);
+            (self.archive(node, max_wait).await?.of(database), Instant::now() + max_wait);
         await_readable(node, &folder.archive, deadline).await?;
         let from = resolve(node, from)?;
         let through = through(node, &folder, to, deadline).await?;
@@ -126,7 +127,7 @@ impl Pasts {
         };
         let base = match is_before_creation(&folder, from).await? {
             true => None,
-            false => Some(self.get(node, database, from, patience).await?),
+            false => Some(self.get(node, database, from, max_wait).await?),
         };
         Changes::new(&folder, base, through).await
     }
@@ -136,16 +137,16 @@ impl Pasts {
 async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Result<(), ArchiveError> {
     while !is_readable(node, archive).await? {
         if Instant::now() >= deadline {
-            return Err(ArchiveError::Late(
+            return Err(ArchiveError::NotYetArchived(
                 "the archive has not been verified against the cluster's history yet".into(),
             ));
         }
-        sleep(RETRY).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// The last entry at a moment, once the archive has everything up to there.
+/// The last entry at a point in time, once the archive has everything up to it.
 async fn through(
     node: &Arc<Node>,
     folder: &Folder,
@@ -161,18 +162,18 @@ async fn through(
     }
 }
 
-/// The moment as an entry or an absolute time.
+/// Converts a relative time to an absolute one, and a time close to now to the newest state.
 fn resolve(node: &Node, moment: Moment) -> Result<Moment, ArchiveError> {
     let now = node.machine().calendar().now();
     match moment {
         // The clocks of clients and nodes may differ a little.
-        Moment::Time(time) if now.abs_diff(time) <= PRESENT => Ok(Moment::Newest),
-        Moment::Ago(millis) if millis <= PRESENT => Ok(Moment::Newest),
+        Moment::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(Moment::Newest),
+        Moment::Ago(millis) if millis <= NOW_TOLERANCE_MS => Ok(Moment::Newest),
         other => other.resolve(now).map_err(ArchiveError::Missing),
     }
 }
 
-/// The last entry that a moment may need.
+/// The last entry that a point in time may need.
 async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u64, ArchiveError> {
     let newest = async || {
         let index = confirmed::newest(node, read_index, deadline).await;
@@ -182,8 +183,11 @@ async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u
         Moment::Entry(index) if index > node.taken() => {
             let newest = newest().await?;
             if index > newest {
-                let time =
-                    if index >= SECONDS { format!("; a time in seconds is @{index}") } else { String::new() };
+                let time = if index >= UNIX_TIME_THRESHOLD {
+                    format!("; a time in seconds is @{index}")
+                } else {
+                    String::new()
+                };
                 return Err(ArchiveError::Missing(format!(
                     "entry {index} is yet to come: the newest one is {newest}{time}"
                 )));
@@ -209,7 +213,7 @@ async fn find(
     needed: u64,
     deadline: Instant,
 ) -> Result<Past, ArchiveError> {
-    // The archive has the times of entries.
+    // Only the archive has the times of entries.
     let is_by_time = matches!(moment, Moment::Time(_));
     if !is_by_time && !node.archive().has(needed) {
         let recorded = node.archive().status().map_or(0, |status| status.recorded);
@@ -220,7 +224,7 @@ async fn find(
                 }
             }
             // The archive may be starting again after a gap.
-            Err(ArchiveError::Gap(_) | ArchiveError::Late(_)) => {}
+            Err(ArchiveError::Gap(_) | ArchiveError::NotYetArchived(_)) => {}
             Err(why) => return Err(why),
         }
     }
@@ -230,19 +234,19 @@ async fn find(
 
 /// Asks the leader to upload everything up to an entry at once, and waits for that.
 async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Result<(), ArchiveError> {
-    let patience = deadline.saturating_duration_since(Instant::now());
-    let told = async {
-        match ask_leader(node, PeerRequest::AwaitArchive { index }, patience).await {
+    let max_wait = deadline.saturating_duration_since(Instant::now());
+    let confirmed_by_leader = async {
+        match ask_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
             Ok(_) => true,
-            // An earlier version doesn't know the question, and uploads continuously.
+            // An earlier version doesn't know this request, and uploads continuously.
             Err(_) => std::future::pending().await,
         }
     };
-    let is_there = tokio::select! {
-        is_there = node.archive().wait(index, patience) => is_there,
-        is_there = told => is_there,
+    let is_archived = tokio::select! {
+        is_archived = node.archive().wait(index, max_wait) => is_archived,
+        is_archived = confirmed_by_leader => is_archived,
     };
-    if is_there {
+    if is_archived {
         return Ok(());
     }
     let why = node.archive().status().and_then(|status| status.error).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! Reads journals and LTX files as their bytes come from the store.
+//! Streams journals and LTX files from the store.
 
 use super::chain::File;
 use super::download::Download;
 use super::store::Folder;
-use super::{ArchiveError, damaged, journal, ltx};
+use super::{ArchiveError, corrupt, journal, ltx};
 use quire_vfs::format::PageNo;
 
 pub(super) struct Journal {
@@ -15,22 +15,22 @@ pub(super) struct Journal {
 impl Journal {
     pub(super) async fn open(folder: &Folder, file: &File) -> Result<Journal, ArchiveError> {
         let name = folder.name(file);
-        let decoder = journal::JournalDecoder::new().map_err(|error| damaged(&name, error.to_string()))?;
+        let decoder = journal::JournalDecoder::new().map_err(|error| corrupt(&name, error))?;
         Ok(Journal { name, decoder, bytes: folder.download(file).await? })
     }
 
     /// The next item; `None` at the end of a complete journal.
     pub(super) async fn next(&mut self) -> Result<Option<journal::JournalItem<'_>>, ArchiveError> {
         let name = &self.name;
-        let bad = |why: String| damaged(name, why);
-        while !self.decoder.is_ready().map_err(bad)? {
+        let invalid = |why: journal::JournalError| corrupt(name, why);
+        while !self.decoder.is_ready().map_err(invalid)? {
             let Some(bytes) = self.bytes.next().await? else {
-                self.decoder.finish().map_err(bad)?;
+                self.decoder.finish().map_err(invalid)?;
                 return Ok(None);
             };
             self.decoder.push(&bytes);
         }
-        self.decoder.read().map_err(bad)
+        self.decoder.read().map_err(invalid)
     }
 }
 
@@ -60,10 +60,10 @@ impl LtxPages {
         let mut bytes = folder.download(file).await?;
         let (name, mut decoder) = (folder.name(file), ltx::LtxDecoder::default());
         let header = loop {
-            if let Some(header) = decoder.header().map_err(|why| damaged(&name, why))? {
+            if let Some(header) = decoder.header().map_err(|why| corrupt(&name, why))? {
                 break header;
             }
-            let more = bytes.next().await?.ok_or_else(|| damaged(&name, "it ends too early"))?;
+            let more = bytes.next().await?.ok_or_else(|| corrupt(&name, ltx::LtxError::Truncated))?;
             decoder.push(&more);
         };
         let mut pages = LtxPages { name, decoder, bytes, header, next: None };
@@ -73,7 +73,7 @@ impl LtxPages {
 
     pub(super) async fn advance(&mut self) -> Result<(), ArchiveError> {
         loop {
-            let page = self.decoder.page().map_err(|why| damaged(&self.name, why))?;
+            let page = self.decoder.page().map_err(|why| corrupt(&self.name, why))?;
             self.next = page.map(|(page, image)| (page, image.to_vec()));
             if self.next.is_some() {
                 return Ok(());
@@ -82,7 +82,7 @@ impl LtxPages {
                 Some(bytes) => self.decoder.push(&bytes),
                 None => {
                     let decoder = std::mem::take(&mut self.decoder);
-                    return decoder.finish().map_err(|why| damaged(&self.name, why));
+                    return decoder.finish().map_err(|why| corrupt(&self.name, why));
                 }
             }
         }

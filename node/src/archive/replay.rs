@@ -1,4 +1,4 @@
-//! Replays the transactions of a database one after the other, from a past state on.
+//! Replays a database's transactions in order, on top of a historical view.
 
 use super::diff::AwaitedPast;
 use super::images::Images;
@@ -14,35 +14,35 @@ use std::sync::{Arc, Mutex};
 /// A database before the next transaction.
 pub(super) struct Replay<'a> {
     base: Option<AwaitedPast<'a>>,
-    /// Pages of that state up to this one are unchanged, unless they were written.
-    kept: u32,
+    /// Pages up to this one come from `base`, unless they were written since; higher ones were truncated away.
+    base_pages: u32,
     page_size: PageSize,
     written: Written,
 }
 
-/// The same; with `next`, after that transaction.
+/// The pages of a replay; with `next`, as they are after that transaction.
 pub(super) struct ReplayedState<'r, 'a> {
     pub(super) replay: &'r Replay<'a>,
     pub(super) next: Option<&'r NextPages>,
 }
 
 impl<'a> Replay<'a> {
-    /// Begins with a state, or with no database.
+    /// Starts from a view, or from an empty database.
     pub(super) fn new(base: Option<AwaitedPast<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
         let pool = Arc::new(Mutex::new(Pool::new(Images::new(directory)?, 0)));
-        let kept = base.as_ref().map_or(0, Pages::count);
+        let base_pages = base.as_ref().map_or(0, Pages::count);
         let page_size = base.as_ref().map_or(PageSize::DEFAULT, |base| base.past.page_size());
-        Ok(Replay { base, kept, page_size, written: Written::new(pool, kept) })
+        Ok(Replay { base, base_pages, page_size, written: Written::new(pool, base_pages) })
     }
 
-    /// Notes that the database was dropped. A new one of the same name may follow.
+    /// Resets to an empty database after a drop. A new incarnation may follow.
     pub(super) fn clear(&mut self) {
-        (self.base, self.kept) = (None, 0);
+        (self.base, self.base_pages) = (None, 0);
         // A transaction that leaves no page.
         self.written.apply(0, NextPages::default());
     }
 
-    /// Takes a transaction, or a piece of it.
+    /// Adds a transaction, or a piece of one, to `next`.
     pub(super) fn take(&mut self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         if txn.page_size() != self.page_size {
             self.clear();
@@ -53,7 +53,7 @@ impl<'a> Replay<'a> {
 
     /// Moves on to the state after the transaction.
     pub(super) fn apply(&mut self, next: NextPages) {
-        self.kept = self.kept.min(self.written.count(Some(&next)));
+        self.base_pages = self.base_pages.min(self.written.count(Some(&next)));
         self.written.apply(0, next);
     }
 }
@@ -64,10 +64,10 @@ impl Pages for ReplayedState<'_, '_> {
     }
 
     fn read(&self, page: u32) -> Result<Bytes, RowsError> {
-        let Replay { base, kept, page_size, written } = self.replay;
+        let Replay { base, base_pages, page_size, written } = self.replay;
         match (written.read(self.next, page)?, base) {
             (Some(image), _) => Ok(image),
-            (None, Some(base)) if page <= *kept => base.read(page),
+            (None, Some(base)) if page <= *base_pages => base.read(page),
             _ => Ok(vec![0; page_size.bytes()].into()),
         }
     }

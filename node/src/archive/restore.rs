@@ -1,8 +1,8 @@
-//! Writes a past state of a database to a file, and proves it: the file has the checksum that the log had for the
-//! database after that entry.
+//! Restores a state of a database to a file, and verifies it against the database checksum that the log had after
+//! that entry.
 //!
-//! The state is built in `FILE.partial`, and `FILE.partial-at` has its progress. So an interrupted restore
-//! continues, even if the archive's files were merged meanwhile.
+//! The file is built in `FILE.partial`, with its progress in `FILE.partial-at`. So an interrupted restore resumes,
+//! even if the archive was compacted meanwhile.
 
 use super::chain::{Chain, File};
 use super::locate::History;
@@ -20,8 +20,8 @@ use std::io::{self, Read as _, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// How many times in a row files may be missing that were just listed.
-const ATTEMPTS: u32 = 5;
+/// Consecutive retries after a listed file has disappeared, as compaction causes.
+const MAX_ATTEMPTS: u32 = 5;
 
 /// The progress of a restore.
 pub trait RestoreProgress {
@@ -55,15 +55,15 @@ struct Target {
     folder: Folder,
     /// The target entry.
     through: u64,
-    /// Its final path, its present path, and that of its progress.
+    /// The final path, the temporary path, and the path of the progress file.
     path: PathBuf,
     partial: PathBuf,
-    note: PathBuf,
+    progress_path: PathBuf,
     file: std::fs::File,
     /// Its state, once it has one.
     state: Option<Restored>,
-    /// The last one that is durable.
-    mark: Option<Restored>,
+    /// The last durable state.
+    durable: Option<Restored>,
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> ArchiveError + use<> {
@@ -72,54 +72,55 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> ArchiveError + use<> {
 }
 
 impl Target {
-    /// Continues an unfinished file, or begins a new one.
+    /// Resumes a partial file, or starts a new one.
     fn open(folder: &Folder, path: &Path, through: u64) -> Result<Target, ArchiveError> {
         let partial = replace::partial(path);
-        let note = beside(&partial, "-at");
-        let was_there = partial.exists();
+        let progress_path = beside(&partial, "-at");
+        let existed = partial.exists();
         let file = replace::open_partial(path).map_err(failed(&partial))?;
         let (folder, path) = (folder.clone(), path.to_owned());
-        let mut target = Target { folder, through, path, partial, note, file, state: None, mark: None };
-        match target.read_note().filter(|_| was_there) {
-            Some(mark) => {
-                target.is_at(mark)?;
-                target.mark = Some(mark);
+        let mut target =
+            Target { folder, through, path, partial, progress_path, file, state: None, durable: None };
+        match target.read_progress().filter(|_| existed) {
+            Some(durable) => {
+                target.set_state(durable)?;
+                target.durable = Some(durable);
             }
-            None => target.begin()?,
+            None => target.reset()?,
         }
         Ok(target)
     }
 
-    fn begin(&mut self) -> Result<(), ArchiveError> {
-        remove_if_there(&self.note).map_err(failed(&self.note))?;
-        (self.state, self.mark) = (None, None);
+    fn reset(&mut self) -> Result<(), ArchiveError> {
+        remove_if_there(&self.progress_path).map_err(failed(&self.progress_path))?;
+        (self.state, self.durable) = (None, None);
         self.file.set_len(0).map_err(failed(&self.partial))
     }
 
-    fn read_note(&self) -> Option<Restored> {
-        let text = std::fs::read_to_string(&self.note).ok()?;
+    fn read_progress(&self) -> Option<Restored> {
+        let text = std::fs::read_to_string(&self.progress_path).ok()?;
         let (numbers, database) = text.split_once('/')?;
         let numbers: Vec<u64> = numbers.split(' ').map_while(|number| number.parse().ok()).collect();
         let [through, index, time, page_size, pages, checksum] = numbers[..] else { return None };
-        let mark = Restored {
+        let durable = Restored {
             index,
             time,
             page_size: PageSize::new(page_size.try_into().ok()?)?,
             pages: pages.try_into().ok()?,
             checksum: DbChecksum(checksum),
         };
-        (through == self.through && database == self.folder.database).then_some(mark)
+        (through == self.through && database == self.folder.database).then_some(durable)
     }
 
-    /// Makes its state durable, so that an interrupted restore continues from it.
-    fn note(&mut self) -> Result<(), ArchiveError> {
+    /// Makes the current state durable, so that an interrupted restore resumes from it.
+    fn save_progress(&mut self) -> Result<(), ArchiveError> {
         let Some(state) = self.state else { return Ok(()) };
         self.file.sync_data().map_err(failed(&self.partial))?;
         let Restored { index, time, page_size, pages, checksum } = state;
         let numbers = format!("{} {index} {time} {} {pages} {}", self.through, page_size.get(), checksum.0);
         let text = format!("{numbers}/{}", self.folder.database);
-        replace_file(&self.note, text.as_bytes()).map_err(failed(&self.note))?;
-        self.mark = Some(state);
+        replace_file(&self.progress_path, text.as_bytes()).map_err(failed(&self.progress_path))?;
+        self.durable = Some(state);
         Ok(())
     }
 
@@ -128,14 +129,14 @@ impl Target {
         self.file.write_all_at(image, at).map_err(failed(&self.partial))
     }
 
-    /// The file has a state now.
-    fn is_at(&mut self, state: Restored) -> Result<(), ArchiveError> {
+    /// Records that the file has reached a state, and sets its length.
+    fn set_state(&mut self, state: Restored) -> Result<(), ArchiveError> {
         self.file.set_len(state.bytes()).map_err(failed(&self.partial))?;
         self.state = Some(state);
         Ok(())
     }
 
-    /// Applies all files, proves the result, and gives it its name.
+    /// Applies all files, verifies the result, and renames it into place.
     async fn complete(
         &mut self,
         chain: &Chain,
@@ -144,7 +145,7 @@ impl Target {
         progress.begin(chain.size());
         for part in &chain.files {
             apply(part, self, progress).await?;
-            self.note()?;
+            self.save_progress()?;
         }
         for part in &chain.journals {
             replay(part, self, progress).await?;
@@ -153,10 +154,10 @@ impl Target {
             let _ = remove_if_there(&self.partial);
             return Err(ArchiveError::Empty(self.folder.database.clone()));
         };
-        let found = self.sum(&state)?;
+        let found = self.checksum(&state)?;
         if found != state.checksum {
-            let _ = remove_if_there(&self.note);
-            return Err(ArchiveError::Damaged {
+            let _ = remove_if_there(&self.progress_path);
+            return Err(ArchiveError::Corrupt {
                 path: format!("the archive of {}", self.folder.database),
                 reason: format!(
                     "the state at entry {} has the checksum {found} instead of {}; restore another point in time with --at",
@@ -164,20 +165,20 @@ impl Target {
                 ),
             });
         }
-        // A copy that can be opened anywhere.
+        // Rollback journal mode lets the file be opened anywhere.
         let (mut head, failed) = ([0; 20], failed(&self.partial));
         self.file.read_exact_at(&mut head, 0).map_err(&failed)?;
         set_journal(&mut head, JournalMode::Delete);
         self.file.write_all_at(&head, 0).map_err(&failed)?;
         self.file.sync_all().map_err(&failed)?;
         replace::replace(&self.path, &self.file).map_err(self::failed(&self.path))?;
-        let _ = remove_if_there(&self.note);
+        let _ = remove_if_there(&self.progress_path);
         sync_dir(&self.path).map_err(self::failed(&self.path))?;
         Ok(state)
     }
 
-    /// The checksum that the file really has.
-    fn sum(&self, state: &Restored) -> Result<DbChecksum, ArchiveError> {
+    /// Computes the file's actual checksum.
+    fn checksum(&self, state: &Restored) -> Result<DbChecksum, ArchiveError> {
         let failed = failed(&self.partial);
         let mut file = io::BufReader::with_capacity(1 << 20, &self.file);
         file.rewind().map_err(&failed)?;
@@ -190,7 +191,7 @@ impl Target {
     }
 }
 
-/// Restores the state of a database at a moment to a file, which must not exist. Blocks in between.
+/// Restores a database at a point in time to a file, which must not exist. Does blocking I/O.
 pub async fn restore(
     folder: &Folder,
     moment: Moment,
@@ -204,26 +205,26 @@ pub async fn restore(
     let (mut attempts, mut before) = (0, None);
     loop {
         let mut target = Target::open(folder, file, chain.through)?;
-        if let Some(mark) = target.mark {
-            // The remaining files, as those that were applied may have been merged since.
-            let rest = history.files.chain_after(mark.index, chain.through);
-            if rest.reach().max(mark.index) >= chain.reach() {
+        if let Some(durable) = target.durable {
+            // Plan only the remainder, as the applied files may have been merged since.
+            let rest = history.files.chain_after(durable.index, chain.through);
+            if rest.reach().max(durable.index) >= chain.reach() {
                 chain = rest;
             } else {
-                target.begin()?;
+                target.reset()?;
             }
         }
         match target.complete(&chain, progress).await {
-            // Merged with others meanwhile.
-            Err(ArchiveError::Store(object_store::Error::NotFound { .. })) if attempts < ATTEMPTS => {
-                let mark = target.mark.map(|mark| mark.index);
-                attempts = if mark == before { attempts + 1 } else { 0 };
-                before = mark;
+            // Compaction has removed a file meanwhile.
+            Err(ArchiveError::Store(object_store::Error::NotFound { .. })) if attempts < MAX_ATTEMPTS => {
+                let durable = target.durable.map(|durable| durable.index);
+                attempts = if durable == before { attempts + 1 } else { 0 };
+                before = durable;
                 let through = Moment::Entry(chain.through);
                 (history, chain) = History::look_up(folder, through, true).await?;
             }
-            // Files before one with all pages may lead there, too.
-            Err(why @ ArchiveError::Damaged { .. }) if target.state.is_none() => {
+            // The snapshot is corrupt, but earlier files may restore the same state.
+            Err(why @ ArchiveError::Corrupt { .. }) if target.state.is_none() => {
                 let Some(base) = chain.files.first().copied() else { return Err(why) };
                 history.files.ltx.retain(|file| *file != base);
                 let Ok(other) = history.find(Moment::Entry(chain.through)).await else { return Err(why) };
@@ -239,10 +240,10 @@ async fn apply(part: &File, target: &mut Target, progress: &dyn RestoreProgress)
     while let Some((page, image)) = input.next.take() {
         target.write(page, &image)?;
         input.advance().await?;
-        progress.advance(input.bytes.take_came());
+        progress.advance(input.bytes.take_progress());
     }
     let ltx::Header { page_size, pages, max: index, time, checksum, .. } = input.header;
-    target.is_at(Restored { index, time, page_size, pages, checksum })
+    target.set_state(Restored { index, time, page_size, pages, checksum })
 }
 
 async fn replay(
@@ -268,11 +269,11 @@ async fn replay(
                 if !matches!(txn.piece(), Piece::Part { .. }) {
                     let (page_size, pages) = (txn.page_size(), txn.db_size());
                     let journal::JournalRecord { index, time, checksum, .. } = record;
-                    target.is_at(Restored { index, time, page_size, pages, checksum })?;
+                    target.set_state(Restored { index, time, page_size, pages, checksum })?;
                 }
             }
         }
-        progress.advance(journal.bytes.take_came());
+        progress.advance(journal.bytes.take_progress());
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! The object store that an archive is in, and the names of its files there.
+//! The object store or directory that holds an archive, its manifest, and the names of its files.
 
 use super::chain::{ArchiveFiles, File, JOURNAL};
 use super::client::{Dialect, StoreClient};
-use super::directory::{Directory, Writing};
-use super::download::{ATTEMPTS, Download, PAUSE, RangeRequest};
-use super::listing::{Listing, is_passing};
-use super::outbox::{Outbox, Sending};
+use super::directory::{Directory, DirectoryUpload};
+use super::download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
+use super::journal::JournalEncoder;
+use super::listing::{Listing, is_transient};
+use super::outbox::{StoreUpload, UploadClient};
 use super::unfinished::{OpenUpload, OpenUploads};
-use super::{ArchiveError, HEAD, damaged, moment};
+use super::{ArchiveError, MANIFEST, corrupt, moment};
 use crate::config::shared::{URL_HELP, archive_url};
 use crate::core::settings::Epoch;
 use crate::core::uncertain::UncertainPeriod;
@@ -28,39 +29,39 @@ use std::time::Duration;
 use tokio::time::sleep;
 use url::Url;
 
-/// Limit for a small request of a waiting client.
-const REQUEST: Duration = Duration::from_secs(100);
-/// The directory of notes about running uploads, in a node's data directory.
-const UNFINISHED: &str = "uploads";
-/// Of the archive's own record: without epochs, and with them.
+/// Timeout of a small request that a client waits for.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
+/// The directory of markers for running multipart uploads, in a node's data directory.
+const OPEN_UPLOADS_DIR: &str = "uploads";
+/// The manifest's version: without epochs, and with them.
 pub(crate) const VERSION: u32 = 1;
 const VERSION_WITH_EPOCHS: u32 = 2;
-/// The record is rewritten after this time even without commits, as it has the time up to which everything is
-/// archived, and renews its writer's lease.
-pub(super) const REFRESH: Duration = Duration::from_secs(30);
+/// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
+/// complete, and to renew its writer's lease.
+pub(super) const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
-    place: Place,
+    backend: Backend,
     root: Path,
     dialect: Dialect,
 }
 
-/// Writes files to an archive.
+/// Where an archive's files are written.
 #[derive(Clone, Debug)]
-enum Place {
-    Store(Outbox),
+enum Backend {
+    Store(UploadClient),
     /// The directory that `root` is below.
     Directory(Arc<Directory>),
 }
 
-/// The archive's own record.
+/// The content of `quire.json`. Its field names are part of the format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ArchiveHead {
+pub(crate) struct ArchiveManifest {
     pub(crate) version: u32,
     pub(crate) cluster: String,
-    /// All up to this entry is archived, and the term of that entry.
+    /// Everything up to this entry is archived; `term` is that entry's term.
     pub(crate) index: u64,
     pub(crate) term: u64,
     /// What is archived of each database, by its id.
@@ -69,10 +70,10 @@ pub(crate) struct ArchiveHead {
     /// versions lack this field.
     #[serde(default)]
     pub(crate) time: Option<u64>,
-    /// Databases whose present state is yet to be archived, by their ids.
+    /// Databases whose current state isn't archived yet, by id.
     #[serde(default)]
     pub(crate) open: BTreeMap<u64, String>,
-    /// Size of all files, and the oldest moment, in milliseconds since 1970.
+    /// The size of all files, and the oldest restorable time, in milliseconds since 1970.
     #[serde(default)]
     pub(crate) size: u64,
     #[serde(default)]
@@ -80,7 +81,7 @@ pub(crate) struct ArchiveHead {
     /// How often the leader uploads, in milliseconds.
     #[serde(default)]
     pub(crate) interval: u64,
-    /// The history that it has, oldest epoch first. Empty in version 1.
+    /// The epochs of its history, oldest first. Empty in version 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) epochs: Vec<Epoch>,
     /// `None` in version 1.
@@ -94,7 +95,7 @@ pub(crate) struct ArchiveHead {
     pub(crate) uncertain: Vec<UncertainPeriod>,
 }
 
-/// The process that last wrote the record.
+/// The process that last wrote the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ArchiveWriter {
     pub(crate) node: u64,
@@ -103,7 +104,7 @@ pub(crate) struct ArchiveWriter {
     pub(crate) instance: String,
     /// The number of voters in its cluster.
     pub(crate) voters: usize,
-    /// When it wrote the record, in milliseconds since 1970.
+    /// When it wrote the manifest, in milliseconds since 1970.
     pub(crate) time: u64,
     /// Whether it was stopping then.
     pub(crate) stopped: bool,
@@ -123,33 +124,33 @@ pub(crate) struct Archived {
     pub(crate) last: u64,
 }
 
-impl ArchiveHead {
-    /// Names its history and its writer. A cluster without epochs may have members that read only version 1.
+impl ArchiveManifest {
+    /// Sets the history and the writer. A cluster without epochs may have members that read only version 1.
     pub(crate) fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
         self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
         self.writer = (!epochs.is_empty()).then_some(writer);
         (self.epochs, self.successor) = (epochs, None);
     }
 
-    /// The same without the times that each write renews.
-    pub(crate) fn without_times(&self) -> ArchiveHead {
+    /// A copy without the timestamps that every write updates.
+    pub(crate) fn without_times(&self) -> ArchiveManifest {
         let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });
-        ArchiveHead { time: None, writer, ..self.clone() }
+        ArchiveManifest { time: None, writer, ..self.clone() }
     }
 
-    /// A running writer rewrites the record well within this time.
+    /// A running writer rewrites the manifest well within this time.
     pub(crate) fn lease(&self) -> Duration {
-        2 * (REFRESH + Duration::from_millis(self.interval))
+        2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
     }
 
-    /// When its writer counts as gone, in milliseconds since 1970.
+    /// When its writer's lease expires, in milliseconds since 1970.
     pub(crate) fn lease_end(&self) -> u64 {
         let written = self.writer.as_ref().map(|writer| writer.time).or(self.time);
         written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
     }
 
-    /// The last archived entry of the newest database with a name; all 1s if its present state isn't archived
-    /// yet.
+    /// The last archived entry of the newest database with this name; `u64::MAX` if its current state isn't
+    /// archived yet.
     pub(crate) fn last_of(&self, database: &str) -> u64 {
         let of_name = self.databases.values().filter(|archived| archived.name == database);
         let is_open = self.open.values().any(|name| name == database);
@@ -158,34 +159,34 @@ impl ArchiveHead {
 }
 
 impl Archive {
-    /// Opens the archive that a URL names: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. A directory is
-    /// created if it `may_begin` there.
-    pub fn open(text: &str, may_begin: bool) -> Result<Archive, ArchiveError> {
+    /// Opens the archive at a URL: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. With
+    /// `may_create`, a missing directory is created.
+    pub fn open(text: &str, may_create: bool) -> Result<Archive, ArchiveError> {
         let text = &archive_url(text);
-        let bad = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
-        let url = Url::parse(text).map_err(|error| bad(format!("{error}; {URL_HELP}")))?;
+        let invalid = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
+        let url = Url::parse(text).map_err(|error| invalid(format!("{error}; {URL_HELP}")))?;
         // The client of the stores uses the process's default provider, which may exist already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| bad(URL_HELP.to_owned()))?;
-        let failed = |error: object_store::Error| bad(error.to_string());
+        let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| invalid(URL_HELP.to_owned()))?;
+        let failed = |error: object_store::Error| invalid(error.to_string());
         if scheme == ObjectStoreScheme::Local {
-            let path = url.to_file_path().map_err(|()| bad(URL_HELP.to_owned()))?;
-            let found = if may_begin { std::fs::create_dir_all(&path) } else { path.metadata().map(drop) };
+            let path = url.to_file_path().map_err(|()| invalid(URL_HELP.to_owned()))?;
+            let found = if may_create { std::fs::create_dir_all(&path) } else { path.metadata().map(drop) };
             found.map_err(|error| match error.kind() {
-                ErrorKind::NotFound => ArchiveError::Away(path.clone()),
+                ErrorKind::NotFound => ArchiveError::DirectoryMissing(path.clone()),
                 _ => ArchiveError::Io { path: path.clone(), error },
             })?;
             let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_automatic_cleanup(true);
-            let (store, place) = (Arc::new(store), Place::Directory(Arc::new(Directory::new(path))));
-            return Ok(Archive { store, place, root: Path::default(), dialect: Dialect::File });
+            let (store, backend) = (Arc::new(store), Backend::Directory(Arc::new(Directory::new(path))));
+            return Ok(Archive { store, backend, root: Path::default(), dialect: Dialect::File });
         }
         let client = StoreClient::open(&scheme, text).map_err(failed)?;
-        Ok(Archive::new(text, client.ok_or_else(|| bad(URL_HELP.to_owned()))?, root))
+        Ok(Archive::new(text, client.ok_or_else(|| invalid(URL_HELP.to_owned()))?, root))
     }
 
     fn new(url: &str, client: StoreClient, root: Path) -> Archive {
-        let place = Place::Store(Outbox::new(url, &client));
-        Archive { store: client.store, place, root, dialect: client.dialect }
+        let backend = Backend::Store(UploadClient::new(url, &client));
+        Archive { store: client.store, backend, root, dialect: client.dialect }
     }
 
     #[cfg(test)]
@@ -193,10 +194,10 @@ impl Archive {
         Archive::new("", StoreClient::in_memory(), Path::from("a/b"))
     }
 
-    /// The same for a node that uploads: it waits longer for the store, and keeps notes of its uploads.
-    pub(crate) fn of_node(mut self, data_dir: &std::path::Path) -> Archive {
-        if let Place::Store(outbox) = &mut self.place {
-            outbox.unfinished = Some(OpenUploads::new(data_dir.join(UNFINISHED)));
+    /// Configures it for an uploading node, which retries for longer and tracks its multipart uploads.
+    pub(crate) fn for_node(mut self, data_dir: &std::path::Path) -> Archive {
+        if let Backend::Store(uploads) = &mut self.backend {
+            uploads.unfinished = Some(OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)));
         }
         self
     }
@@ -208,23 +209,25 @@ impl Archive {
 
     /// Whether it is in a directory of this machine.
     pub(crate) fn is_directory(&self) -> bool {
-        matches!(self.place, Place::Directory(_))
+        matches!(self.backend, Backend::Directory(_))
     }
 
-    /// The folder of a level; `is_moved`: as it is called in the other kind of store.
-    fn folder(&self, database: &str, level: u8, is_moved: bool) -> Path {
+    /// The folder of a level; with `is_foreign_layout`, under the name that the other kind of store uses.
+    fn folder(&self, database: &str, level: u8, is_foreign_layout: bool) -> Path {
         let folder = self.root.clone().join(database);
         match level {
             JOURNAL => folder.join("journal"),
-            level if (self.dialect == Dialect::S3) != is_moved => folder.join(format!("{level:04x}")),
+            level if (self.dialect == Dialect::S3) != is_foreign_layout => {
+                folder.join(format!("{level:04x}"))
+            }
             level => folder.join("ltx").join(level.to_string()),
         }
     }
 
     fn path(&self, database: &str, file: &File) -> Path {
-        let ending = if file.level == JOURNAL { "zst" } else { "ltx" };
-        let folder = self.folder(database, file.level, file.is_moved);
-        folder.join(format!("{:016x}-{:016x}.{ending}", file.min, file.max))
+        let extension = if file.level == JOURNAL { "zst" } else { "ltx" };
+        let folder = self.folder(database, file.level, file.is_foreign_layout);
+        folder.join(format!("{:016x}-{:016x}.{extension}", file.min, file.max))
     }
 
     /// Parses a file's name, and returns its database; `None` if the file isn't an archive's.
@@ -233,7 +236,7 @@ impl Archive {
         let database = parts.next()?.as_ref().to_owned();
         let folders: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
         let (name, folders) = folders.split_last()?;
-        let (level, is_moved) = match folders {
+        let (level, is_foreign_layout) = match folders {
             [folder] if folder == "journal" => (JOURNAL, false),
             [folder] if folder.len() == 4 => {
                 (u8::from_str_radix(folder, 16).ok()?, self.dialect != Dialect::S3)
@@ -244,51 +247,55 @@ impl Archive {
         let (min, max) = name.split_once('.')?.0.split_once('-')?;
         let number = |text| u64::from_str_radix(text, 16).ok();
         let changed = object.last_modified.timestamp_millis().max(0) as u64;
-        let file =
-            File { is_moved, changed, size: object.size, ..File::new(level, number(min)?, number(max)?) };
+        let file = File {
+            is_foreign_layout,
+            changed,
+            size: object.size,
+            ..File::new(level, number(min)?, number(max)?)
+        };
         (self.path(&database, &file) == object.location).then_some((database, file))
     }
 
-    /// Sends a request of few bytes; a node repeats it until it is answered, a command that a person waits for only a
-    /// few times.
-    async fn ask<T, F>(&self, request: impl Fn() -> F) -> Result<T, ArchiveError>
+    /// Sends a small request. A node retries it with backoff for minutes; an interactive command only a few times.
+    async fn request<T, F>(&self, request: impl Fn() -> F) -> Result<T, ArchiveError>
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        match &self.place {
-            Place::Store(outbox) if outbox.unfinished.is_some() => {
-                Ok(outbox.patience.repeat(0, request).await?)
+        match &self.backend {
+            Backend::Store(uploads) if uploads.unfinished.is_some() => {
+                Ok(uploads.retrier.retry(0, request).await?)
             }
             _ => {
                 let mut attempts = 0;
                 loop {
-                    match prompt(request()).await {
-                        Err(why) if is_passing(&why) && attempts < ATTEMPTS => {
+                    match with_timeout(request()).await {
+                        Err(why) if is_transient(&why) && attempts < MAX_ATTEMPTS => {
                             attempts += 1;
-                            sleep(PAUSE * attempts).await;
+                            sleep(RETRY_BACKOFF * attempts).await;
                         }
-                        answer => return answer,
+                        result => return result,
                     }
                 }
             }
         }
     }
 
-    /// Waits until requests that this node repeats have another error, or none, and returns it.
-    pub(crate) async fn other_trouble(&self) -> Option<String> {
-        let Place::Store(outbox) = &self.place else { return std::future::pending().await };
-        outbox.patience.changed().await;
-        outbox.patience.trouble()
+    /// Waits until the error of the requests being retried changes, and returns the new one.
+    pub(crate) async fn next_error(&self) -> Option<String> {
+        let Backend::Store(uploads) = &self.backend else { return std::future::pending().await };
+        uploads.retrier.changed().await;
+        uploads.retrier.last_error()
     }
 
-    /// Removes what killed nodes have left of files in a directory. [`abort_unfinished`] does that for a store.
-    pub(crate) async fn clear(&self) {
-        if let Place::Directory(directory) = &self.place {
-            directory.clear().await;
+    /// Removes temporary files that killed nodes left in a directory. [`abort_unfinished`] does that for an object
+    /// store.
+    pub(crate) async fn remove_abandoned(&self) {
+        if let Backend::Directory(directory) = &self.backend {
+            directory.remove_abandoned().await;
         }
     }
 
-    /// Delivers the files of one database after the other, and returns the size of all files.
+    /// Passes each database's files to `take`, and returns the size of all files.
     pub(crate) async fn list_all(
         &self,
         mut take: impl FnMut(String, ArchiveFiles),
@@ -317,7 +324,7 @@ impl Archive {
     }
 
     pub async fn databases(&self) -> Result<Vec<String>, ArchiveError> {
-        let listed = self.ask(|| self.store.list_with_delimiter(self.prefix())).await?;
+        let listed = self.request(|| self.store.list_with_delimiter(self.prefix())).await?;
         let names = listed.common_prefixes.iter().filter_map(|path| path.filename());
         let mut names: Vec<_> =
             names.filter(|name| crate::core::name::check(name).is_ok()).map(str::to_owned).collect();
@@ -325,69 +332,74 @@ impl Archive {
         Ok(names)
     }
 
-    fn head_path(&self) -> Path {
-        self.root.clone().join(HEAD)
+    fn manifest_path(&self) -> Path {
+        self.root.clone().join(MANIFEST)
     }
 
-    /// Reads the archive's own record; `None` for a new archive.
-    pub(crate) async fn head(&self) -> Result<Option<ArchiveHead>, ArchiveError> {
-        let path = self.head_path();
-        let bytes = match self.ask(async || self.store.get(&path).await?.bytes().await).await {
+    /// Reads the manifest; `None` for a new archive.
+    pub(crate) async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
+        let path = self.manifest_path();
+        let bytes = match self.request(async || self.store.get(&path).await?.bytes().await).await {
             Ok(bytes) => bytes,
             Err(ArchiveError::Store(Error::NotFound { .. })) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let head: ArchiveHead =
-            serde_json::from_slice(&bytes).map_err(|error| damaged(&path, error.to_string()))?;
-        if ![VERSION, VERSION_WITH_EPOCHS].contains(&head.version) {
+        let manifest: ArchiveManifest =
+            serde_json::from_slice(&bytes).map_err(|error| corrupt(&path, error.to_string()))?;
+        if ![VERSION, VERSION_WITH_EPOCHS].contains(&manifest.version) {
             let reason =
-                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", head.version);
-            return Err(damaged(&path, reason));
+                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", manifest.version);
+            return Err(corrupt(&path, reason));
         }
-        Ok(Some(head))
+        Ok(Some(manifest))
     }
 
-    /// Writes the archive's own record. Only one cluster can begin a new archive.
-    pub(crate) async fn set_head(&self, head: &ArchiveHead, is_new: bool) -> Result<(), ArchiveError> {
-        let text = serde_json::to_vec_pretty(head).map_err(|error| ArchiveError::Node(error.to_string()))?;
+    /// Writes the manifest. With `is_new`, it fails if another cluster has created one.
+    pub(crate) async fn write_manifest(
+        &self,
+        manifest: &ArchiveManifest,
+        is_new: bool,
+    ) -> Result<(), ArchiveError> {
+        let text =
+            serde_json::to_vec_pretty(manifest).map_err(|error| ArchiveError::Node(error.to_string()))?;
         let text = Bytes::from(text);
-        match &self.place {
-            Place::Store(_) if is_new => self.begin(head, text).await,
-            Place::Store(_) => self.put_head(text).await,
-            Place::Directory(directory) => {
+        match &self.backend {
+            Backend::Store(_) if is_new => self.create_manifest(manifest, text).await,
+            Backend::Store(_) => self.put_manifest(text).await,
+            Backend::Directory(directory) => {
                 if !is_new {
-                    directory.check_there().await?;
+                    directory.check_mounted().await?;
                 }
                 let mode = if is_new { PutMode::Create } else { PutMode::Overwrite };
-                prompt(self.store.put_opts(&self.head_path(), text.into(), mode.into())).await?;
-                let file = directory.path().join(HEAD);
+                with_timeout(self.store.put_opts(&self.manifest_path(), text.into(), mode.into())).await?;
+                let file = directory.path().join(MANIFEST);
                 let synced = directory.sync(file.clone()).await;
                 synced.map_err(|error| ArchiveError::Io { path: file, error })
             }
         }
     }
 
-    async fn put_head(&self, text: Bytes) -> Result<(), ArchiveError> {
-        let path = self.head_path();
-        self.ask(|| self.store.put(&path, text.clone().into())).await.map(drop)
+    async fn put_manifest(&self, text: Bytes) -> Result<(), ArchiveError> {
+        let path = self.manifest_path();
+        self.request(|| self.store.put(&path, text.clone().into())).await.map(drop)
     }
 
-    /// Takes a store for a new archive.
-    async fn begin(&self, head: &ArchiveHead, text: Bytes) -> Result<(), ArchiveError> {
-        let path = self.head_path();
-        match prompt(self.store.put_opts(&path, text.clone().into(), PutMode::Create.into())).await {
+    /// Creates the manifest of a new archive in an object store.
+    async fn create_manifest(&self, manifest: &ArchiveManifest, text: Bytes) -> Result<(), ArchiveError> {
+        let path = self.manifest_path();
+        match with_timeout(self.store.put_opts(&path, text.clone().into(), PutMode::Create.into())).await {
             Err(ArchiveError::Store(Error::Generic { .. } | Error::NotImplemented { .. })) => {}
             done => return done.map(drop),
         }
-        // Not every store can create a file only if it is new. So the record is read before and after it is
-        // written, and checked at every later read.
-        if self.head().await?.is_some_and(|found| found != *head) {
-            return Err(ArchiveError::Changed);
+        // Not every store supports conditional creation. So the manifest is read before and after the write, and
+        // checked at every later read.
+        if self.manifest().await?.is_some_and(|found| found != *manifest) {
+            return Err(ArchiveError::ManifestChanged);
         }
-        self.put_head(text).await?;
-        match self.head().await?.as_ref() == Some(head) {
+        self.put_manifest(text).await?;
+        match self.manifest().await?.as_ref() == Some(manifest) {
             true => Ok(()),
-            false => Err(ArchiveError::Changed),
+            false => Err(ArchiveError::ManifestChanged),
         }
     }
 }
@@ -414,24 +426,24 @@ impl Folder {
         Ok(files.sorted())
     }
 
-    /// A file's bytes as they come, however long that takes: after an interruption, the rest is asked for.
+    /// Starts a resumable download of a file.
     pub(super) async fn download(&self, file: &File) -> Result<Download, ArchiveError> {
         let (store, path) = (self.archive.store.clone(), self.path(file));
-        let got = prompt(store.get(&path)).await?;
-        let (name, size) = (path.to_string(), got.meta.size);
-        let ask: RangeRequest = Box::new(move |from| {
+        let response = with_timeout(store.get(&path)).await?;
+        let (name, size) = (path.to_string(), response.meta.size);
+        let request_range: RangeRequest = Box::new(move |from| {
             let (store, path) = (store.clone(), path.clone());
             Box::pin(async move {
                 let rest = GetOptions { range: Some((from..size).into()), ..GetOptions::default() };
-                Ok(prompt(store.get_opts(&path, rest)).await?.into_stream())
+                Ok(with_timeout(store.get_opts(&path, rest)).await?.into_stream())
             })
         });
-        Ok(Download::new(name, size, got.into_stream(), ask))
+        Ok(Download::new(name, size, response.into_stream(), request_range))
     }
 
     pub(crate) async fn range(&self, file: &File, range: Range<u64>) -> Result<Bytes, ArchiveError> {
         let path = self.path(file);
-        self.archive.ask(|| self.archive.store.get_range(&path, range.clone())).await
+        self.archive.request(|| self.archive.store.get_range(&path, range.clone())).await
     }
 
     /// A file's name for errors.
@@ -439,27 +451,42 @@ impl Folder {
         self.path(file).to_string()
     }
 
-    /// Begins a file, which exists once it is finished. `size` is its expected size.
+    /// Starts a file, which becomes visible once it is finished. `file.size` is its expected size.
     pub(crate) fn create(&self, file: File, time: u64) -> Upload {
         let path = self.path(&file);
-        match &self.archive.place {
-            Place::Directory(directory) => {
-                Upload::Directory(Writing::new(self.archive.store.clone(), directory.clone(), path, time))
-            }
-            Place::Store(outbox) => {
+        match &self.archive.backend {
+            Backend::Directory(directory) => Upload::Directory(DirectoryUpload::new(
+                self.archive.store.clone(),
+                directory.clone(),
+                path,
+                time,
+            )),
+            Backend::Store(uploads) => {
                 let time = AttributeValue::from(moment::rfc3339(time));
-                let attributes = Attributes::from_iter([(self.archive.dialect.time(), time)]);
-                Upload::Store(outbox.send(path, attributes, file.size))
+                let attributes = Attributes::from_iter([(self.archive.dialect.timestamp_attribute(), time)]);
+                Upload::Store(uploads.send(path, attributes, file.size))
             }
         }
     }
 
-    /// The time that a file was given, or its upload time if that is later, in milliseconds since 1970.
+    /// Records that a database was dropped, by an empty journal that ends with the dropping entry. Otherwise
+    /// missing files would look the same as a dropped database.
+    pub(super) async fn upload_tombstone(
+        &self,
+        (min, max): (u64, u64),
+        time: u64,
+    ) -> Result<(), ArchiveError> {
+        let journal = JournalEncoder::new().and_then(JournalEncoder::finish);
+        let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        self.create(File::new(JOURNAL, min, max), time).finish(journal).await
+    }
+
+    /// A file's timestamp, or its upload time if that is later, in milliseconds since 1970.
     pub(crate) async fn time(&self, file: &File) -> Result<u64, ArchiveError> {
         let head = GetOptions { head: true, ..GetOptions::default() };
         let path = self.path(file);
-        let found = self.archive.ask(|| self.archive.store.get_opts(&path, head.clone())).await?;
-        let given = found.attributes.get(&self.archive.dialect.time());
+        let found = self.archive.request(|| self.archive.store.get_opts(&path, head.clone())).await?;
+        let given = found.attributes.get(&self.archive.dialect.timestamp_attribute());
         let given = given.and_then(|time| DateTime::parse_from_rfc3339(time.as_ref()).ok());
         let times =
             [Some(found.meta.last_modified.timestamp_millis()), given.map(|time| time.timestamp_millis())];
@@ -468,52 +495,52 @@ impl Folder {
 
     pub(crate) async fn remove(&self, file: &File) -> Result<(), ArchiveError> {
         let path = self.path(file);
-        match self.archive.ask(|| self.archive.store.delete(&path)).await {
+        match self.archive.request(|| self.archive.store.delete(&path)).await {
             Ok(()) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => Ok(()),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Makes stores remove parts of uploads that this node has abandoned. True: others are running.
+/// Aborts the multipart uploads that this node has abandoned. Returns whether others are still running.
 pub(crate) async fn abort_unfinished(data_dir: &std::path::Path) -> bool {
-    let abort = async |begun: OpenUpload| match Archive::open(&begun.archive, false)?.place {
-        Place::Store(outbox) => outbox.abort(&Path::from(begun.path), &begun.upload).await,
-        Place::Directory(_) => Ok(()),
+    let abort = async |begun: OpenUpload| match Archive::open(&begun.archive, false)?.backend {
+        Backend::Store(uploads) => uploads.abort(&Path::from(begun.path), &begun.upload).await,
+        Backend::Directory(_) => Ok(()),
     };
-    OpenUploads::new(data_dir.join(UNFINISHED)).abort(abort).await
+    OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)).abort(abort).await
 }
 
-/// Sends a request with a short time limit.
-pub(super) async fn prompt<T>(
+/// Sends a request with [`REQUEST_TIMEOUT`].
+pub(super) async fn with_timeout<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T, ArchiveError> {
-    match tokio::time::timeout(REQUEST, request).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(done) => Ok(done?),
-        Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST:?}"))),
+        Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST_TIMEOUT:?}"))),
     }
 }
 
 /// A file that is being written to the archive.
 pub(crate) enum Upload {
-    Store(Sending),
-    Directory(Writing),
+    Store(StoreUpload),
+    Directory(DirectoryUpload),
 }
 
 impl Upload {
     pub(crate) async fn put(&mut self, bytes: Vec<u8>) -> Result<(), ArchiveError> {
         match self {
             _ if bytes.is_empty() => Ok(()),
-            Upload::Store(sending) => sending.put(&bytes).await,
-            Upload::Directory(writing) => writing.put(bytes).await,
+            Upload::Store(upload) => upload.put(&bytes).await,
+            Upload::Directory(upload) => upload.put(bytes).await,
         }
     }
 
     pub(crate) async fn finish(mut self, last: Vec<u8>) -> Result<(), ArchiveError> {
         self.put(last).await?;
         match self {
-            Upload::Store(sending) => sending.finish().await,
-            Upload::Directory(writing) => writing.finish().await,
+            Upload::Store(upload) => upload.finish().await,
+            Upload::Directory(upload) => upload.finish().await,
         }
     }
 }

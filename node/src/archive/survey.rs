@@ -4,22 +4,22 @@
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File};
 use super::compact;
-use super::expire::{Limit, needs_whole};
+use super::expire::{Retention, needs_snapshot};
 use super::locate::next_state;
 use super::store::Archive;
-use super::summary::holes;
+use super::summary::find_gaps;
 use std::collections::{BTreeMap, VecDeque};
 
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pub(super) size: u64,
-    /// The oldest moment, in milliseconds since 1970.
+    /// The oldest restorable time, in milliseconds since 1970.
     pub(super) oldest: Option<u64>,
     /// One for each requested database.
-    pub(super) databases: BTreeMap<String, Surveyed>,
-    /// Databases whose files are to be merged, or removed.
-    pub(super) untidy: VecDeque<String>,
-    /// Other databases, unless the archive records that they were dropped.
+    pub(super) databases: BTreeMap<String, DatabaseSurvey>,
+    /// Databases that need compaction.
+    pub(super) to_compact: VecDeque<String>,
+    /// Other databases that have files but no tombstone.
     pub(super) unknown: Vec<String>,
     /// The newest file of each requested database that has a later one than expected.
     pub(super) ahead: Vec<(String, File)>,
@@ -27,27 +27,27 @@ pub(super) struct Survey {
 
 /// The result for one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Surveyed {
-    /// Whether files lead to the last uploaded transaction.
-    pub(super) is_whole: bool,
-    /// Whether files with pages lead there without journals.
-    pub(super) has_pages: bool,
+pub(super) struct DatabaseSurvey {
+    /// Whether the last uploaded transaction can be restored.
+    pub(super) is_restorable: bool,
+    /// Whether LTX files alone restore it.
+    pub(super) has_ltx: bool,
     /// The number of gaps between its states.
     pub(super) holes: usize,
-    /// Whether it has to be uploaded with all pages again.
-    pub(super) needs_whole: bool,
-    /// The entry of its newest file with all pages.
+    /// Whether it needs a new snapshot.
+    pub(super) needs_snapshot: bool,
+    /// The entry of its newest snapshot.
     pub(super) base: u64,
 }
 
-impl Surveyed {
-    fn of(files: &ArchiveFiles, last: u64, limit: Option<&Limit>) -> Surveyed {
-        Surveyed {
-            is_whole: files.newest() >= Some(last),
-            has_pages: files.newest_pages() >= Some(last),
-            holes: holes(files, last).len(),
-            needs_whole: needs_whole(files, limit),
-            base: files.ltx.iter().rfind(|file| file.is_first()).map_or(0, |file| file.max),
+impl DatabaseSurvey {
+    fn of(files: &ArchiveFiles, last: u64, limit: Option<&Retention>) -> DatabaseSurvey {
+        DatabaseSurvey {
+            is_restorable: files.newest() >= Some(last),
+            has_ltx: files.newest_ltx() >= Some(last),
+            holes: find_gaps(files, last).len(),
+            needs_snapshot: needs_snapshot(files, limit),
+            base: files.ltx.iter().rfind(|file| file.is_initial()).map_or(0, |file| file.max),
         }
     }
 }
@@ -56,23 +56,23 @@ impl Surveyed {
 pub(super) async fn survey(
     archive: &Archive,
     expected: &BTreeMap<String, u64>,
-    limit: Option<&Limit>,
+    limit: Option<&Retention>,
 ) -> Result<Survey, ArchiveError> {
     let mut found = Survey::default();
-    found.databases.extend(expected.keys().map(|name| (name.clone(), Surveyed::default())));
+    found.databases.extend(expected.keys().map(|name| (name.clone(), DatabaseSurvey::default())));
     let mut first = None::<(u64, String, ArchiveFiles)>;
-    let (mut untidy, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
+    let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
     let take = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
-            *found = Surveyed::of(&files, last, limit);
+            *found = DatabaseSurvey::of(&files, last, limit);
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
-        } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_end()) {
+        } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_tombstone()) {
             unknown.push(name.clone());
         }
         if compact::is_due(&files, limit) {
-            untidy.push_back(name.clone());
+            to_compact.push_back(name.clone());
         }
-        let begin = files.all().filter(|file| file.is_first()).map(|file| file.max).min();
+        let begin = files.all().filter(|file| file.is_initial()).map(|file| file.max).min();
         if let Some(begin) = begin
             && first.as_ref().is_none_or(|(other, ..)| begin < *other)
         {
@@ -80,12 +80,12 @@ pub(super) async fn survey(
         }
     };
     found.size = archive.list_all(take).await?;
-    (found.untidy, found.unknown, found.ahead) = (untidy, unknown, ahead);
+    (found.to_compact, found.unknown, found.ahead) = (to_compact, unknown, ahead);
     // The directory's disk may have been unmounted or mounted during the listing.
-    for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_whole) {
-        archive.head().await?.ok_or(ArchiveError::Gone)?;
+    for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_restorable) {
+        archive.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
         let files = archive.of(name).list().await?;
-        *found = Surveyed::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
+        *found = DatabaseSurvey::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
     }
     if let Some((_, name, files)) = first {
         found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);

@@ -1,8 +1,8 @@
-//! The task that every node with an archive runs. It uploads while the node leads ([`super::feeder`]), and otherwise
-//! reads the archive's record, so that [`super::monitor`] can compare it with the log.
+//! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
+//! manifest, so that [`super::monitor`] can compare it with the log.
 
-use super::feeder::{RECORD, feed, feeds, interval};
-use super::monitor::{self, fail, observe};
+use super::feeder::{MANIFEST_INTERVAL, interval, is_uploader, run_uploader};
+use super::monitor::{self, observe, record_failure};
 use super::store::{Archive, abort_unfinished};
 use super::{ArchiveError, lineage};
 use crate::cluster::{self, PeerRequest, PeerResponse};
@@ -16,12 +16,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-/// The pause after a failure, at first and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
-/// A file system that takes longer is unavailable.
-const OPEN: Duration = Duration::from_secs(10);
-/// How often unfinished files are removed.
-const CLEAR: Duration = Duration::from_secs(300);
+/// The backoff after a failure.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+/// A file system that takes longer to open the archive is reported as unavailable.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often abandoned uploads are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Keeps the cluster's archive complete for as long as the node runs, whichever archive the settings name.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -52,89 +53,89 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Notes in a former archive that it is out of date, as soon as it can be reached.
+/// Marks a former archive as out of date, as soon as it is reachable.
 async fn supersede(node: Arc<Node>, url: String, successor: String) {
     loop {
-        let ours = url.clone();
-        let noted = async {
-            let archive = spawn_blocking(move || Archive::open(&ours, false)).await??;
+        let owned_url = url.clone();
+        let marked = async {
+            let archive = spawn_blocking(move || Archive::open(&owned_url, false)).await??;
             lineage::supersede(&node, &archive, &successor).await
         };
-        match noted.await {
-            Ok(()) | Err(ArchiveError::Away(_)) => return,
+        match marked.await {
+            Ok(()) | Err(ArchiveError::DirectoryMissing(_)) => return,
             Err(why) => {
                 warn!("the former archive {url} can't be marked as out of date; don't restore it: {why}")
             }
         }
-        sleep(CLEAR).await;
+        sleep(CLEANUP_INTERVAL).await;
     }
 }
 
-/// Keeps one archive complete, until the node stops. A store that is away when the node starts may come back.
+/// Keeps one archive complete until the node stops. A store that is unavailable at startup may come back.
 async fn maintain(node: Arc<Node>, url: String) {
     node.wait_ready().await;
     // Until then, the node may still restore the archive, or get another one from the cluster.
     let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
-    let mut pause = PAUSE.0;
+    let mut backoff = MIN_BACKOFF;
     loop {
         let (began, ending) = (Instant::now(), node.archive().ending());
         let done = async {
             let archive = open(&node, &url).await;
-            if let Err(ArchiveError::Away(_)) = &archive {
+            if let Err(ArchiveError::DirectoryMissing(_)) = &archive {
                 observe(&node, None)?;
             }
-            let archive = archive?.of_node(&node.config().data_dir);
-            let is_feeding = feeds(&node);
+            let archive = archive?.for_node(&node.config().data_dir);
+            let was_uploader = is_uploader(&node);
             let work = async {
-                match is_feeding {
-                    true => feed(&node, &archive).await,
+                match was_uploader {
+                    true => run_uploader(&node, &archive).await,
                     false => follow(&node, &archive).await,
                 }
             };
-            // The feeder waits for an unavailable store.
+            // The uploader blocks while the store is unavailable, so watch for other events beside it.
             tokio::select! {
                 done = work => done,
-                () = changes(&node, is_feeding) => Ok(false),
-                () = tell(&node, &archive) => Ok(false),
-                () = clear(&node, &archive) => Ok(false),
+                () = role_changed(&node, was_uploader) => Ok(false),
+                () = report_errors(&node, &archive) => Ok(false),
+                () = clean_up(&node, &archive) => Ok(false),
             }
         };
         let done = done.await;
-        let feeds = feeds(&node);
-        let is_foreign = matches!(done, Err(ArchiveError::History(_)));
+        let uploads = is_uploader(&node);
+        let is_foreign = matches!(done, Err(ArchiveError::Diverged(_)));
         node.archive()
-            .update(|status| (status.uploads, status.foreign) = (feeds, status.foreign || is_foreign));
-        let is_changed = matches!(done, Err(ArchiveError::Changed));
+            .update(|status| (status.uploads, status.foreign) = (uploads, status.foreign || is_foreign));
+        let is_changed = matches!(done, Err(ArchiveError::ManifestChanged));
         let why = match done {
             Ok(false) => continue,
             Ok(true) => return node.archive().end(Ending::Over(Ok(()))),
             Err(why) => why.to_string(),
         };
         warn!("the archive: {why}");
-        fail(&node, &why);
+        record_failure(&node, &why);
         if ending == Ending::Now && !is_changed {
             return node.archive().end(Ending::Over(Err(why)));
         }
-        if began.elapsed() > PAUSE.1 || is_changed {
-            pause = PAUSE.0;
+        if began.elapsed() > MAX_BACKOFF || is_changed {
+            backoff = MIN_BACKOFF;
         }
-        // A node that stops has no time for a pause.
-        let _ = timeout(pause, node.archive().ends(&ending)).await;
-        pause = (2 * pause).min(PAUSE.1);
+        // A stopping node has no time for a backoff.
+        let _ = timeout(backoff, node.archive().ends(&ending)).await;
+        backoff = (2 * backoff).min(MAX_BACKOFF);
     }
 }
 
-/// Opens the archive on a thread of its own, as an unavailable network file system blocks the thread. There
-/// is only one attempt at a time, so that no more threads block.
+/// Opens the archive on a blocking thread, as an unavailable network file system hangs. Only one attempt runs at a
+/// time, so that no more threads block.
 async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
     // A missing directory isn't created again at once, as its disk may return.
-    let (url, may_begin) = (url.to_owned(), node.archive().may_begin());
-    let mut opening = spawn_blocking(move || Archive::open(&url, may_begin));
-    let opened = match timeout(OPEN, &mut opening).await {
+    let (url, may_create) = (url.to_owned(), node.archive().may_begin());
+    let mut opening = spawn_blocking(move || Archive::open(&url, may_create));
+    let opened = match timeout(OPEN_TIMEOUT, &mut opening).await {
         Ok(opened) => opened,
         Err(_) => {
             warn!("the archive: its file system doesn't answer");
-            fail(node, "its file system doesn't answer");
+            record_failure(node, "its file system doesn't answer");
             opening.await
         }
     };
@@ -142,14 +143,14 @@ async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
 }
 
 /// Returns once this node has to upload, or no longer has to.
-async fn changes(node: &Node, is_feeding: bool) {
+async fn role_changed(node: &Node, was_uploader: bool) {
     let mut raft = node.consensus().watch();
-    while feeds(node) == is_feeding {
+    while is_uploader(node) == was_uploader {
         let ending = node.archive().ending();
         tokio::select! {
             changed = raft.changed() => {
                 if changed.is_err() {
-                    // The node ends.
+                    // The node is shutting down.
                     return std::future::pending().await;
                 }
             }
@@ -158,55 +159,55 @@ async fn changes(node: &Node, is_feeding: bool) {
     }
 }
 
-/// Reports errors of the store, for as long as it runs.
-async fn tell(node: &Node, archive: &Archive) {
+/// Reports the store's errors. Never returns.
+async fn report_errors(node: &Node, archive: &Archive) {
     loop {
-        if let Some(why) = archive.other_trouble().await {
-            fail(node, &why);
+        if let Some(why) = archive.next_error().await {
+            record_failure(node, &why);
         }
     }
 }
 
-/// Removes unfinished files, for as long as it runs.
-async fn clear(node: &Node, archive: &Archive) {
+/// Removes abandoned uploads periodically. Never returns.
+async fn clean_up(node: &Node, archive: &Archive) {
     loop {
-        archive.clear().await;
+        archive.remove_abandoned().await;
         abort_unfinished(&node.config().data_dir).await;
-        sleep(CLEAR).await;
+        sleep(CLEANUP_INTERVAL).await;
     }
 }
 
-/// Reads the progress from the archive and the leader, as long as another node leads.
+/// Polls the archive and the leader for progress, for as long as another node leads.
 async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
     let mut raft = node.consensus().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
-    while !feeds(node) {
+    while !is_uploader(node) {
         let ending = node.archive().ending();
-        // Also if this node can't reach the archive.
-        let told = tokio::select! {
-            told = told(node) => told,
+        // Ask the leader first, as this node may not reach the archive.
+        let report = tokio::select! {
+            report = leader_report(node) => report,
             () = node.archive().ends(&ending) => None,
         };
-        if let Some((leader, told)) = told {
-            node.archive().update(|status| status.hears(leader, told));
+        if let Some((leader, report)) = report {
+            node.archive().update(|status| status.hears(leader, report));
         }
         let began = std::time::Instant::now();
-        let head = archive.head().await?;
-        head.iter().try_for_each(|head| lineage::check_record(node, head))?;
-        observe(node, head.as_ref())?;
-        let index = head.as_ref().map(|head| head.index);
+        let manifest = archive.manifest().await?;
+        manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
+        observe(node, manifest.as_ref())?;
+        let index = manifest.as_ref().map(|manifest| manifest.index);
         node.archive().update(|status| {
             status.followed(index);
             status.read_at = index.and(Some(began));
-            if let Some(head) = &head {
-                (status.size, status.oldest) = (head.size, head.oldest);
+            if let Some(manifest) = &manifest {
+                (status.size, status.oldest) = (manifest.size, manifest.oldest);
             }
         });
         let next = async {
-            sleep(RECORD).await;
+            sleep(MANIFEST_INTERVAL).await;
             // A client waits for transactions that aren't archived yet.
             let awaited = awaited.wait_for(|awaited| *awaited > index.unwrap_or_default());
-            let _ = timeout(interval.saturating_sub(RECORD), awaited).await;
+            let _ = timeout(interval.saturating_sub(MANIFEST_INTERVAL), awaited).await;
         };
         tokio::select! {
             Ok(_) = raft.wait_for(|status| status.state == ServerState::Leader) => {}
@@ -217,11 +218,11 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
     Ok(false)
 }
 
-/// The leader's report on its uploads, if it answers. Earlier versions don't.
-async fn told(node: &Arc<Node>) -> Option<(NodeId, Told)> {
+/// The leader's report on its uploads, if it responds. Earlier versions refuse the request.
+async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, Told)> {
     let leader = node.raft_status().leader.filter(|leader| *leader != node.id())?;
-    match cluster::ask(node, leader, &PeerRequest::Archive, RECORD).await {
-        PeerResponse::Report(told) => Some((leader, serde_json::from_value(told).ok()?)),
+    match cluster::ask(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {
+        PeerResponse::Report(report) => Some((leader, serde_json::from_value(report).ok()?)),
         PeerResponse::Refused(_) => Some((leader, Told::default())),
         _ => None,
     }

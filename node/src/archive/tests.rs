@@ -1,10 +1,9 @@
-//! Makes an archive for tests: one database in memory, written as by the feeder, with all its states.
+//! A test archive: one in-memory database, written as the uploader does, with the checksums of all its states.
 
 use super::chain::{File, JOURNAL, SNAPSHOT};
 use super::moment::Moment;
 use super::restore::{RestoreProgress, restore};
-use super::store::{Archive, ArchiveHead, Archived, VERSION};
-use super::upload::upload_end;
+use super::store::{Archive, ArchiveManifest, Archived, VERSION};
 use super::{journal, ltx};
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
@@ -14,8 +13,8 @@ use std::path::Path;
 
 const SIZE: u32 = 512;
 
-/// Its transactions are a second apart for each entry.
-pub(super) struct Sample {
+/// Entry N is committed at N seconds.
+pub(super) struct Fixture {
     pub(super) archive: Archive,
     /// Checksums, by entries.
     pub(super) states: BTreeMap<u64, DbChecksum>,
@@ -24,9 +23,9 @@ pub(super) struct Sample {
     last: u64,
 }
 
-struct Silent;
+struct NoProgress;
 
-impl RestoreProgress for Silent {
+impl RestoreProgress for NoProgress {
     fn begin(&self, _: u64) {}
     fn advance(&self, _: u64) {}
 }
@@ -40,24 +39,27 @@ pub(super) fn time(index: u64) -> u64 {
     1000 * index
 }
 
-impl Sample {
-    pub(super) fn new() -> Sample {
-        Sample::of(Archive::in_memory())
+impl Fixture {
+    pub(super) fn new() -> Fixture {
+        Fixture::of(Archive::in_memory())
     }
 
     /// In a directory, where files have the times of their last transactions.
-    pub(super) async fn in_directory(directory: &Path) -> Sample {
+    pub(super) async fn in_directory(directory: &Path) -> Fixture {
         let archive = Archive::open(&format!("file://{}", directory.display()), true).unwrap();
-        archive.set_head(&ArchiveHead { version: VERSION, ..ArchiveHead::default() }, true).await.unwrap();
-        Sample::of(archive)
+        archive
+            .write_manifest(&ArchiveManifest { version: VERSION, ..ArchiveManifest::default() }, true)
+            .await
+            .unwrap();
+        Fixture::of(archive)
     }
 
-    fn of(archive: Archive) -> Sample {
+    fn of(archive: Archive) -> Fixture {
         let (hashes, states) = (PageHashes::new(size()), BTreeMap::new());
-        Sample { archive, states, hashes, pages: vec![], last: 0 }
+        Fixture { archive, states, hashes, pages: vec![], last: 0 }
     }
 
-    /// Changes two pages of so many, or writes all of a new database.
+    /// Changes two pages of a database with this many pages, or writes all pages of a new one.
     pub(super) async fn write(&mut self, index: u64, pages: u32) {
         let changed: Vec<PageNo> = match self.last {
             0 => (1..=pages).map(PageNo).collect(),
@@ -102,15 +104,15 @@ impl Sample {
         self.archive.of("app").create(file, header.time).finish(encoder.finish()).await.unwrap();
     }
 
-    /// Uploads all pages as they are.
-    pub(super) async fn upload_whole(&self) {
+    /// Uploads a snapshot of the current state.
+    pub(super) async fn upload_snapshot(&self) {
         let pages: Vec<PageNo> = (1..=self.pages.len() as u32).map(PageNo).collect();
         self.put(File::new(SNAPSHOT, 1, self.last), &pages).await;
     }
 
     /// Drops the database; the next transaction is of another one.
     pub(super) async fn drop_database(&mut self, index: u64) {
-        upload_end(&self.archive.of("app"), (self.last + 1, index), time(index)).await.unwrap();
+        self.archive.of("app").upload_tombstone((self.last + 1, index), time(index)).await.unwrap();
         (self.last, self.hashes) = (0, PageHashes::new(size()));
         self.pages.clear();
     }
@@ -123,21 +125,26 @@ impl Sample {
         }
     }
 
-    /// Records that everything is archived up to the entry and the time of the last state.
+    /// Writes a manifest that is complete up to this entry and time.
     pub(super) async fn record(&self, index: u64, time: u64) {
         let databases = BTreeMap::from([(1, Archived { name: "app".into(), last: self.last })]);
-        let head =
-            ArchiveHead { version: VERSION, index, time: Some(time), databases, ..ArchiveHead::default() };
-        self.archive.set_head(&head, false).await.unwrap();
+        let manifest = ArchiveManifest {
+            version: VERSION,
+            index,
+            time: Some(time),
+            databases,
+            ..ArchiveManifest::default()
+        };
+        self.archive.write_manifest(&manifest, false).await.unwrap();
     }
 
     pub(super) async fn restored(&self, moment: Moment) -> Result<(u64, DbChecksum), String> {
         let dir = tempfile::tempdir().unwrap();
-        let done = restore(&self.archive.of("app"), moment, &dir.path().join("a.db"), &Silent).await;
+        let done = restore(&self.archive.of("app"), moment, &dir.path().join("a.db"), &NoProgress).await;
         done.map(|done| (done.index, done.checksum)).map_err(|error| error.to_string())
     }
 
-    /// The state of an entry is restored by another one.
+    /// Asserts that restoring `entry` yields the state of `index`.
     pub(super) async fn has_entry(&self, index: u64, entry: u64) {
         assert_eq!(
             self.restored(Moment::Entry(entry)).await,
@@ -146,7 +153,7 @@ impl Sample {
         );
     }
 
-    /// The state of an entry is restored by any moment from then until just before another one.
+    /// Asserts that entries and times from `index` until just before `until` restore the state of `index`.
     pub(super) async fn has(&self, index: u64, until: u64) {
         self.has_entry(index, index).await;
         self.has_entry(index, until - 1).await;
@@ -159,11 +166,11 @@ impl Sample {
         }
     }
 
-    /// No state is restored by a moment, and the error says why.
+    /// Asserts that restoring this entry or its time fails with this text.
     pub(super) async fn lacks(&self, index: u64, why: &str) {
         for moment in [Moment::Entry(index), Moment::Time(time(index))] {
-            let said = self.restored(moment).await.unwrap_err();
-            assert!(said.contains(why), "{moment}: {said}");
+            let message = self.restored(moment).await.unwrap_err();
+            assert!(message.contains(why), "{moment}: {message}");
         }
     }
 }

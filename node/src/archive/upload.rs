@@ -1,12 +1,13 @@
-//! Uploads the feeder's transactions: an LTX file and a journal for each database.
+//! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
 use super::chain::{File, JOURNAL, SNAPSHOT};
-use super::store::{Archive, Folder};
+use super::store::Archive;
 use super::{ArchiveError, journal, log, ltx};
 use crate::db::database::Database;
 use crate::db::view::View;
 use crate::node::Node;
 use bytes::Bytes;
+use quire_vfs::format::FormatError;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::Transaction;
 use quire_vfs::gate::proto::PART_BYTES;
@@ -15,13 +16,24 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-/// Bytes of a snapshot that are handed over at once.
-const PIECE: usize = 1 << 20;
+/// The size of the chunks in which a snapshot passes from the reading thread to the upload.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Transactions could not be encoded.
+#[derive(Debug, thiserror::Error)]
+enum EncodeError {
+    #[error(transparent)]
+    Compress(#[from] std::io::Error),
+    #[error(transparent)]
+    Transaction(#[from] FormatError),
+    #[error("the batch is empty")]
+    Empty,
+}
 
 /// One database's part of an upload.
 pub(super) struct Batch {
     pub(super) name: String,
-    /// The first entry that the files may have.
+    /// The first entry that the files cover.
     pub(super) min: u64,
     pub(super) transactions: Vec<(journal::JournalRecord, Bytes)>,
 }
@@ -53,7 +65,7 @@ impl Batch {
         let encoded = spawn_blocking(move || self.encode()).await?;
         let (header, pages, journal) = encoded.map_err(|why| ArchiveError::Node(format!("{name}: {why}")))?;
         let bytes = (pages.len() + journal.len()) as u64;
-        // The journal is written first, so that it always has everything that the other file has.
+        // Write the journal first, so that it never lacks what the LTX file has.
         let file = File::new(JOURNAL, min, header.max);
         let folder = archive.of(&name);
         folder.create(file, header.time).finish(journal).await?;
@@ -61,29 +73,29 @@ impl Batch {
         Ok(bytes)
     }
 
-    fn encode(self) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), String> {
-        let mut journal = journal::JournalEncoder::new().map_err(|error| error.to_string())?;
+    fn encode(self) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), EncodeError> {
+        let mut journal = journal::JournalEncoder::new()?;
         let (mut pages, mut last) = (BTreeMap::<PageNo, &[u8]>::new(), None);
         for (record, body) in &self.transactions {
-            let txn = Transaction::decode(body).map_err(|error| error.to_string())?;
-            let written = journal.record(record).and_then(|()| journal.piece(body));
-            written.map_err(|error| error.to_string())?;
+            let txn = Transaction::decode(body)?;
+            journal.record(record)?;
+            journal.piece(body)?;
             pages.extend(txn.pages());
-            // Pages that were cut off, and may come back as zeros.
+            // Drop truncated pages, which may come back as zeros.
             pages.split_off(&PageNo(txn.db_size() + 1));
             last = Some(header(record, self.min, &txn));
         }
-        let header = last.ok_or("nothing was gathered")?;
+        let header = last.ok_or(EncodeError::Empty)?;
         let mut encoder = ltx::LtxEncoder::new(header);
         pages.iter().for_each(|(page, image)| encoder.page(*page, image));
-        Ok((header, encoder.finish(), journal.finish().map_err(|error| error.to_string())?))
+        Ok((header, encoder.finish(), journal.finish()?))
     }
 }
 
-/// A large transaction, which has files of its own; its parts are read from the log again.
+/// A large transaction, which gets its own files. Its parts are read from the log again.
 pub(super) struct LargeUpload {
     pub(super) name: String,
-    /// The first entry that the files may have.
+    /// The first entry that the files cover.
     pub(super) min: u64,
     pub(super) record: journal::JournalRecord,
     /// The entries of its parts, except for the last one.
@@ -99,9 +111,9 @@ struct Encoders {
 
 impl Encoders {
     /// Returns the next bytes for both files.
-    fn part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), String> {
-        self.journal.piece(body).map_err(|error| error.to_string())?;
-        for (page, image) in Transaction::decode(body).map_err(|error| error.to_string())?.pages() {
+    fn part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), EncodeError> {
+        self.journal.piece(body)?;
+        for (page, image) in Transaction::decode(body)?.pages() {
             self.pages.page(page, image);
         }
         Ok((self.journal.take(), self.pages.take()))
@@ -151,20 +163,8 @@ impl LargeUpload {
     }
 }
 
-/// Records that a database was dropped: by a journal without transactions up to the entry that drops it.
-/// Otherwise missing files would look the same as a dropped database.
-pub(super) async fn upload_end(
-    folder: &Folder,
-    (min, max): (u64, u64),
-    time: u64,
-) -> Result<(), ArchiveError> {
-    let journal = journal::JournalEncoder::new().and_then(journal::JournalEncoder::finish);
-    let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
-    folder.create(File::new(JOURNAL, min, max), time).finish(journal).await
-}
-
-/// Uploads all pages of a database, and returns the file's size.
-pub(super) async fn upload_all(
+/// Uploads a full snapshot of a database, and returns the file's size.
+pub(super) async fn upload_snapshot(
     archive: &Archive,
     database: &Arc<Database>,
     view: View,
@@ -178,32 +178,32 @@ pub(super) async fn upload_all(
         time,
         checksum: view.checksum,
     };
-    let (hand, mut pieces) = mpsc::channel(2);
-    let ours = database.clone();
+    let (sender, mut chunks) = mpsc::channel(2);
+    let owned = database.clone();
     let reading = spawn_blocking(move || {
         let mut encoder = ltx::LtxEncoder::new(header);
-        let (mut image, mut piece) = (vec![0; header.page_size.bytes()], Vec::new());
+        let (mut image, mut chunk) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
-            let failed = |why: String| ArchiveError::Node(format!("{}: {why}", ours.name));
+            let failed = |why: String| ArchiveError::Node(format!("{}: {why}", owned.name));
             if !view.is_sound(page, &mut image).map_err(|error| failed(error.to_string()))? {
-                ours.damaged(page, view.position.index);
+                owned.damaged(page, view.position.index);
                 return Err(failed(format!("page {page} is corrupt on this node, and is being repaired")));
             }
             encoder.page(page, &image);
-            piece.append(&mut encoder.take());
-            if piece.len() >= PIECE && hand.blocking_send(std::mem::take(&mut piece)).is_err() {
+            chunk.append(&mut encoder.take());
+            if chunk.len() >= CHUNK_BYTES && sender.blocking_send(std::mem::take(&mut chunk)).is_err() {
                 return Err(failed("the upload was cancelled".into()));
             }
         }
-        piece.append(&mut encoder.finish());
-        Ok(piece)
+        chunk.append(&mut encoder.finish());
+        Ok(chunk)
     });
     let size = u64::from(header.pages) * header.page_size.bytes() as u64;
     let file = File { size, ..file_of(&header) };
     let (mut upload, mut bytes) = (archive.of(&database.name).create(file, time), 0);
-    while let Some(piece) = pieces.recv().await {
-        bytes += piece.len() as u64;
-        upload.put(piece).await?;
+    while let Some(chunk) = chunks.recv().await {
+        bytes += chunk.len() as u64;
+        upload.put(chunk).await?;
     }
     let last = reading.await??;
     bytes += last.len() as u64;

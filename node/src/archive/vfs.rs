@@ -1,5 +1,5 @@
-//! Opens past states as read-only databases in this process's own SQLite, by a VFS made with the crate `sqlite-vfs`. A
-//! file's name there is the key of an open state: `NAME@INDEX.NUMBER`.
+//! Opens historical views as read-only databases in this process's SQLite, through a VFS built on `sqlite-vfs`. A
+//! view's file name is its key: `NAME@INDEX.NUMBER`.
 
 use super::past::Past;
 use crate::core::lock::lock;
@@ -15,42 +15,43 @@ use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 use tracing::error;
 
-const NAME: &std::ffi::CStr = c"quire-past";
+const VFS_NAME: &std::ffi::CStr = c"quire-past";
 
-/// States that are open, by their keys.
-static OPEN: LazyLock<Mutex<HashMap<String, Weak<Past>>>> = LazyLock::new(Mutex::default);
-/// Without the VFS, SQLite says that there is none of its name.
+/// The open views, by key.
+static OPEN_VIEWS: LazyLock<Mutex<HashMap<String, Weak<Past>>>> = LazyLock::new(Mutex::default);
+/// If registration fails, SQLite later reports that there is no such VFS.
 static REGISTERED: LazyLock<()> = LazyLock::new(|| {
-    if let Err(error) = sqlite_vfs::register(NAME.to_str().unwrap_or_default(), Moments, false) {
+    if let Err(error) = sqlite_vfs::register(VFS_NAME.to_str().unwrap_or_default(), ViewVfs, false) {
         error!("historical reads are unavailable: {error}");
     }
 });
 
 impl Past {
-    /// Registers it at the VFS, as long as there is a reference to it.
+    /// Registers the view with the VFS, until its last reference is dropped.
     pub(super) fn share(mut self) -> Arc<Past> {
         static KEYS: AtomicU64 = AtomicU64::new(0);
         self.key = format!("{}@{}.{}", self.database(), self.index, KEYS.fetch_add(1, Relaxed));
         let past = Arc::new(self);
-        lock(&OPEN).insert(past.key.clone(), Arc::downgrade(&past));
+        lock(&OPEN_VIEWS).insert(past.key.clone(), Arc::downgrade(&past));
         past
     }
 
-    /// Opens it in SQLite. Blocks, as its reads do: not for threads that run tasks.
+    /// Opens the view in SQLite. This and all reads block, so don't call it on an async thread.
     pub fn connect(self: &Arc<Past>) -> Result<Connection, rusqlite::Error> {
         LazyLock::force(&REGISTERED);
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        Connection::open_with_flags_and_vfs(&self.key, flags, NAME)
+        Connection::open_with_flags_and_vfs(&self.key, flags, VFS_NAME)
     }
 
-    /// Adds it to a connection of another VFS, under this schema name.
+    /// Attaches the view to a connection of another VFS, under this schema name.
     pub fn attach_to(&self, connection: &Connection, schema: &str) -> Result<(), rusqlite::Error> {
         LazyLock::force(&REGISTERED);
-        let uri = format!("file:{}?vfs={}&mode=ro", uri_path(Path::new(&self.key)), NAME.to_string_lossy());
+        let uri =
+            format!("file:{}?vfs={}&mode=ro", uri_path(Path::new(&self.key)), VFS_NAME.to_string_lossy());
         connection.execute("ATTACH ?1 AS ?2", [&uri, schema]).map(drop)
     }
 
-    /// The same with another state, as the schema `was`.
+    /// Opens the view, and attaches another one as the schema `was`.
     pub fn connect_with(self: &Arc<Past>, other: &Past) -> Result<Connection, rusqlite::Error> {
         let connection = self.connect()?;
         connection.execute("ATTACH ?1 AS was", [&other.key])?;
@@ -60,15 +61,15 @@ impl Past {
 
 impl Drop for Past {
     fn drop(&mut self) {
-        lock(&OPEN).remove(&self.key);
+        lock(&OPEN_VIEWS).remove(&self.key);
     }
 }
 
-struct Moments;
+struct ViewVfs;
 
 /// A file that SQLite has open.
-enum Open {
-    State(Arc<Past>, LockKind),
+enum OpenFile {
+    View(Arc<Past>, LockKind),
     /// Temporary files, for sorting.
     Temporary(std::fs::File),
 }
@@ -77,18 +78,18 @@ fn read_only() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "a past state can't be changed")
 }
 
-impl Vfs for Moments {
-    type Handle = Open;
+impl Vfs for ViewVfs {
+    type Handle = OpenFile;
 
-    fn open(&self, name: &str, options: OpenOptions) -> Result<Open, io::Error> {
+    fn open(&self, name: &str, options: OpenOptions) -> Result<OpenFile, io::Error> {
         match options.kind {
             OpenKind::MainDb => {
-                let past = lock(&OPEN).get(name).and_then(Weak::upgrade);
-                past.map(|past| Open::State(past, LockKind::None))
+                let past = lock(&OPEN_VIEWS).get(name).and_then(Weak::upgrade);
+                past.map(|past| OpenFile::View(past, LockKind::None))
                     .ok_or_else(|| io::ErrorKind::NotFound.into())
             }
             OpenKind::TempDb | OpenKind::TempJournal | OpenKind::TransientDb | OpenKind::SubJournal => {
-                tempfile::tempfile().map(Open::Temporary)
+                tempfile::tempfile().map(OpenFile::Temporary)
             }
             OpenKind::MainJournal | OpenKind::SuperJournal | OpenKind::Wal => Err(read_only()),
         }
@@ -119,27 +120,27 @@ impl Vfs for Moments {
     }
 }
 
-impl DatabaseHandle for Open {
+impl DatabaseHandle for OpenFile {
     type WalIndex = WalDisabled;
 
     fn size(&self) -> Result<u64, io::Error> {
         match self {
-            Open::State(past, _) => Ok(past.size()),
-            Open::Temporary(file) => Ok(file.metadata()?.len()),
+            OpenFile::View(past, _) => Ok(past.size()),
+            OpenFile::Temporary(file) => Ok(file.metadata()?.len()),
         }
     }
 
     fn read_exact_at(&mut self, out: &mut [u8], offset: u64) -> Result<(), io::Error> {
         match self {
-            Open::State(past, _) => past.read(out, offset),
-            Open::Temporary(file) => file.read_exact_at(out, offset),
+            OpenFile::View(past, _) => past.read(out, offset),
+            OpenFile::Temporary(file) => file.read_exact_at(out, offset),
         }
     }
 
     fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> Result<(), io::Error> {
         match self {
-            Open::State(..) => Err(read_only()),
-            Open::Temporary(file) => file.write_all_at(bytes, offset),
+            OpenFile::View(..) => Err(read_only()),
+            OpenFile::Temporary(file) => file.write_all_at(bytes, offset),
         }
     }
 
@@ -149,13 +150,13 @@ impl DatabaseHandle for Open {
 
     fn set_len(&mut self, size: u64) -> Result<(), io::Error> {
         match self {
-            Open::State(..) => Err(read_only()),
-            Open::Temporary(file) => file.set_len(size),
+            OpenFile::View(..) => Err(read_only()),
+            OpenFile::Temporary(file) => file.set_len(size),
         }
     }
 
     fn lock(&mut self, lock: LockKind) -> Result<bool, io::Error> {
-        if let Open::State(_, held) = self {
+        if let OpenFile::View(_, held) = self {
             *held = lock;
         }
         Ok(true)
@@ -167,8 +168,8 @@ impl DatabaseHandle for Open {
 
     fn current_lock(&self) -> Result<LockKind, io::Error> {
         match self {
-            Open::State(_, held) => Ok(*held),
-            Open::Temporary(_) => Ok(LockKind::None),
+            OpenFile::View(_, held) => Ok(*held),
+            OpenFile::Temporary(_) => Ok(LockKind::None),
         }
     }
 

@@ -1,5 +1,5 @@
-//! The pages that transactions have written since a state, one after the other: in memory up to a size, and beyond it in a file without
-//! a name.
+//! An overlay of the pages that transactions have written since a base state. They are kept in memory up to a
+//! limit, and spilled to a temporary file beyond it.
 
 use super::images::Images;
 use crate::core::lock::lock;
@@ -12,35 +12,35 @@ use std::sync::{Arc, Mutex};
 
 /// Bytes that a [`Pool`] may hold in memory.
 pub(crate) const HELD: usize = 16 << 20;
-/// Memory for this many times the present number of pages is freed.
-const ROOM: usize = 16;
+/// The page map shrinks once its capacity exceeds its length by this factor.
+const SHRINK_FACTOR: usize = 16;
 
-/// Pages of one size, of all databases that share them.
+/// The pool that all databases with one page size share.
 pub(crate) type Shared = Arc<Mutex<Pool>>;
 
-/// Memory and a file for pages of one size.
+/// Memory and a spill file for pages of one size.
 #[derive(Debug)]
 pub(crate) struct Pool {
     /// Bytes that may still be held in memory.
-    left: usize,
+    free_bytes: usize,
     images: Images,
     /// The number of pages in the file.
-    stored: usize,
+    spilled: usize,
 }
 
 #[derive(Debug)]
 enum Image {
-    Held(Bytes),
-    /// At this place in the file, with so many bytes.
-    Stored(u64, usize),
+    Memory(Bytes),
+    /// The offset and length in the spill file.
+    Spilled(u64, usize),
 }
 
-/// The pages that were written since a state.
+/// The pages written since the base state.
 #[derive(Debug)]
 pub(crate) struct Written {
     pool: Shared,
     count: u32,
-    /// Each with the transaction that has written it last.
+    /// Each with the index of the transaction that wrote it last.
     pages: HashMap<u32, (u64, Image)>,
 }
 
@@ -52,29 +52,29 @@ pub(crate) struct NextPages {
 }
 
 impl Pool {
-    /// Holds so many bytes in memory. The others go to this file.
+    /// Keeps up to `held` bytes in memory, and spills the rest to `images`.
     pub(crate) fn new(images: Images, held: usize) -> Pool {
-        Pool { left: held, images, stored: 0 }
+        Pool { free_bytes: held, images, spilled: 0 }
     }
 
     fn add(&mut self, image: &[u8]) -> io::Result<Image> {
-        if let Some(left) = self.left.checked_sub(image.len()) {
-            self.left = left;
-            return Ok(Image::Held(Bytes::copy_from_slice(image)));
+        if let Some(free_bytes) = self.free_bytes.checked_sub(image.len()) {
+            self.free_bytes = free_bytes;
+            return Ok(Image::Memory(Bytes::copy_from_slice(image)));
         }
         let at = self.images.add(image)?;
-        self.stored += 1;
-        Ok(Image::Stored(at, image.len()))
+        self.spilled += 1;
+        Ok(Image::Spilled(at, image.len()))
     }
 
     fn forget(&mut self, images: impl IntoIterator<Item = Image>) {
         for image in images {
             match image {
-                Image::Held(bytes) => self.left += bytes.len(),
-                Image::Stored(at, _) => {
+                Image::Memory(bytes) => self.free_bytes += bytes.len(),
+                Image::Spilled(at, _) => {
                     self.images.forget(at);
-                    self.stored -= 1;
-                    if self.stored == 0 {
+                    self.spilled -= 1;
+                    if self.spilled == 0 {
                         self.images.clear();
                     }
                 }
@@ -84,12 +84,12 @@ impl Pool {
 }
 
 impl Written {
-    /// Nothing yet, since a state with so many pages.
+    /// An empty overlay on a base state with `count` pages.
     pub(crate) fn new(pool: Shared, count: u32) -> Written {
         Written { pool, count, pages: HashMap::new() }
     }
 
-    /// Takes a transaction, or a part of it.
+    /// Adds a transaction, or a part of one, to `next`.
     pub(crate) fn take(&self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         let mut pool = lock(&self.pool);
         next.count = txn.db_size();
@@ -100,7 +100,7 @@ impl Written {
         Ok(())
     }
 
-    /// The database is now as the transaction in this entry has left it.
+    /// Applies the transaction of entry `index`.
     pub(crate) fn apply(&mut self, index: u64, next: NextPages) {
         let mut pool = lock(&self.pool);
         for (page, image) in next.pages {
@@ -112,12 +112,12 @@ impl Written {
         self.count = next.count;
     }
 
-    /// Forgets what was written up to this entry.
+    /// Discards the pages written up to this entry.
     pub(crate) fn forget(&mut self, upto: u64) {
         let old = self.pages.extract_if(|_, (index, _)| *index <= upto);
         lock(&self.pool).forget(old.map(|(_, (_, old))| old));
-        // After a large transaction, that is much.
-        if self.pages.capacity() > ROOM * self.pages.len().max(ROOM) {
+        // A large transaction leaves much unused capacity.
+        if self.pages.capacity() > SHRINK_FACTOR * self.pages.len().max(SHRINK_FACTOR) {
             self.pages.shrink_to_fit();
         }
     }
@@ -138,8 +138,8 @@ impl Written {
             return Ok(None);
         };
         match image {
-            Image::Held(image) => Ok(Some(image.clone())),
-            Image::Stored(at, size) => {
+            Image::Memory(image) => Ok(Some(image.clone())),
+            Image::Spilled(at, size) => {
                 let mut image = vec![0; *size];
                 let read = lock(&self.pool).images.read(*at, &mut image);
                 read.map_err(|error| RowsError::Read(format!("the pages that have changed: {error}")))?;
@@ -165,15 +165,15 @@ impl NextPages {
 mod tests {
     use super::*;
 
-    /// The disk had room for the pages of the largest transaction for as long as the node ran.
+    /// Regression: the spill file kept the size of the largest transaction until the node stopped.
     #[test]
-    fn pages_that_are_no_longer_needed_take_no_room_on_the_disk() {
+    fn discarded_pages_free_their_disk_space() {
         let dir = tempfile::tempdir().unwrap();
         let mut pool = Pool::new(Images::new(dir.path()).unwrap(), HELD);
         let image = vec![7; 1 << 16];
         let images: Vec<_> = (0..2 * HELD / image.len()).map(|_| pool.add(&image).unwrap()).collect();
-        assert_eq!((pool.left, pool.images.size()), (0, HELD as u64));
+        assert_eq!((pool.free_bytes, pool.images.size()), (0, HELD as u64));
         pool.forget(images);
-        assert_eq!((pool.left, pool.images.size()), (HELD, 0));
+        assert_eq!((pool.free_bytes, pool.images.size()), (HELD, 0));
     }
 }

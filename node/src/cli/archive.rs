@@ -10,7 +10,7 @@ use crate::archive::locate::ArchivedState;
 use crate::archive::moment::{Moment, now, rfc3339};
 use crate::archive::restore::{RestoreProgress, Restored, restore as restore_to};
 use crate::archive::store::Archive;
-use crate::archive::summary::{existed, patience, summary};
+use crate::archive::summary::{existed, summary, wait_timeout};
 use crate::config::args::{ClientArgs, RestoreArgs};
 use crate::config::shared::archive_url;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -209,9 +209,9 @@ impl Site {
         let restored = loop {
             match runtime.block_on(restore_to(&archive.of(name), *moment, file, &bar)) {
                 // A running node regularly updates the archive's record.
-                Err(ArchiveError::Late(why))
+                Err(ArchiveError::NotYetArchived(why))
                     if runtime
-                        .block_on(patience(archive, *moment))?
+                        .block_on(wait_timeout(archive, *moment))?
                         .is_some_and(|most| began.elapsed() < most) =>
                 {
                     bar.set_message(why);

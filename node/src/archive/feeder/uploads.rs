@@ -1,6 +1,6 @@
-//! Schedules the feeder's uploads: one at a time for each database, the longest waiting one first.
+//! Schedules uploads: one at a time per database, oldest first.
 
-use super::{Feeder, MAX_GATHERED};
+use super::{MAX_QUEUED_BYTES, Uploader};
 use crate::archive::moment::now;
 use crate::archive::upload::LargeUpload;
 use crate::archive::{ArchiveError, journal};
@@ -9,78 +9,79 @@ use bytes::Bytes;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 
-/// Databases whose files are uploaded at once: to a directory, and to a store that is far away.
-const AT_ONCE: (usize, usize) = (64, 32);
+/// How many databases upload concurrently: to a directory, and to an object store.
+const MAX_DIRECTORY_UPLOADS: usize = 64;
+const MAX_STORE_UPLOADS: usize = 32;
 
-/// Transactions of a database that are gathered or on their way.
+/// A database's transactions that are queued or being uploaded.
 #[derive(Debug)]
-pub(super) struct UploadQueue {
+pub(super) struct PendingUpload {
     database: DbId,
-    /// When the first was committed, in milliseconds since 1970, and when it was gathered.
+    /// When the first was committed, in milliseconds since 1970, and when it was queued.
     pub(super) time: u64,
     since: Instant,
 }
 
 /// The result of an upload.
-pub(super) struct Uploaded {
+pub(super) struct FinishedUpload {
     /// The entries of the first and the last transaction.
     first: u64,
     last: u64,
-    /// Bytes of what was gathered, and of the files.
-    gathered: usize,
+    /// The size of the transactions, and of the uploaded files.
+    queued: usize,
     files: u64,
 }
 
-impl Feeder<'_> {
+impl Uploader<'_> {
     /// Queues a transaction.
-    pub(super) fn gather(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
-        let Some(chain) = self.chains.get_mut(&head.database) else { return };
-        if chain.gathered.is_empty() {
+    pub(super) fn enqueue(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
+        let Some(state) = self.states.get_mut(&head.database) else { return };
+        if state.queued.is_empty() {
             let (time, since) = (record.time, Instant::now());
-            self.waiting.insert(record.index, UploadQueue { database: head.database, time, since });
+            self.waiting.insert(record.index, PendingUpload { database: head.database, time, since });
         }
-        self.bytes += body.len();
-        chain.gathered.push((record, body.clone()));
+        self.queued_bytes += body.len();
+        state.queued.push((record, body.clone()));
     }
 
-    /// Begins the uploads that are due, awaited or `hurried`, the oldest first. Returns when the next one is due, if there is
-    /// room for it then.
-    pub(super) fn begin_uploads(&mut self, hurried: impl Fn(DbId) -> bool) -> Option<Instant> {
-        let at_once = if self.archive.is_directory() { AT_ONCE.0 } else { AT_ONCE.1 };
-        let (now, is_full) = (Instant::now(), self.bytes > MAX_GATHERED);
+    /// Starts the uploads that are due, awaited or `is_urgent`, oldest first. Returns when the next one is due,
+    /// unless all upload slots are taken.
+    pub(super) fn start_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
+        let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
+        let (now, is_full) = (Instant::now(), self.queued_bytes > MAX_QUEUED_BYTES);
         let (mut next, awaited) = (None, self.node.archive().awaited());
         for (first, waiting) in &self.waiting {
-            if self.uploads.len() >= at_once {
+            if self.uploads.len() >= max_uploads {
                 return None;
             }
-            let chain = self.chains.get_mut(&waiting.database).filter(|chain| !chain.is_uploading);
-            let Some(chain) = chain else { continue };
+            let state = self.states.get_mut(&waiting.database).filter(|state| !state.is_uploading);
+            let Some(state) = state else { continue };
             let due = waiting.since + self.interval;
-            if due > now && !is_full && *first > awaited && !hurried(waiting.database) {
+            if due > now && !is_full && *first > awaited && !is_urgent(waiting.database) {
                 next = next.or(Some(due));
                 continue;
             }
-            let Some(batch) = chain.batch() else { continue };
-            chain.is_uploading = true;
+            let Some(batch) = state.batch() else { continue };
+            state.is_uploading = true;
             let (archive, first) = (self.archive.clone(), *first);
             self.uploads.spawn(async move {
                 let bodies = batch.transactions.iter().map(|(_, body)| body.len());
-                let (gathered, last) = (bodies.sum(), batch.last());
-                Ok(Uploaded { first, last, gathered, files: batch.upload(&archive).await? })
+                let (queued, last) = (bodies.sum(), batch.last());
+                Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive).await? })
             });
         }
         next
     }
 
-    pub(super) fn uploaded(
+    pub(super) fn finish_upload(
         &mut self,
-        done: Result<Result<Uploaded, ArchiveError>, JoinError>,
+        done: Result<Result<FinishedUpload, ArchiveError>, JoinError>,
     ) -> Result<(), ArchiveError> {
         let done = done??;
-        self.bytes -= done.gathered;
+        self.queued_bytes -= done.queued;
         let waited = self.waiting.remove(&done.first);
-        if let Some(chain) = waited.as_ref().and_then(|waited| self.chains.get_mut(&waited.database)) {
-            (chain.archived, chain.is_uploading) = (done.last, false);
+        if let Some(state) = waited.as_ref().and_then(|waited| self.states.get_mut(&waited.database)) {
+            (state.archived, state.is_uploading) = (done.last, false);
         }
         let oldest = self.oldest();
         self.node.archive().update(|status| {
@@ -93,18 +94,18 @@ impl Feeder<'_> {
         Ok(())
     }
 
-    /// Uploads the gathered transactions of some databases, and waits for that.
-    pub(super) async fn finish(&mut self, of: impl Fn(DbId) -> bool) -> Result<(), ArchiveError> {
-        while self.waiting.values().any(|waiting| of(waiting.database)) {
-            self.begin_uploads(&of);
+    /// Uploads the queued transactions of the selected databases, and waits for them.
+    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<(), ArchiveError> {
+        while self.waiting.values().any(|waiting| is_selected(waiting.database)) {
+            self.start_uploads(&is_selected);
             let Some(done) = self.uploads.join_next().await else { break };
-            self.uploaded(done)?;
+            self.finish_upload(done)?;
         }
         Ok(())
     }
 
-    /// Begins to upload a large transaction, which has files of its own.
-    pub(super) async fn large(
+    /// Starts uploading a large transaction, which gets its own files.
+    pub(super) async fn upload_large(
         &mut self,
         record: journal::JournalRecord,
         head: &TransactionHead,
@@ -112,20 +113,20 @@ impl Feeder<'_> {
         last: Bytes,
     ) -> Result<(), ArchiveError> {
         let index = record.index;
-        self.finish(|id| id == head.database).await?;
-        let Some(chain) = self.chains.get_mut(&head.database) else { return Ok(()) };
-        let min = std::mem::replace(&mut chain.sent, index) + 1;
-        chain.is_uploading = true;
+        self.flush(|id| id == head.database).await?;
+        let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
+        let min = std::mem::replace(&mut state.sent, index) + 1;
+        state.is_uploading = true;
         // The log must keep its parts until the upload ends.
         let first = parts.first().copied().unwrap_or(index);
-        let waiting = UploadQueue { database: head.database, time: record.time, since: Instant::now() };
+        let waiting = PendingUpload { database: head.database, time: record.time, since: Instant::now() };
         self.waiting.insert(first, waiting);
-        self.bytes += last.len();
-        let gathered = last.len();
-        let large = LargeUpload { name: chain.name.clone(), min, record, parts, last };
+        self.queued_bytes += last.len();
+        let queued = last.len();
+        let large = LargeUpload { name: state.name.clone(), min, record, parts, last };
         let (archive, node) = (self.archive.clone(), self.node.clone());
         self.uploads.spawn(async move {
-            Ok(Uploaded { first, last: index, gathered, files: large.upload(&archive, &node).await? })
+            Ok(FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await? })
         });
         Ok(())
     }
