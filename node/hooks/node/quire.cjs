@@ -1,13 +1,13 @@
 // Loads Quire's extension into the SQLite of better-sqlite3 and of sqlite3, when the app first requires them, and into Node's
-// own. `quire run` has every Node require this file before its program, from version 12 on, also one that only builds assets. So
-// the file is in the language of that version, and no failure here may reach the program.
+// own. `quire run` preloads this file into every Node from version 12 on, even one that only builds assets. So it must use
+// only that version's syntax, and no failure here may reach the program.
 // @ts-check
 "use strict";
 
 const Module = require("module");
 
 /** How long sqlite3 may take to load the extension, in ms. */
-const PATIENCE = 10000;
+const LOAD_TIMEOUT_MS = 10000;
 const extension = process.env.QUIRE_EXTENSION;
 
 /**
@@ -29,13 +29,13 @@ function load(db) {
 }
 
 /**
- * The package sqlite3 does everything in the background. The app opens its database at once, so another thread has the library,
- * which is that of the whole process, load the extension, and this one waits.
+ * The package sqlite3 is asynchronous, but the app opens its database at once. So a worker thread loads the extension into the
+ * library, which the whole process shares, while this thread blocks.
  * @param {string} file
  */
 function loadInBackground(file) {
   const threads = require("worker_threads");
-  // This may be that other thread. Node 12 says so only after it has run this file.
+  // This may be that worker. Node 12 sets workerData only after it has run this file.
   if (threads.workerData && threads.workerData.quire) return;
   const state = new Int32Array(new SharedArrayBuffer(4));
   const worker = new threads.Worker(
@@ -49,9 +49,9 @@ function loadInBackground(file) {
   );
   worker.on("error", () => {});
   worker.unref();
-  Atomics.wait(state, 0, 0, PATIENCE);
+  Atomics.wait(state, 0, 0, LOAD_TIMEOUT_MS);
   const code = Atomics.load(state, 0);
-  if (code !== 1) throw new Error(code ? "it refuses the extension" : `it took longer than ${PATIENCE} ms`);
+  if (code !== 1) throw new Error(code ? "it refuses the extension" : `it took longer than ${LOAD_TIMEOUT_MS} ms`);
 }
 
 /** Node's own SQLite can be imported without any call that could be seen here, so the extension is loaded at once. */
@@ -60,12 +60,12 @@ function loadBuiltin() {
   const { isBuiltin } = Module;
   if (!isBuiltin || !isBuiltin("node:sqlite")) return;
   const { emitWarning } = process;
-  process.emitWarning = () => {}; // That it is experimental.
+  process.emitWarning = () => {}; // Suppresses the "experimental" warning.
   try {
     const { DatabaseSync } = require("node:sqlite");
     load(new DatabaseSync(":memory:", { allowExtension: true }));
   } catch (error) {
-    // Most programs don't use it. `quire run` tells of one that does.
+    // Most programs don't use it. `quire run` reports one that does.
   } finally {
     process.emitWarning = emitWarning;
   }
@@ -77,12 +77,12 @@ const original = loader._load;
 const seen = new WeakSet();
 
 /**
- * Looks at what a program has required.
+ * Loads the extension if a required module is a SQLite driver.
  * @param {string} request
  * @param {any} exported
  * @param {unknown} parent
  */
-function look(request, exported, parent) {
+function inspect(request, exported, parent) {
   if (!exported || !request.includes("sqlite3") || seen.has(exported)) return;
   const isBetter = Boolean(exported.SqliteError);
   if (!isBetter && !(exported.Database && exported.Statement && exported.cached)) return;
@@ -104,9 +104,9 @@ function look(request, exported, parent) {
 function watch(request, ...rest) {
   const exported = Reflect.apply(original, this, [request, ...rest]);
   try {
-    look(String(request), exported, rest[0]);
+    inspect(String(request), exported, rest[0]);
   } catch (error) {
-    // An export that can't be looked at is none of a SQLite's.
+    // An export that can't be inspected is not a SQLite driver.
   }
   return exported;
 }

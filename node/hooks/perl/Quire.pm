@@ -1,6 +1,6 @@
 package Quire;
 
-# Loads Quire's extension into DBD::SQLite when the app first uses that. `quire run` has Perl use this module before the app, from
+# Loads Quire's extension into DBD::SQLite when the app first uses that. `quire run` makes Perl load this module before the app, from
 # version 5.26 on. No failure here may reach the app.
 
 use strict;
@@ -19,7 +19,7 @@ sub load_extension {
     return;
 }
 
-# Perl asks this before it looks for a module in its directories.
+# Perl calls this hook before it searches its directories for a module.
 sub Quire::INC {
     my ( $self, $name ) = @_;
     return if $name ne $MODULE;
@@ -27,7 +27,7 @@ sub Quire::INC {
     my ($path) = grep { -f } map { "$_/$MODULE" } grep { !ref } @INC;
     return if !defined $path;
 
-    # The module is compiled here, under its path, and what Perl asked for has nothing more to do.
+    # The module is compiled here, under its path, so Perl gets an empty source.
     $INC{$MODULE} = $path;
     require $path;
 

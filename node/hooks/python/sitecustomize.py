@@ -1,6 +1,6 @@
 """Loads Quire's extension into this Python's SQLite when the app first imports it.
 
-`quire run` puts this file on Python's path. The app's own sitecustomize, which it hides there, runs as well. The file is for
+`quire run` puts this file on Python's path. The app's own sitecustomize, which it shadows, runs as well. The file is for
 Python 3.8 and later, and no failure here may reach the app.
 """
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 
-def load_by_c(extension: str) -> None:
-    """For a Python that was built without `enable_load_extension`: its SQLite has the function all the same."""
+def load_with_ctypes(extension: str) -> None:
+    """For a Python that was built without `enable_load_extension`: its SQLite library still has the function."""
     import ctypes
 
     library = ctypes.CDLL(sys.modules["_sqlite3"].__file__)
@@ -42,7 +42,7 @@ def load(module: ModuleType, connect: Callable | None = None) -> None:
             db.enable_load_extension(True)
             db.load_extension(extension)
         else:
-            load_by_c(extension)
+            load_with_ctypes(extension)
         db.close()
     except Exception as error:
         why = f"the module {module.__name__} of {sys.executable} can't load SQLite extensions: {error}"
@@ -50,7 +50,7 @@ def load(module: ModuleType, connect: Callable | None = None) -> None:
 
 
 def load_late(module: ModuleType) -> None:
-    """The same for APSW. An app may configure its SQLite only before that opens anything, so the first connection loads."""
+    """Defers loading to APSW's first connection, as an app can configure its SQLite only before that opens anything."""
     original, lock, is_loaded = module.Connection, threading.Lock(), False
 
     def load_once() -> None:
@@ -75,7 +75,7 @@ def load_late(module: ModuleType) -> None:
 
 
 class Finder:
-    """Finds the modules that bring a SQLite as the others do, and has the extension loaded after them."""
+    """Finds SQLite modules through the other finders, and loads the extension after they have run."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -100,7 +100,7 @@ class Finder:
         return spec
 
 
-def run_hidden() -> None:
+def run_shadowed() -> None:
     """Runs the sitecustomize that Python would have found without this one."""
     here = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != here]
@@ -115,4 +115,4 @@ def run_hidden() -> None:
 
 
 sys.meta_path.insert(0, Finder())
-run_hidden()
+run_shadowed()

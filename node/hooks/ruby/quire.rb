@@ -1,11 +1,11 @@
 # frozen_string_literal: true
 
-# Loads Quire's extension into the gem sqlite3 when the app first requires that. `quire run` has Ruby require this file
+# Loads Quire's extension into the gem sqlite3 when the app first requires that. `quire run` makes Ruby require this file
 # before the app, from version 2.7 on. No failure here may reach the app.
 module Quire
   @loaded = false
 
-  # The gem is there as soon as its classes have their methods, whichever way it was required.
+  # The gem is usable as soon as its classes have their methods, whichever way it was required.
   def self.load_once
     return if @loaded || !defined?(SQLite3::Database) || !SQLite3::Database.method_defined?(:execute)
 
@@ -21,7 +21,7 @@ module Quire
   end
 end
 
-# Sees what the app requires.
+# Intercepts the app's calls of require.
 module Kernel
   alias require_before_quire require
 

@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Tells the supervisor that has started this program how the node is, by the protocol of systemd (`sd_notify(3)`).
 fn tell_supervisor(state: &[u8]) {
-    if let Err(error) = manager::tell(state) {
+    if let Err(error) = manager::notify(state) {
         warn!("can't tell NOTIFY_SOCKET that the node is up: {error}");
     }
 }

@@ -1,15 +1,18 @@
 //! Counts the system calls of the app and its nodes by `perf stat`, as `/proc` has no such count.
 
-use super::Scene;
+use super::Testbed;
 use anyhow::Context as _;
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
 
 const EVENT: &str = "raw_syscalls:sys_enter";
 
-/// Does `work`, and returns its result and the system calls meanwhile. This process is the app.
-pub(super) fn during<T>(scene: &Scene, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<(T, f64)> {
-    let nodes = scene.cluster.nodes.iter().filter_map(|node| node.pid()).map(|pid| format!(",{pid}"));
+/// Runs `work`, and returns its result and the number of system calls meanwhile. This process is the app.
+pub(super) fn during<T>(
+    testbed: &Testbed,
+    work: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<(T, f64)> {
+    let nodes = testbed.cluster.nodes.iter().filter_map(|node| node.pid()).map(|pid| format!(",{pid}"));
     let pids = format!("{}{}", std::process::id(), nodes.collect::<String>());
     let mut perf = Command::new("perf");
     perf.args(["stat", "--field-separator=,", "--event", EVENT, "--pid", &pids, "--", "cat"]);

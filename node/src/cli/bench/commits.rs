@@ -1,11 +1,13 @@
-//! Commits per second through the VFS, beside plain SQLite with `synchronous=FULL` and beside the least that a commit by a
-//! quorum takes ([`super::floor`]).
+//! Commits per second through the VFS, compared with plain SQLite with `synchronous=FULL` and with the minimum cost
+//! of a quorum commit ([`super::floor`]).
 
 use super::floor::Floor;
 use super::postgres::Postgres;
-use super::processor::Spent;
+use super::processor::ClusterUsage;
 use super::trace::{self, TracedStep};
-use super::{CREATE, Scene, Turn, WARM_UP, calls, commit, commits, middle, plain, say, sorted, tell};
+use super::{
+    CREATE, Round, Testbed, WARM_UP, calls, commit, commits, median_of, plain, say, say_unless, sorted,
+};
 use crate::config::args::BenchArgs;
 use crate::core::allocator::COUNT_VARIABLE;
 use anyhow::Context as _;
@@ -14,25 +16,25 @@ use serde_json::{Value, json};
 use std::array::from_fn;
 use std::time::Duration;
 
-/// One turn of each.
+/// One round of each contender.
 struct Row {
     plain: f64,
     floor: f64,
-    quire: Turn,
+    quire: Round,
     cost: Cost,
     /// System calls of each commit, if they were counted.
     calls: Option<f64>,
-    /// Commits per second of the server that is named.
+    /// Commits per second of the `--beside` server.
     other: Option<f64>,
 }
 
-/// What commits cost, in total or each.
+/// The cost of commits, in total or per commit.
 struct Cost {
     /// The leader's [`COUNTERS`].
     leader: [f64; 4],
     /// Those of all nodes together.
     all: [f64; 4],
-    spent: Spent,
+    usage: ClusterUsage,
 }
 
 /// Counters in `/debug/vars`. Nodes have the last one only with `--calls`.
@@ -44,17 +46,17 @@ const COUNTERS: [&str; 4] = [
 ];
 
 impl Cost {
-    fn so_far(scene: &Scene) -> anyhow::Result<Cost> {
+    fn so_far(testbed: &Testbed) -> anyhow::Result<Cost> {
         let (mut leader, mut all) = ([0.0; 4], [0.0; 4]);
-        for node in &scene.cluster.nodes {
+        for node in &testbed.cluster.nodes {
             let vars = node.client().get("/debug/vars")?;
             let counts = COUNTERS.map(|name| vars[name].as_f64().unwrap_or_default());
             all = from_fn(|n| all[n] + counts[n]);
-            if node.id == scene.leader {
+            if node.id == testbed.leader {
                 leader = counts;
             }
         }
-        Ok(Cost { leader, all, spent: Spent::so_far(scene)? })
+        Ok(Cost { leader, all, usage: ClusterUsage::so_far(testbed)? })
     }
 
     /// The cost of each commit since then.
@@ -62,52 +64,52 @@ impl Cost {
         Cost {
             leader: from_fn(|n| (self.leader[n] - before.leader[n]) / commits),
             all: from_fn(|n| (self.all[n] - before.all[n]) / commits),
-            spent: self.spent.since(before.spent, commits),
+            usage: self.usage.since(before.usage, commits),
         }
     }
 }
 
 pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
     let other = args.beside.as_deref().map(Postgres::connect).transpose()?;
-    let scene = Scene::start(
+    let testbed = Testbed::start(
         args.app.extension.as_deref(),
         args.nodes,
         args.calls.then_some((COUNT_VARIABLE, "1")).as_slice(),
     )?;
-    let node = if args.follower { scene.follower() } else { Some(scene.leader) };
-    let quire = scene.open(node.context("--follower needs more than one node")?, "bench")?;
+    let node = if args.follower { testbed.follower() } else { Some(testbed.leader) };
+    let quire = testbed.open(node.context("--follower needs more than one node")?, "bench")?;
     prepare(&quire)?;
-    let plain = plain(scene.dir.path())?;
+    let plain = plain(testbed.dir.path())?;
     prepare(&plain)?;
-    let mut floor = Floor::start(scene.dir.path(), args.nodes)?;
-    Turn::take(WARM_UP, || floor.commit())?;
+    let mut floor = Floor::start(testbed.dir.path(), args.nodes)?;
+    Round::measure(WARM_UP, || floor.commit())?;
     let length = Duration::from_secs(args.seconds);
     let mut rows = Vec::new();
     for _ in 0..args.turns {
         let plain = commits(&plain, length)?.per_second;
-        let floor = Turn::take(length, || floor.commit())?.per_second;
-        let before = Cost::so_far(&scene)?;
+        let floor = Round::measure(length, || floor.commit())?.per_second;
+        let before = Cost::so_far(&testbed)?;
         let turn = || commits(&quire, length);
         let (quire, calls) = match args.calls {
-            true => calls::during(&scene, turn).map(|(turn, calls)| (turn, Some(calls)))?,
+            true => calls::during(&testbed, turn).map(|(turn, calls)| (turn, Some(calls)))?,
             false => (turn()?, None),
         };
         let count = quire.latencies.len() as f64;
-        let (cost, calls) = (Cost::so_far(&scene)?.since(&before, count), calls.map(|calls| calls / count));
-        let other = other.as_ref().map(|other| other.ask(false, 1, length)).transpose()?;
+        let (cost, calls) = (Cost::so_far(&testbed)?.since(&before, count), calls.map(|calls| calls / count));
+        let other = other.as_ref().map(|other| other.measure(false, 1, length)).transpose()?;
         let row = Row { plain, floor, quire, cost, calls, other };
         if !args.app.json {
-            row.tell(args.nodes)?;
+            row.print(args.nodes)?;
         }
         rows.push(row);
     }
     let ratios = sorted(rows.iter().map(|row| row.quire.per_second / row.plain));
-    let of_plain = middle(ratios.iter().copied());
-    let of_floor = middle(rows.iter().map(|row| row.quire.per_second / row.floor));
+    let of_plain = median_of(ratios.iter().copied());
+    let of_floor = median_of(rows.iter().map(|row| row.quire.per_second / row.floor));
     let to_other =
-        other.map(|_| middle(rows.iter().filter_map(|row| Some(row.quire.per_second / row.other?))));
+        other.map(|_| median_of(rows.iter().filter_map(|row| Some(row.quire.per_second / row.other?))));
     let beside = to_other.map_or(String::new(), |ratio| format!(", {ratio:.2} times PostgreSQL"));
-    tell!(
+    say_unless!(
         args.app.json,
         "medians of {} turns: {of_plain:.2} of plain SQLite, {of_floor:.2} of the floor{beside}",
         rows.len()
@@ -119,7 +121,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
 }
 
 impl Row {
-    fn tell(&self, nodes: u32) -> std::io::Result<()> {
+    fn print(&self, nodes: u32) -> std::io::Result<()> {
         let Row { plain, floor, quire, cost, calls, other } = self;
         let beside = other.map_or(String::new(), |other| format!("   PostgreSQL {other:>6.0}/s"));
         say!(
@@ -128,11 +130,11 @@ impl Row {
             quire.per_second,
             quire.per_second / plain,
             quire.per_second / floor,
-            quire.at(0.5),
-            quire.at(0.99),
-            quire.at(0.999),
+            quire.quantile(0.5),
+            quire.quantile(0.99),
+            quire.quantile(0.999),
         );
-        let (milliseconds, switches) = cost.spent.total();
+        let (milliseconds, switches) = cost.usage.total();
         let [syncs, packets, bytes, allocations] = cost.all;
         let calls = calls
             .map(|calls| format!(", {calls:.0} system calls, {allocations:.0} allocations in the nodes"));
@@ -155,23 +157,24 @@ impl Row {
             "all_nodes_per_commit": { "syncs": syncs, "packets": packets, "sent_bytes": bytes,
                 "allocations": calls.and(Some(allocations)) },
             "system_calls_per_commit": calls,
-            "processor_per_commit": cost.spent })
+            "processor_per_commit": cost.usage })
     }
 }
 
 /// Shows when the steps of a commit happen.
 pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[("QUIRE_LOG", trace::LOG)])?;
-    let quire = scene.open(scene.leader, "bench")?;
+    let testbed =
+        Testbed::start(args.app.extension.as_deref(), args.nodes, &[("QUIRE_LOG", trace::LOG_FILTER)])?;
+    let quire = testbed.open(testbed.leader, "bench")?;
     prepare(&quire)?;
     let mut times = Vec::new();
-    Turn::take(Duration::from_secs(args.seconds), || {
+    Round::measure(Duration::from_secs(args.seconds), || {
         let began = trace::now();
         commit(&quire)?;
         times.push((began, trace::now()));
         Ok(())
     })?;
-    let steps = trace::steps(&scene.cluster, scene.leader, &times)?;
+    let steps = trace::steps(&testbed.cluster, testbed.leader, &times)?;
     if !args.app.json {
         say!("µs after the app began; logging the steps takes time, too");
         say!("medians of {:>6} commits   of the slowest hundredth", times.len());

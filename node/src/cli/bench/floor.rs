@@ -1,6 +1,7 @@
-//! The floor of `quire bench`: the least that a commit by a quorum takes on this machine. An app asks a leader over a Unix
-//! socket; the leader and its followers, on loopback UDP, each write one entry of 8 KiB to a preallocated file and sync it;
-//! the leader's own sync and enough answers make the commit. No SQLite, no Raft, no encryption.
+//! The floor of `quire bench`: the minimum cost of a quorum commit on this machine. An app sends a request to a
+//! leader over a Unix socket. The leader and its followers, on loopback UDP, each write one entry of 8 KiB to a
+//! preallocated file and sync it. The entry is committed once the leader and enough followers have synced. No
+//! SQLite, no Raft, no encryption.
 
 use anyhow::Context as _;
 use std::fs::File;
@@ -12,11 +13,11 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// Two whole blocks: to write a part of a block, the file system first reads it from the disk.
-const ENTRY: usize = 8 << 10;
-const FILE: u64 = 32 << 20;
-/// Timeout of a member.
-const SILENCE: Duration = Duration::from_secs(10);
+/// Two full blocks: to write part of a block, the file system first reads it from disk.
+const ENTRY_BYTES: usize = 8 << 10;
+const LOG_BYTES: u64 = 32 << 20;
+/// Timeout for a member's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running leader. Dropping this ends it and its followers.
 pub(super) struct Floor(UnixStream);
@@ -30,7 +31,7 @@ impl Log {
     fn create(dir: &Path) -> io::Result<Log> {
         let file = tempfile::tempfile_in(dir)?;
         let zeros = vec![0; 1 << 20];
-        for at in (0..FILE).step_by(zeros.len()) {
+        for at in (0..LOG_BYTES).step_by(zeros.len()) {
             file.write_all_at(&zeros, at)?;
         }
         file.sync_all()?;
@@ -38,7 +39,7 @@ impl Log {
     }
 
     fn append(&mut self, entry: &[u8]) -> io::Result<()> {
-        if self.end + entry.len() as u64 > FILE {
+        if self.end + entry.len() as u64 > LOG_BYTES {
             self.end = 0;
         }
         self.file.write_all_at(entry, self.end)?;
@@ -53,9 +54,9 @@ fn socket() -> io::Result<(UdpSocket, SocketAddr)> {
     Ok((socket, address))
 }
 
-/// Syncs what comes, and answers with its number. An empty message ends it.
+/// Syncs each entry, and acknowledges it with its number. An empty message ends it.
 fn follow(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
-    let mut entry = vec![0; ENTRY];
+    let mut entry = vec![0; ENTRY_BYTES];
     loop {
         let (len, leader) = socket.recv_from(&mut entry)?;
         if len == 0 {
@@ -66,9 +67,9 @@ fn follow(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
     }
 }
 
-/// The leader's own log, which also reports by a message.
+/// Appends to the leader's own log, and acknowledges like a follower.
 fn write(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Result<()> {
-    let (socket, entry) = (socket()?.0, vec![7; ENTRY]);
+    let (socket, entry) = (socket()?.0, vec![7; ENTRY_BYTES]);
     while let Ok(number) = entries.recv() {
         log.append(&entry)?;
         socket.send_to(&number.to_le_bytes(), leader)?;
@@ -76,14 +77,14 @@ fn write(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Resul
     Ok(())
 }
 
-/// Commits what the app asks for, until that is gone.
+/// Commits the app's requests, until it disconnects.
 fn lead(
     app: &mut UnixStream,
     socket: &UdpSocket,
     followers: &[SocketAddr],
     own: &Sender<u64>,
 ) -> io::Result<()> {
-    let (mut entry, mut answer) = (vec![0; ENTRY], [0; 8]);
+    let (mut entry, mut ack) = (vec![0; ENTRY_BYTES], [0; 8]);
     let needed = followers.len().div_ceil(2);
     for number in 1u64.. {
         app.read_exact(&mut entry)?;
@@ -94,10 +95,10 @@ fn lead(
         }
         let (mut is_synced, mut others) = (false, 0);
         while !is_synced || others < needed {
-            let (_, from) = socket.recv_from(&mut answer)?;
+            let (_, from) = socket.recv_from(&mut ack)?;
             let is_follower = followers.contains(&from);
-            // A late answer to an earlier entry doesn't count.
-            if u64::from_le_bytes(answer) == number {
+            // A late acknowledgement of an earlier entry doesn't count.
+            if u64::from_le_bytes(ack) == number {
                 others += usize::from(is_follower);
                 is_synced |= !is_follower;
             }
@@ -112,9 +113,9 @@ impl Floor {
     pub(super) fn start(dir: &Path, members: u32) -> anyhow::Result<Floor> {
         let why = || format!("the floor's files in {}", dir.display());
         let (app, mut theirs) = UnixStream::pair()?;
-        app.set_read_timeout(Some(SILENCE))?;
+        app.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let (leader, address) = socket()?;
-        leader.set_read_timeout(Some(SILENCE))?;
+        leader.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut followers = Vec::new();
         for _ in 1..members {
             let (socket, address) = socket()?;
@@ -134,7 +135,7 @@ impl Floor {
     }
 
     pub(super) fn commit(&mut self) -> anyhow::Result<()> {
-        const ENTRIES: [u8; ENTRY] = [7; ENTRY];
+        const ENTRIES: [u8; ENTRY_BYTES] = [7; ENTRY_BYTES];
         self.0.write_all(&ENTRIES)?;
         self.0.read_exact(&mut [0]).context("a member of the floor has failed")
     }

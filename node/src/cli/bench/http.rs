@@ -1,14 +1,14 @@
-//! One-row inserts or reads over HTTP, from C clients at the same time, each of which sends its next request when it has the
-//! answer to the last; in turns with the same statement in plain SQLite with `synchronous=FULL` on this machine, and with
-//! another server if one is named. It drives any server that speaks rqlite's API, and PostgreSQL beside it.
+//! One-row inserts or reads over HTTP, from C concurrent closed-loop clients. Rounds alternate with the same
+//! statement in plain SQLite with `synchronous=FULL` on this machine, and with another server if one is named. It
+//! drives any server that speaks rqlite's API, and PostgreSQL for comparison.
 //!
-//! The clients are connections of one thread, which waits for all of them with `poll(2)`: a benchmark that shares its
-//! machine with the servers shouldn't take more of it than it must.
+//! One thread serves all clients with `poll(2)`, so that the benchmark takes little CPU from servers on the same
+//! machine.
 
 use super::client::{authorization, wants_user};
 use super::postgres::Postgres;
 use super::stream::{ServerAddress, Stream};
-use super::{Scene, Turn, WARM_UP, directory, middle, plain, tell};
+use super::{Round, Testbed, WARM_UP, directory, median_of, plain, say_unless};
 use crate::config::args::BenchHttpArgs;
 use anyhow::{Context as _, bail, ensure};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -25,19 +25,19 @@ const DROP: &str = "DROP TABLE quire_bench";
 /// Content of a row.
 const BODY: &str =
     "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123";
-/// Timeout of the server.
-const SILENCE: Duration = Duration::from_secs(30);
-/// An answer to a one-row insert is never longer.
-const MAX_ANSWER: usize = 64 << 10;
+/// Timeout for the server's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A response to a one-row insert is never longer.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Measures inserts (`None`) or reads at a level, on the server at `--url` or a temporary cluster.
 pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::Result<Value> {
-    let scene = match args.url {
+    let testbed = match args.url {
         Some(_) => None,
-        None => Some(Scene::start(None, args.nodes, &[])?),
+        None => Some(Testbed::start(None, args.nodes, &[])?),
     };
-    let url = match &scene {
-        Some(scene) => Some(&scene.cluster.node(scene.leader)?.http),
+    let url = match &testbed {
+        Some(testbed) => Some(&testbed.cluster.node(testbed.leader)?.http),
         None => args.url.as_ref(),
     };
     let user = args.user.as_deref().map(authorization);
@@ -59,7 +59,7 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
     plain.execute(INSERT, [BODY])?;
     let mut runs = Vec::new();
     for &read in kinds {
-        tell!(
+        say_unless!(
             args.json,
             "{}",
             read.map_or("one-row inserts".into(), |level| format!("reads of a row at level {level}"))
@@ -82,7 +82,7 @@ enum Other {
     Postgres(Postgres),
 }
 
-/// The turns of so many clients.
+/// Runs all rounds for one number of clients.
 fn run(
     args: &BenchHttpArgs,
     read: Option<&str>,
@@ -96,22 +96,22 @@ fn run(
         Some(level) => (format!("query?level={level}"), json!([[READ, 1]])),
         None => ("execute".into(), json!([[INSERT, BODY]])),
     };
-    let ask = |server: &Server, length| {
+    let measure_http = |server: &Server, length| {
         requests(server, &server.post(&path, &statement.to_string()), clients, length)
     };
-    let alone = |length| statements(plain, read.is_some(), length);
-    let ask_other = |other: &Other, length| match other {
-        Other::Http(other) => Ok(ask(other, length)?.per_second),
-        Other::Postgres(other) => other.ask(read.is_some(), clients, length),
+    let measure_plain = |length| statements(plain, read.is_some(), length);
+    let measure_other = |other: &Other, length| match other {
+        Other::Http(other) => Ok(measure_http(other, length)?.per_second),
+        Other::Postgres(other) => other.measure(read.is_some(), clients, length),
     };
-    alone(WARM_UP)?;
-    ask(server, WARM_UP)?;
-    other.map(|other| ask_other(other, WARM_UP)).transpose()?;
+    measure_plain(WARM_UP)?;
+    measure_http(server, WARM_UP)?;
+    other.map(|other| measure_other(other, WARM_UP)).transpose()?;
     let mut rows = Vec::new();
     let (mut ratios, mut to_other) = (Vec::new(), Vec::new());
     for _ in 0..args.turns {
-        let (a, b) = (alone(length)?, ask(server, length)?);
-        let c = other.map(|other| ask_other(other, length)).transpose()?;
+        let (a, b) = (measure_plain(length)?, measure_http(server, length)?);
+        let c = other.map(|other| measure_other(other, length)).transpose()?;
         let ratio = b.per_second / a.per_second;
         let mut row = json!({
             "plain_per_second": a.per_second, "http_per_second": b.per_second, "ratio": ratio,
@@ -125,34 +125,34 @@ fn run(
             row["ratio_to_beside"] = json!(ratio);
             to_other.push(ratio);
         }
-        tell!(
+        say_unless!(
             args.json,
             "C {clients:>3}   plain SQLite {:>6.0}/s   HTTP {:>6.0}/s   ratio {ratio:.2}   p50 {:?} p95 {:?} p99 {:?}{beside}",
             a.per_second,
             b.per_second,
-            b.at(0.5),
-            b.at(0.95),
-            b.at(0.99),
+            b.quantile(0.5),
+            b.quantile(0.95),
+            b.quantile(0.99),
         );
         ratios.push(ratio);
         rows.push(row);
     }
-    let median = middle(ratios.into_iter());
+    let median = median_of(ratios.into_iter());
     let mut report = json!({ "read": read, "clients": clients, "median_ratio": median, "turns": rows });
     let mut beside = String::new();
     if other.is_some() {
-        let median = middle(to_other.into_iter());
+        let median = median_of(to_other.into_iter());
         beside = format!(", {median:.2} times the other server's");
         report["median_ratio_to_beside"] = json!(median);
     }
-    tell!(args.json, "C {clients:>3}   median ratio {median:.2}{beside} (of {} turns)", args.turns);
+    say_unless!(args.json, "C {clients:>3}   median ratio {median:.2}{beside} (of {} turns)", args.turns);
     Ok(report)
 }
 
 /// The same statement in plain SQLite, by one connection.
-fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Result<Turn> {
+fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Result<Round> {
     let mut statement = plain.prepare(if reads { READ } else { INSERT })?;
-    Turn::take(length, || {
+    Round::measure(length, || {
         match reads {
             true => statement.query_row([1], |row| row.get::<_, String>(0)).map(drop)?,
             false => statement.execute([BODY]).map(drop)?,
@@ -188,8 +188,8 @@ impl Server {
     }
 }
 
-/// So many clients for so long.
-fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -> anyhow::Result<Turn> {
+/// Sends requests from this many clients for this long.
+fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -> anyhow::Result<Round> {
     let mut all = (0..clients).map(|_| Client::connect(server)).collect::<anyhow::Result<Vec<_>>>()?;
     let mut latencies = Vec::new();
     let began = Instant::now();
@@ -201,8 +201,8 @@ fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -
         let waiting: Vec<usize> = (0..all.len()).filter(|&i| all[i].sent.is_some()).collect();
         let mut fds: Vec<_> =
             waiting.iter().map(|&i| PollFd::new(all[i].stream.as_fd(), PollFlags::POLLIN)).collect();
-        if poll(&mut fds, PollTimeout::try_from(SILENCE).unwrap_or(PollTimeout::MAX))? == 0 {
-            bail!("{} did not answer for {SILENCE:?}", server.target.url);
+        if poll(&mut fds, PollTimeout::try_from(RESPONSE_TIMEOUT).unwrap_or(PollTimeout::MAX))? == 0 {
+            bail!("{} did not answer for {RESPONSE_TIMEOUT:?}", server.target.url);
         }
         let ready: Vec<usize> =
             fds.iter().zip(&waiting).filter(|(fd, _)| fd.any() == Some(true)).map(|(_, &i)| i).collect();
@@ -217,20 +217,20 @@ fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -
             }
         }
     }
-    Ok(Turn::new(latencies, began.elapsed()))
+    Ok(Round::new(latencies, began.elapsed()))
 }
 
 struct Client {
     stream: Stream,
     address: String,
-    answer: Vec<u8>,
+    response: Vec<u8>,
     sent: Option<Instant>,
 }
 
 impl Client {
     fn connect(server: &Server) -> anyhow::Result<Client> {
-        let stream = server.target.connect(SILENCE)?;
-        Ok(Client { stream, address: server.target.url.clone(), answer: Vec::new(), sent: None })
+        let stream = server.target.connect(RESPONSE_TIMEOUT)?;
+        Ok(Client { stream, address: server.target.url.clone(), response: Vec::new(), sent: None })
     }
 
     fn send(&mut self, request: &[u8]) -> anyhow::Result<()> {
@@ -238,35 +238,39 @@ impl Client {
         self.stream.send(request).with_context(|| self.address.clone())
     }
 
-    /// Reads what has come; the latency, if the answer is complete.
+    /// Reads the available bytes; returns the latency once the response is complete.
     fn receive(&mut self) -> anyhow::Result<Option<Duration>> {
-        match self.stream.receive(&mut self.answer) {
+        match self.stream.receive(&mut self.response) {
             Ok(true) => {}
             Ok(false) => bail!("{} closed the connection", self.address),
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(None),
             Err(error) => return Err(error).with_context(|| self.address.clone()),
         }
-        ensure!(self.answer.len() <= MAX_ANSWER, "{} sends more than an answer to an insert", self.address);
-        if !is_complete(&self.answer)? {
+        ensure!(
+            self.response.len() <= MAX_RESPONSE_BYTES,
+            "{} sends more than an answer to an insert",
+            self.address
+        );
+        if !is_complete(&self.response)? {
             return Ok(None);
         }
-        let text = String::from_utf8_lossy(&self.answer);
+        let text = String::from_utf8_lossy(&self.response);
         if text.starts_with("HTTP/1.1 401") {
             bail!(wants_user(&self.address));
         }
         if !text.starts_with("HTTP/1.1 200") || text.contains("\"error\"") {
             bail!("{} answered: {text}", self.address);
         }
-        self.answer.clear();
+        self.response.clear();
         Ok(self.sent.take().map(|sent| sent.elapsed()))
     }
 }
 
-/// Whether a response with a length, or in chunks, is all there.
-fn is_complete(answer: &[u8]) -> anyhow::Result<bool> {
+/// Whether a response with a length, or in chunks, is complete.
+fn is_complete(response: &[u8]) -> anyhow::Result<bool> {
     const END: &[u8] = b"\r\n\r\n";
-    let Some(at) = answer.windows(END.len()).position(|window| window == END) else { return Ok(false) };
-    let (head, body) = answer.split_at(at + END.len());
+    let Some(at) = response.windows(END.len()).position(|window| window == END) else { return Ok(false) };
+    let (head, body) = response.split_at(at + END.len());
     let head = String::from_utf8_lossy(head).to_lowercase();
     let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     if header("transfer-encoding:") == Some("chunked") {
@@ -281,10 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_end_where_they_end() {
-        let whole = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-        assert!((0..whole.len()).all(|n| !is_complete(&whole[..n]).unwrap()));
-        assert!(is_complete(whole).unwrap());
+    fn the_end_of_a_response_is_detected() {
+        let complete = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+        assert!((0..complete.len()).all(|n| !is_complete(&complete[..n]).unwrap()));
+        assert!(is_complete(complete).unwrap());
         assert!(
             is_complete(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n")
                 .unwrap()

@@ -3,7 +3,7 @@
 //! Both times end when the statement returns. Plain SQLite has checkpointed by then; nodes do that afterwards, and the next
 //! measurement waits until they are done.
 
-use super::{CREATE, Scene, middle, plain, tell};
+use super::{CREATE, Testbed, median_of, plain, say_unless};
 use crate::cli::local::{LocalNode, patience};
 use crate::config::args::BenchLargeArgs;
 use rusqlite::Connection;
@@ -15,8 +15,8 @@ const DATABASE: &str = "bench";
 const ROWS: u32 = 9000;
 
 pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[])?;
-    let (quire, plain) = (scene.open(scene.leader, DATABASE)?, plain(scene.dir.path())?);
+    let testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let (quire, plain) = (testbed.open(testbed.leader, DATABASE)?, plain(testbed.dir.path())?);
     let insert = format!(
         "INSERT INTO t(body) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {}) \
          SELECT hex(randomblob(50)) FROM n",
@@ -30,15 +30,18 @@ pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
             app.execute_batch(&format!("DROP TABLE IF EXISTS t; VACUUM; {CREATE}"))?;
         }
         for ((name, sql), ratios) in statements.iter().zip(&mut ratios) {
-            await_checkpoints(&scene)?;
+            await_checkpoints(&testbed)?;
             let (plain, quire) = (seconds(&plain, sql)?, seconds(&quire, sql)?);
             let ratio = quire / plain;
-            tell!(args.app.json, "{name}   plain SQLite {plain:.2} s   quire {quire:.2} s: {ratio:.2} times");
+            say_unless!(
+                args.app.json,
+                "{name}   plain SQLite {plain:.2} s   quire {quire:.2} s: {ratio:.2} times"
+            );
             ratios.push(ratio);
         }
     }
-    let [insert, update, vacuum] = ratios.map(|ratios| middle(ratios.into_iter()));
-    tell!(
+    let [insert, update, vacuum] = ratios.map(|ratios| median_of(ratios.into_iter()));
+    say_unless!(
         args.app.json,
         "medians of {} turns, times plain SQLite: insert {insert:.2}, update {update:.2}, vacuum {vacuum:.2}",
         args.turns
@@ -54,12 +57,12 @@ fn seconds(app: &Connection, sql: &str) -> anyhow::Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
-fn await_checkpoints(scene: &Scene) -> anyhow::Result<()> {
-    let last = scene.cluster.node(scene.leader)?.database_status(DATABASE)["index"].as_u64();
+fn await_checkpoints(testbed: &Testbed) -> anyhow::Result<()> {
+    let last = testbed.cluster.node(testbed.leader)?.database_status(DATABASE)["index"].as_u64();
     let is_done = |node: &LocalNode| {
         // A checkpoint that purges nothing. It is refused while another one runs.
         let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
         node.database_status(DATABASE)["durable_index"].as_u64() >= last
     };
-    scene.cluster.wait("the checkpoints", 10 * patience(), |cluster| cluster.nodes.iter().all(is_done))
+    testbed.cluster.wait("the checkpoints", 10 * patience(), |cluster| cluster.nodes.iter().all(is_done))
 }

@@ -1,5 +1,6 @@
-//! `quire bench`: what Quire costs on this machine, beside what it is compared with, in turns in one run. Each measurement
-//! starts its own temporary cluster, tells its figures as they come, and returns them as JSON.
+//! `quire bench`: what Quire costs on this machine, against baselines that are measured in alternating rounds of
+//! the same run. Each benchmark starts its own temporary cluster, prints its figures as it goes, and returns them
+//! as JSON.
 
 mod all;
 mod calls;
@@ -30,18 +31,18 @@ const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, body TEXT)";
 const INSERT: &str = "INSERT INTO t(body) VALUES (hex(randomblob(50)))";
 
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Timeout of a node's end.
-const END: Duration = Duration::from_secs(10);
+/// Timeout for a node to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prints a line of figures, unless the result is printed as JSON.
-macro_rules! tell {
+macro_rules! say_unless {
     ($as_json:expr, $($text:tt)*) => {
         if !$as_json {
             $crate::cli::say!($($text)*);
         }
     };
 }
-use tell;
+use say_unless;
 
 pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
     let (figures, json) = match &args.what {
@@ -61,7 +62,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// A temporary cluster, its directory, and the extension that apps load, if one is named.
-struct Scene {
+struct Testbed {
     extension: Option<PathBuf>,
     cluster: LocalCluster,
     leader: u64,
@@ -69,9 +70,9 @@ struct Scene {
     dir: TempDir,
 }
 
-impl Scene {
-    /// Starts so many nodes with further environment variables.
-    fn start(extension: Option<&Path>, nodes: u32, env: &[(&str, &str)]) -> anyhow::Result<Scene> {
+impl Testbed {
+    /// Starts this many nodes, with extra environment variables.
+    fn start(extension: Option<&Path>, nodes: u32, env: &[(&str, &str)]) -> anyhow::Result<Testbed> {
         let dir = directory()?;
         let mut cluster = LocalCluster::new(&std::env::current_exe()?, dir.path(), nodes.into())?;
         for node in &mut cluster.nodes {
@@ -79,7 +80,7 @@ impl Scene {
         }
         cluster.start()?;
         let leader = cluster.wait_leader()?;
-        Ok(Scene { extension: extension.map(Path::to_owned), cluster, leader, dir })
+        Ok(Testbed { extension: extension.map(Path::to_owned), cluster, leader, dir })
     }
 
     /// A node that doesn't lead, if there is one.
@@ -95,27 +96,27 @@ impl Scene {
     }
 }
 
-impl Drop for Scene {
-    /// Ends the nodes in order, as a profiler's counts are written at a program's end.
+impl Drop for Testbed {
+    /// Stops the nodes gracefully, as a profiler writes its counts at exit.
     fn drop(&mut self) {
         let running: Vec<_> =
             self.cluster.nodes.iter().filter(|node| node.is_running()).map(|node| node.id).collect();
         for &id in &running {
-            // Whichever doesn't end is killed with the cluster.
+            // A node that doesn't exit is killed with the cluster.
             let _ = self.cluster.node(id).and_then(|node| node.signal(Signal::SIGTERM));
         }
         for id in running {
-            let _ = self.cluster.wait_exit(id, END);
+            let _ = self.cluster.wait_exit(id, EXIT_TIMEOUT);
         }
     }
 }
 
-/// A temporary directory where the benchmark was called.
+/// A temporary directory in the working directory.
 fn directory() -> anyhow::Result<TempDir> {
     Ok(tempfile::Builder::new().prefix("quire-bench-").tempdir_in(".")?)
 }
 
-/// A database of plain SQLite that keeps what it has committed, as Quire does.
+/// A plain SQLite database whose commits are durable, as Quire's are.
 fn plain(dir: &Path) -> anyhow::Result<Connection> {
     let plain = Connection::open(dir.join("plain.db"))?;
     plain.pragma_update(None, "journal_mode", "wal")?;
@@ -123,21 +124,21 @@ fn plain(dir: &Path) -> anyhow::Result<Connection> {
     Ok(plain)
 }
 
-/// Figures of an operation that was repeated.
-struct Turn {
+/// The throughput and latencies of a repeated operation.
+struct Round {
     per_second: f64,
     /// Sorted, shortest first.
     latencies: Vec<Duration>,
 }
 
-impl Turn {
-    fn new(mut latencies: Vec<Duration>, took: Duration) -> Turn {
+impl Round {
+    fn new(mut latencies: Vec<Duration>, took: Duration) -> Round {
         latencies.sort_unstable();
-        Turn { per_second: latencies.len() as f64 / took.as_secs_f64(), latencies }
+        Round { per_second: latencies.len() as f64 / took.as_secs_f64(), latencies }
     }
 
-    /// Repeats `act` for so long.
-    fn take(length: Duration, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Turn> {
+    /// Repeats `act` for this long.
+    fn measure(length: Duration, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Round> {
         let began = Instant::now();
         let mut latencies = Vec::new();
         while began.elapsed() < length {
@@ -145,16 +146,16 @@ impl Turn {
             act()?;
             latencies.push(start.elapsed());
         }
-        Ok(Turn::new(latencies, began.elapsed()))
+        Ok(Round::new(latencies, began.elapsed()))
     }
 
-    fn at(&self, q: f64) -> Duration {
+    fn quantile(&self, q: f64) -> Duration {
         let n = (self.latencies.len() as f64 * q) as usize;
         self.latencies.get(n.min(self.latencies.len().saturating_sub(1))).copied().unwrap_or_default()
     }
 
     fn micros(&self, q: f64) -> u64 {
-        self.at(q).as_micros() as u64
+        self.quantile(q).as_micros() as u64
     }
 }
 
@@ -163,8 +164,8 @@ fn commit(app: &Connection) -> anyhow::Result<()> {
 }
 
 /// One-row commits of one app.
-fn commits(app: &Connection, length: Duration) -> anyhow::Result<Turn> {
-    Turn::take(length, || commit(app))
+fn commits(app: &Connection, length: Duration) -> anyhow::Result<Round> {
+    Round::measure(length, || commit(app))
 }
 
 fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
@@ -173,8 +174,8 @@ fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
     sorted
 }
 
-/// The median of the turns' figures.
-fn middle(values: impl Iterator<Item = f64>) -> f64 {
+/// The median of the rounds' figures.
+fn median_of(values: impl Iterator<Item = f64>) -> f64 {
     let sorted = sorted(values);
     sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }

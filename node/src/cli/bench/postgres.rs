@@ -1,4 +1,4 @@
-//! PostgreSQL beside Quire: one-row inserts and reads as `pgbench` measures them, PostgreSQL's own benchmark.
+//! PostgreSQL as a baseline: one-row inserts and reads, measured by its own `pgbench`.
 
 use anyhow::{Context as _, ensure};
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ const INSERT: &str = "INSERT INTO quire_bench(body) VALUES (repeat('0123456789',
 const READ: &str = "SELECT body FROM quire_bench WHERE id = 1;";
 const DROP: &str = "DROP TABLE quire_bench;";
 
-/// A server that the user has named. Its table goes when this is dropped.
+/// A server that the user has named. Dropping this drops its table.
 pub(super) struct Postgres {
     url: String,
     scripts: TempDir,
@@ -23,7 +23,7 @@ impl Postgres {
         url.starts_with("postgres://") || url.starts_with("postgresql://")
     }
 
-    /// Makes the table, with one row.
+    /// Creates the table, with one row.
     pub(super) fn connect(url: &str) -> anyhow::Result<Postgres> {
         let server = Postgres { url: url.to_owned(), scripts: tempfile::tempdir()? };
         server.run(CREATE, &["--transactions=1"])?;
@@ -31,8 +31,8 @@ impl Postgres {
         Ok(server)
     }
 
-    /// So many clients insert or read for so long, at least a second; transactions per second.
-    pub(super) fn ask(&self, reads: bool, clients: usize, length: Duration) -> anyhow::Result<f64> {
+    /// Transactions per second of this many clients that insert or read for this long, at least a second.
+    pub(super) fn measure(&self, reads: bool, clients: usize, length: Duration) -> anyhow::Result<f64> {
         let time = format!("--time={}", length.as_secs().max(1));
         let flags = [&time, &format!("--client={clients}"), "--protocol=prepared"];
         let report = self.run(if reads { READ } else { INSERT }, &flags)?;
@@ -52,12 +52,12 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // Where that fails, the user finds a small table.
+        // If that fails, a small table remains.
         let _ = self.run(DROP, &["--transactions=1"]);
     }
 }
 
-/// Its last line but one has been so since PostgreSQL 14: `tps = 1280.123 (without initial connection time)`.
+/// Parses this line, which is stable since PostgreSQL 14: `tps = 1280.123 (without initial connection time)`.
 fn per_second(report: &str) -> Option<f64> {
     let rate = report.lines().rev().find_map(|line| line.strip_prefix("tps = "))?;
     rate.split(' ').next()?.parse().ok()

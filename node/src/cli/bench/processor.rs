@@ -1,22 +1,22 @@
-//! What commits cost the machine: processor time and context switches of the app and its nodes, as the kernel counts them.
+//! The CPU time and context switches of the app and its nodes, as the kernel counts them.
 
-use super::Scene;
+use super::Testbed;
 use anyhow::Context as _;
 use serde::Serialize;
 
-/// The kernel gives times in hundredths of a second to programs, whatever it counts in itself.
+/// `/proc` reports times in hundredths of a second (`USER_HZ`), whatever the kernel's own tick is.
 const TICKS_PER_MILLISECOND: f64 = 0.1;
 
 /// Processor time and switches, in total or per commit.
 #[derive(Clone, Copy, Default, Serialize)]
-struct Used {
+struct CpuUsage {
     milliseconds: f64,
     switches: f64,
 }
 
-impl Used {
+impl CpuUsage {
     /// Of one process since its start.
-    fn by(pid: u32) -> anyhow::Result<Used> {
+    fn by(pid: u32) -> anyhow::Result<CpuUsage> {
         let read = |path: String| std::fs::read_to_string(&path).context(path);
         let stat = read(format!("/proc/{pid}/stat"))?;
         // The program's name, in parentheses, may have spaces.
@@ -29,44 +29,47 @@ impl Used {
             let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
             switches += counts.filter_map(|(_, count)| count.trim().parse::<f64>().ok()).sum::<f64>();
         }
-        Ok(Used { milliseconds: ticks / TICKS_PER_MILLISECOND, switches })
+        Ok(CpuUsage { milliseconds: ticks / TICKS_PER_MILLISECOND, switches })
     }
 
-    fn with(self, other: Used, join: impl Fn(f64, f64) -> f64) -> Used {
+    fn with(self, other: CpuUsage, join: impl Fn(f64, f64) -> f64) -> CpuUsage {
         let milliseconds = join(self.milliseconds, other.milliseconds);
-        Used { milliseconds, switches: join(self.switches, other.switches) }
+        CpuUsage { milliseconds, switches: join(self.switches, other.switches) }
     }
 
-    fn plus(self, other: Used) -> Used {
+    fn plus(self, other: CpuUsage) -> CpuUsage {
         self.with(other, |one, other| one + other)
     }
 }
 
-/// The same by part.
+/// The usage by role.
 #[derive(Clone, Copy, Serialize)]
-pub(super) struct Spent {
-    app: Used,
-    leader: Used,
-    followers: Used,
+pub(super) struct ClusterUsage {
+    app: CpuUsage,
+    leader: CpuUsage,
+    followers: CpuUsage,
 }
 
-impl Spent {
-    /// The use so far. This process is the app.
-    pub(super) fn so_far(scene: &Scene) -> anyhow::Result<Spent> {
-        let mut spent =
-            Spent { app: Used::by(std::process::id())?, leader: Used::default(), followers: Used::default() };
-        for node in &scene.cluster.nodes {
+impl ClusterUsage {
+    /// The usage so far. This process is the app.
+    pub(super) fn so_far(testbed: &Testbed) -> anyhow::Result<ClusterUsage> {
+        let mut usage = ClusterUsage {
+            app: CpuUsage::by(std::process::id())?,
+            leader: CpuUsage::default(),
+            followers: CpuUsage::default(),
+        };
+        for node in &testbed.cluster.nodes {
             let pid = node.pid().with_context(|| format!("node {} has ended", node.id))?;
-            let part = if node.id == scene.leader { &mut spent.leader } else { &mut spent.followers };
-            *part = part.plus(Used::by(pid.as_raw().unsigned_abs())?);
+            let part = if node.id == testbed.leader { &mut usage.leader } else { &mut usage.followers };
+            *part = part.plus(CpuUsage::by(pid.as_raw().unsigned_abs())?);
         }
-        Ok(spent)
+        Ok(usage)
     }
 
-    /// The use per commit since then.
-    pub(super) fn since(self, before: Spent, commits: f64) -> Spent {
-        let each = |now: Used, before| now.with(before, |now, before| (now - before) / commits);
-        Spent {
+    /// The usage per commit since `before`.
+    pub(super) fn since(self, before: ClusterUsage, commits: f64) -> ClusterUsage {
+        let each = |now: CpuUsage, before| now.with(before, |now, before| (now - before) / commits);
+        ClusterUsage {
             app: each(self.app, before.app),
             leader: each(self.leader, before.leader),
             followers: each(self.followers, before.followers),

@@ -1,7 +1,7 @@
 //! Reads by an app through the VFS, beside the same reads of plain SQLite. Both databases hold the same rows, at first all in
 //! the write-ahead log, then all in the file: a page in the log takes longer to find.
 
-use super::{CREATE, Scene, Turn, WARM_UP, middle, plain, say};
+use super::{CREATE, Round, Testbed, WARM_UP, median_of, plain, say};
 use crate::config::args::BenchReadsArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Neither side checkpoints by itself.
 const NO_CHECKPOINT: [(&str, &str); 1] = [("QUIRE_CHECKPOINT_MIB", "16384")];
-const CHECKPOINT: Duration = Duration::from_secs(60);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reads: a name, the statement, and how many rows after the first it returns.
 const KINDS: [(&str, &str, u32); 2] = [
@@ -19,8 +19,8 @@ const KINDS: [(&str, &str, u32); 2] = [
 ];
 
 pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &NO_CHECKPOINT)?;
-    let (quire, plain) = (scene.open(scene.leader, "bench")?, plain(scene.dir.path())?);
+    let testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &NO_CHECKPOINT)?;
+    let (quire, plain) = (testbed.open(testbed.leader, "bench")?, plain(testbed.dir.path())?);
     plain.pragma_update(None, "wal_autocheckpoint", 0)?;
     for connection in [&plain, &quire] {
         connection.execute_batch(CREATE)?;
@@ -31,7 +31,7 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
     let mut report = Vec::new();
     for place in ["log", "file"] {
         if place == "file" {
-            checkpoint(&plain, &scene)?;
+            checkpoint(&plain, &testbed)?;
         }
         for (what, sql, more) in KINDS {
             let read = |connection: &Connection, length| reads(connection, sql, args.rows, more, length);
@@ -44,7 +44,7 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
                 rows.push(json!({ "plain_per_second": a.per_second, "quire_per_second": b.per_second,
                     "ratio": b.per_second / a.per_second, "p50_us": b.micros(0.5), "p99_us": b.micros(0.99) }));
             }
-            let median = |key: &str| middle(rows.iter().filter_map(|row| row[key].as_f64()));
+            let median = |key: &str| median_of(rows.iter().filter_map(|row| row[key].as_f64()));
             let ratio = median("ratio");
             if !args.app.json {
                 let (a, b) = (median("plain_per_second"), median("quire_per_second"));
@@ -56,28 +56,35 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
     Ok(json!({ "nodes": args.nodes, "rows": args.rows, "runs": report }))
 }
 
-/// Reads from places all over the table, the same ones each time.
-fn reads(connection: &Connection, sql: &str, rows: u32, more: u32, length: Duration) -> anyhow::Result<Turn> {
+/// Reads rows from all over the table, the same ones each time.
+fn reads(
+    connection: &Connection,
+    sql: &str,
+    rows: u32,
+    more: u32,
+    length: Duration,
+) -> anyhow::Result<Round> {
     let mut statement = connection.prepare(sql)?;
-    let places = rows.saturating_sub(more).max(1);
+    let starts = rows.saturating_sub(more).max(1);
     let mut n = 0u32;
-    Turn::take(length, || {
-        // Coprime to powers of ten, so that the reads reach all places of the table.
+    Round::measure(length, || {
+        // Coprime to powers of ten, so that the reads reach all rows of the table.
         n = n.wrapping_add(7_368_787);
-        let first = 1 + n % places;
+        let first = 1 + n % starts;
         statement.query_row([first, first + more], |_| Ok(()))?;
         Ok(())
     })
 }
 
 /// Moves all pages from both logs to the files.
-fn checkpoint(plain: &Connection, scene: &Scene) -> anyhow::Result<()> {
+fn checkpoint(plain: &Connection, testbed: &Testbed) -> anyhow::Result<()> {
     let (left, log, moved) = plain.query_row("PRAGMA wal_checkpoint", [], |row| {
         Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
     })?;
     ensure!(left == 0 && log == moved, "plain SQLite moved {moved} of {log} pages");
-    let node = scene.cluster.node(scene.leader)?;
-    let answer = node.client().send("/snapshot", "", CHECKPOINT).context("the node's checkpoint")?;
-    ensure!(answer.status().is_success(), "the node's checkpoint: HTTP {}", answer.status());
+    let node = testbed.cluster.node(testbed.leader)?;
+    let response =
+        node.client().send("/snapshot", "", CHECKPOINT_TIMEOUT).context("the node's checkpoint")?;
+    ensure!(response.status().is_success(), "the node's checkpoint: HTTP {}", response.status());
     Ok(())
 }

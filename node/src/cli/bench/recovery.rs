@@ -1,6 +1,6 @@
 //! How long an app's commits stop when the leader is killed, and how soon the restarted node is up to date.
 
-use super::{Scene, middle, millis, sorted, tell};
+use super::{Testbed, median_of, millis, say_unless, sorted};
 use crate::cli::local::patience;
 use crate::config::args::BenchRecoveryArgs;
 use anyhow::{Context as _, ensure};
@@ -9,39 +9,39 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 const NAME: &str = "bench";
-const PAUSE: Duration = Duration::from_millis(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
-    let mut scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[])?;
-    let leader = scene.open(scene.leader, NAME)?;
+    let mut testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let leader = testbed.open(testbed.leader, NAME)?;
     leader.execute_batch("CREATE TABLE t(n INTEGER PRIMARY KEY); CREATE TABLE big(body)")?;
     drop(leader);
     let (mut rows, limit) = (Vec::new(), patience());
     for _ in 0..args.turns {
-        let (killed, other) = (scene.leader, scene.follower().context("no other node")?);
-        let app = scene.open(other, NAME)?;
+        let (killed, other) = (testbed.leader, testbed.follower().context("no other node")?);
+        let app = testbed.open(other, NAME)?;
         write(&app, limit)?;
         let began = Instant::now();
-        scene.cluster.kill(killed)?;
+        testbed.cluster.kill(killed)?;
         write(&app, limit)?;
         let failover = began.elapsed();
         // One megabyte each, so that the log gets ordinary entries.
         for _ in 0..args.megabytes {
             app.execute("INSERT INTO big VALUES (randomblob(1000000))", [])?;
         }
-        scene.leader = scene.cluster.wait_leader()?;
+        testbed.leader = testbed.cluster.wait_leader()?;
         let began = Instant::now();
-        scene.cluster.start_node(killed)?;
-        let node = scene.cluster.node(killed)?;
-        until("the node to be ready", limit, || {
+        testbed.cluster.start_node(killed)?;
+        let node = testbed.cluster.node(killed)?;
+        retry("the node to be ready", limit, || {
             let status = node.client().fetch("/readyz", limit)?.status();
             ensure!(status.is_success(), "it answers with HTTP {status}");
             Ok(())
         })?;
         let start = began.elapsed();
-        scene.cluster.wait_applied(NAME)?;
+        testbed.cluster.wait_applied(NAME)?;
         let catch_up = began.elapsed();
-        tell!(
+        say_unless!(
             args.app.json,
             "after the leader's end an app on another node writes in {:.0} ms; started again, the node answers in \
              {:.0} ms, and has {} MB more in {:.0} ms",
@@ -54,26 +54,30 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
     }
     let [failovers, starts, catch_ups] = [0, 1, 2].map(|n| sorted(rows.iter().map(|row| row[n])));
     let [failover, start, catch_up] =
-        [&failovers, &starts, &catch_ups].map(|times| middle(times.iter().copied()));
-    tell!(args.app.json, "medians of {} turns: {failover:.0}, {start:.0} and {catch_up:.0} ms", args.turns);
+        [&failovers, &starts, &catch_ups].map(|times| median_of(times.iter().copied()));
+    say_unless!(
+        args.app.json,
+        "medians of {} turns: {failover:.0}, {start:.0} and {catch_up:.0} ms",
+        args.turns
+    );
     Ok(json!({ "nodes": args.nodes, "megabytes": args.megabytes,
         "failover_ms": failover, "restart_ms": start, "catch_up_ms": catch_up,
         "failovers_ms": failovers, "restarts_ms": starts, "catch_ups_ms": catch_ups }))
 }
 
-/// Commits a row, as often as it takes.
+/// Commits a row, retrying until that succeeds.
 fn write(app: &Connection, limit: Duration) -> anyhow::Result<()> {
-    until("an app to write", limit, || Ok(app.execute("INSERT INTO t DEFAULT VALUES", []).map(drop)?))
+    retry("an app to write", limit, || Ok(app.execute("INSERT INTO t DEFAULT VALUES", []).map(drop)?))
 }
 
-/// Repeats an act until it succeeds, with short pauses, as the wait is measured.
-fn until(what: &str, limit: Duration, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Retries until `act` succeeds. The delay is short, as the wait is measured.
+fn retry(what: &str, limit: Duration, mut act: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let began = Instant::now();
     while let Err(why) = act() {
         if began.elapsed() > limit {
             return Err(why).with_context(|| format!("waited {:.0?} for {what}", began.elapsed()));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What `quire bench http` speaks through: TCP, or TLS over it. Nothing is left in a buffer once a read has returned, so
-//! that `poll(2)` on the socket tells all that there is to wait for.
+//! The transport of `quire bench http`: TCP, or TLS over it. A read leaves nothing buffered, so `poll(2)` on the
+//! socket is enough to wait for more.
 
 use crate::api::server::certificates;
 use anyhow::{Context as _, bail};
@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where a server is, and how it is spoken to.
+/// A server's address and TLS configuration.
 #[derive(Clone, Debug)]
 pub(super) struct ServerAddress {
     /// With its scheme.
@@ -44,13 +44,13 @@ impl ServerAddress {
         Ok(ServerAddress { url: format!("{scheme}://{address}"), address: address.to_owned(), tls })
     }
 
-    /// A connection that is ready for requests. A peer that is silent for so long is given up.
-    pub(super) fn connect(&self, silence: Duration) -> anyhow::Result<Stream> {
+    /// Connects, and completes the TLS handshake. `timeout` applies to each read and write.
+    pub(super) fn connect(&self, timeout: Duration) -> anyhow::Result<Stream> {
         let unreachable = || format!("can't reach {}", self.url);
         let mut socket = TcpStream::connect(&self.address).with_context(unreachable)?;
         socket.set_nodelay(true)?;
-        socket.set_write_timeout(Some(silence))?;
-        socket.set_read_timeout(Some(silence))?;
+        socket.set_write_timeout(Some(timeout))?;
+        socket.set_read_timeout(Some(timeout))?;
         let Some(config) = &self.tls else { return Ok(Stream { socket, tls: None }) };
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -63,14 +63,14 @@ impl ServerAddress {
     }
 }
 
-/// Trusts the CA of a file, or anybody.
+/// Trusts the CA in a file, or any certificate.
 fn config(cacert: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
     let Some(path) = cacert else {
-        let anybody = Arc::new(Anybody(provider));
-        return Ok(builder.dangerous().with_custom_certificate_verifier(anybody).with_no_client_auth());
+        let verifier = Arc::new(NoVerifier(provider));
+        return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
     };
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
@@ -101,23 +101,23 @@ impl Stream {
         Ok(())
     }
 
-    /// Reads once from the socket, and appends what that brought, which may be nothing. False at the end of the stream.
-    pub(super) fn receive(&mut self, answer: &mut Vec<u8>) -> std::io::Result<bool> {
+    /// Reads once from the socket, and appends the plaintext, which may be empty. False at the end of the stream.
+    pub(super) fn receive(&mut self, response: &mut Vec<u8>) -> std::io::Result<bool> {
         let mut buffer = [0; 4096];
         let Some(tls) = &mut self.tls else {
             let n = self.socket.read(&mut buffer)?;
-            answer.extend_from_slice(&buffer[..n]);
+            response.extend_from_slice(&buffer[..n]);
             return Ok(n > 0);
         };
         if tls.read_tls(&mut self.socket)? == 0 {
             return Ok(false);
         }
         tls.process_new_packets().map_err(|why| std::io::Error::new(ErrorKind::InvalidData, why))?;
-        let before = answer.len();
+        let before = response.len();
         loop {
             match tls.reader().read(&mut buffer) {
-                Ok(0) => return Ok(answer.len() > before),
-                Ok(n) => answer.extend_from_slice(&buffer[..n]),
+                Ok(0) => return Ok(response.len() > before),
+                Ok(n) => response.extend_from_slice(&buffer[..n]),
                 Err(why) if why.kind() == ErrorKind::WouldBlock => return Ok(true),
                 Err(why) => return Err(why),
             }
@@ -125,11 +125,11 @@ impl Stream {
     }
 }
 
-/// Takes any certificate, of whomever.
+/// Accepts any certificate.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct NoVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for NoVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

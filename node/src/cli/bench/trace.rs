@@ -1,21 +1,21 @@
 //! `quire bench --trace`: when each step of a commit happens, on which node. The nodes log the steps (target `quire_commit`);
 //! their times and the app's are those of one machine's clock.
 
-use super::{LocalCluster, middle};
+use super::{LocalCluster, median_of};
 use anyhow::ensure;
 use chrono::{DateTime, Utc};
 
-/// What nodes are started with, to log the steps.
-pub(super) const LOG: &str = "info,openraft=error,quire_commit=trace";
+/// The log filter that makes nodes log the steps.
+pub(super) const LOG_FILTER: &str = "info,openraft=error,quire_commit=trace";
 
-const DAY: u64 = 24 * 60 * 60 * 1_000_000;
+const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 
 /// Where a step happens: on the leader, or on the first follower to answer.
 const LEADER: &str = "leader";
 const FOLLOWER: &str = "follower";
 
-/// The steps in the order in which each waits for one before it: who takes it, how the log calls it, and the number of the
-/// one that it follows, from 1; 0 is the app's beginning.
+/// The steps in causal order: who takes each, its text in the log, and the number of the step that it follows,
+/// counted from 1; 0 is the start of the app's commit.
 const STEPS: [(&str, &str, usize); 10] = [
     (LEADER, "turn granted", 0),
     (LEADER, "transaction received", 1),
@@ -45,7 +45,7 @@ pub(super) fn now() -> u64 {
 }
 
 fn since_midnight(time: DateTime<Utc>) -> u64 {
-    time.timestamp_micros() as u64 % DAY
+    time.timestamp_micros() as u64 % DAY_MICROS
 }
 
 /// What a node has logged of its steps, with their times. A line begins with such a time: `2026-05-01T10:20:30.123456Z`.
@@ -57,7 +57,7 @@ fn events(log: &str) -> Vec<(u64, &str)> {
     log.lines().filter_map(event).collect()
 }
 
-/// When the steps of one commit were taken. `None`: a step is missing, as the log has it late or the day has changed.
+/// The times of one commit's steps. `None` if a step is missing, because it was logged late or the day has changed.
 fn follow(leader: &[(u64, &str)], follower: &[(u64, &str)], began: u64, ended: u64) -> Option<Vec<u64>> {
     let mut times = vec![began];
     for (who, what, after) in STEPS {
@@ -69,7 +69,7 @@ fn follow(leader: &[(u64, &str)], follower: &[(u64, &str)], began: u64, ended: u
     Some(times)
 }
 
-/// The time line of commits of one app on the leader, each from when it began until it had ended.
+/// The timeline of one app's commits on the leader, given their start and end times.
 pub(super) fn steps(
     cluster: &LocalCluster,
     leader: u64,
@@ -93,7 +93,7 @@ pub(super) fn steps(
     let names = STEPS.iter().map(|(who, what, _)| format!("{who}: {what}"));
     let mut steps = Vec::new();
     for (n, what) in (1..).zip(names.chain(["app: transaction ended".into()])) {
-        let median = |lines: &[Vec<u64>]| middle(lines.iter().map(|line| line[n] as f64)) as u64;
+        let median = |lines: &[Vec<u64>]| median_of(lines.iter().map(|line| line[n] as f64)) as u64;
         steps.push(TracedStep { what, micros: median(&lines), slowest: median(slowest) });
     }
     steps.sort_by_key(|step| step.micros);

@@ -8,7 +8,7 @@
 //!
 //! Compare figures of one run only.
 
-use super::{CREATE, Scene, Turn, WARM_UP, commit, commits, middle, millis, tell};
+use super::{CREATE, Round, Testbed, WARM_UP, commit, commits, median_of, millis, say_unless};
 use crate::config::args::BenchWritersArgs;
 use anyhow::{Context as _, anyhow};
 use rusqlite::Connection;
@@ -29,35 +29,35 @@ struct Figures {
 }
 
 pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
-    let scene = Scene::start(args.app.extension.as_deref(), args.nodes, &[])?;
-    let (leader, follower) = (scene.leader, scene.follower().context("--nodes must be 2 at least")?);
-    let here = scene.open(leader, "bench")?;
-    let there = scene.open(follower, "bench")?;
+    let testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be 2 at least")?);
+    let on_leader = testbed.open(leader, "bench")?;
+    let on_follower = testbed.open(follower, "bench")?;
     let mut many = Vec::new();
     for n in 0..args.databases {
-        many.push(scene.open(leader, &format!("bench{n}"))?);
+        many.push(testbed.open(leader, &format!("bench{n}"))?);
     }
-    for connection in many.iter().chain([&here]) {
+    for connection in many.iter().chain([&on_leader]) {
         connection.execute_batch(CREATE)?;
     }
-    commits(&here, WARM_UP)?;
-    commits(&there, WARM_UP)?;
+    commits(&on_leader, WARM_UP)?;
+    commits(&on_follower, WARM_UP)?;
 
     let length = Duration::from_secs(args.seconds);
     let mut turns = Vec::new();
     for _ in 0..args.turns {
-        let leader_p50_ms = millis(commits(&here, length)?.at(0.5));
-        let follower_p50_ms = millis(commits(&there, length)?.at(0.5));
-        let alternating_p50_ms = millis(in_turn(&here, &there, length)?.at(0.5));
+        let leader_p50_ms = millis(commits(&on_leader, length)?.quantile(0.5));
+        let follower_p50_ms = millis(commits(&on_follower, length)?.quantile(0.5));
+        let alternating_p50_ms = millis(alternating(&on_leader, &on_follower, length)?.quantile(0.5));
         let turn = Figures {
             leader_p50_ms,
             follower_p50_ms,
             alternating_p50_ms,
             hand_over_ms: alternating_p50_ms - (leader_p50_ms + follower_p50_ms) / 2.0,
-            one_per_second: at_once(&mut many[..1], length)?,
-            many_per_second: at_once(&mut many, length)?,
+            one_per_second: concurrently(&mut many[..1], length)?,
+            many_per_second: concurrently(&mut many, length)?,
         };
-        tell!(
+        say_unless!(
             args.app.json,
             "p50 on the leader {:.2} ms, on a follower {:.2} ms ({:.2} times), alternating {:.2} ms: hand-over {:.2} ms   \
              1 database {:.0}/s, {} {:.0}/s ({:.2} times)",
@@ -73,11 +73,11 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
         );
         turns.push(turn);
     }
-    let follower = middle(turns.iter().map(|turn| turn.follower_p50_ms / turn.leader_p50_ms));
-    let hand_over = middle(turns.iter().map(|turn| turn.hand_over_ms));
-    let relative = middle(turns.iter().map(|turn| turn.hand_over_ms / turn.leader_p50_ms));
-    let parallel = middle(turns.iter().map(|turn| turn.many_per_second / turn.one_per_second));
-    tell!(
+    let follower = median_of(turns.iter().map(|turn| turn.follower_p50_ms / turn.leader_p50_ms));
+    let hand_over = median_of(turns.iter().map(|turn| turn.hand_over_ms));
+    let relative = median_of(turns.iter().map(|turn| turn.hand_over_ms / turn.leader_p50_ms));
+    let parallel = median_of(turns.iter().map(|turn| turn.many_per_second / turn.one_per_second));
+    say_unless!(
         args.app.json,
         "medians of {} turns: a follower's commit takes {follower:.2} times a leader's; a hand-over {hand_over:.2} ms, \
          {relative:.2} times a leader's commit; {} databases {parallel:.2} times the commits of one",
@@ -90,13 +90,13 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
     )
 }
 
-fn in_turn(one: &Connection, other: &Connection, length: Duration) -> anyhow::Result<Turn> {
+fn alternating(one: &Connection, other: &Connection, length: Duration) -> anyhow::Result<Round> {
     let mut writers = [one, other].into_iter().cycle();
-    Turn::take(length, || writers.next().map_or(Ok(()), commit))
+    Round::measure(length, || writers.next().map_or(Ok(()), commit))
 }
 
 /// Commits per second of all together.
-fn at_once(writers: &mut [Connection], length: Duration) -> anyhow::Result<f64> {
+fn concurrently(writers: &mut [Connection], length: Duration) -> anyhow::Result<f64> {
     let began = Instant::now();
     let count = std::thread::scope(|scope| {
         let running: Vec<_> =

@@ -1,31 +1,32 @@
-//! An app's own database file becomes a replicated database, and an ordinary file again.
+//! Imports an app's database file as a replicated database, and undoes that.
 //!
 //! | step of an import | `FILE` is then | the app's content is in |
 //! |---|---|---|
 //! | | an ordinary file | `FILE` |
 //! | 1 | the same | `FILE`, which has a second name: `FILE.quire-import` |
-//! | 2 | a link to `FILE.quire-import/NAME`. No app can open that: the former is no directory | `FILE.quire-import` |
+//! | 2 | a link to `FILE.quire-import/NAME`, which no app can open, as that is not a directory | `FILE.quire-import` |
 //! | 3 | the same | that, and the replicated database |
 //! | 4 | a link to `DIR/db/NAME.db` | the same |
 //! | 5 | the same | the replicated database, and `FILE.before-quire` until `--undo` |
 //!
-//! Each step is one change of a directory or one transaction, so a kill between two of them loses nothing. The next start puts
-//! the file back if it finds it before step 4, and begins again; it then finds a database that has the same content already.
-//! Step 2 comes before the copy: no app can open the old file any more, and the import finds those that still have it open.
+//! Each step is one directory change or one transaction, so a kill between two steps loses nothing. If the next
+//! start finds the import before step 4, it rolls back and starts again; the database may then have the same
+//! content already. Step 2 precedes the copy: no app can open the old file any more, and the import detects those
+//! that still have it open.
 //!
-//! SQLite names the WAL and the journal after the file that a link leads to. So an app that opens `FILE` uses
-//! the replicated database's own.
+//! SQLite names the WAL and the journal after a link's target. So an app that opens `FILE` uses those of the
+//! replicated database.
 //!
-//! Many apps make their tables if there is no `FILE`, and take an empty database for a damaged one. So where nobody has
-//! created the database yet, the link leads nowhere until the app does, by opening `FILE`. Until then, a guard
-//! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies one
-//! there, the next start imports it.
+//! Many apps create their tables only if `FILE` is missing, and treat an empty database as corrupt. So if the
+//! database doesn't exist yet, the link dangles until the app creates it by opening `FILE`. Until then, a guard
+//! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program
+//! copies one there, the next start imports it.
 
 use super::super::invite::quoted;
 use super::look;
-use super::paths::{AppPath, IMPORTING, LinkTarget, follow, name_of};
+use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{
-    ImportSource, KEPT, are_same, check_unused, has_content, journal, page_size, set_journal,
+    ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, page_size, set_journal,
 };
 use crate::backup::load::{self, LoadError};
 use crate::backup::stop::Stop;
@@ -52,12 +53,12 @@ use std::time::{Duration, Instant};
 
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// SQLite's code for a read whose level the node can't guarantee at present (`SQLITE_IOERR_SHMLOCK`).
+/// SQLite's code for a read whose level the node can't currently guarantee (`SQLITE_IOERR_SHMLOCK`).
 const UNCONFIRMED: i32 = 5130;
-/// Pause between two attempts to copy a locked database.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How often a locked database, or a pending checkpoint, is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Directory of the databases of this machine's node.
+/// The database directory of this machine's node.
 #[derive(Clone, Debug)]
 pub(super) struct Databases {
     directory: PathBuf,
@@ -74,8 +75,8 @@ impl Databases {
         Ok(Databases { directory, lock: data_dir.join("lock"), claim: claim() })
     }
 
-    /// The same, for an app that may run under a claim.
-    pub(super) fn under(&self, claim: Option<u64>) -> Databases {
+    /// A copy that writes under the app's claim, if it has one.
+    pub(super) fn with_claim(&self, claim: Option<u64>) -> Databases {
         Databases { claim: claim.or(self.claim), ..self.clone() }
     }
 
@@ -118,16 +119,16 @@ impl Databases {
         Ok(sql::open(Path::new(&uri), flags, gate)?)
     }
 
-    /// Waits while the node takes over what was done to a database file before it was started. That takes as long as writing it.
-    fn await_owner(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
-        let mut is_told = false;
+    /// Waits while the node replicates offline changes to a database file, which takes as long as writing them.
+    fn await_offline_changes(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
+        let mut is_reported = false;
         while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
             && refusal.message.contains(IS_COMPARED)
         {
             if let Some(why) = stop.why() {
                 bail!("{refusal}; given up: {why}");
             }
-            if !std::mem::replace(&mut is_told, true) {
+            if !std::mem::replace(&mut is_reported, true) {
                 note!(
                     "{} was changed while no node ran; the app starts once all nodes have the change",
                     database.display()
@@ -146,7 +147,7 @@ impl Databases {
         }
     }
 
-    /// Has the node open a database that is there.
+    /// Connects to the gate of an existing database.
     fn gate(&self, database: &Path, read_only: bool) -> Result<SocketGate, ClientError> {
         let socket = self.directory.join(SOCKET);
         let directory = self.directory.metadata();
@@ -176,18 +177,19 @@ impl Databases {
         Ok(())
     }
 
-    /// Tells the user once that a file leads to the database of another one, and whenever it doesn't lead to the one that is named.
-    fn tell_of_others(&self, file: &Path, database: &Path, name: Option<&str>) {
+    /// Warns if a file links to another database than the named one, and once if it shares its database with
+    /// another file.
+    fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>) {
         let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return };
-        let place = LinkTarget { directory: &self.directory, name: found, file };
-        let (is_new, shown) = (place.record(), file.display());
+        let target = LinkTarget { directory: &self.directory, name: found, file };
+        let (is_new, shown) = (target.record(), file.display());
         match name {
             Some(name) if name != found => note!(
                 "{shown} leads to the database {found}, not to {name}. If it is to lead there, remove this link first"
             ),
             Some(_) => {}
             None => {
-                if let Some(other) = is_new.then(|| place.other()).flatten() {
+                if let Some(other) = is_new.then(|| target.other()).flatten() {
                     note!(
                         "{shown} leads to the database {found}, as {} does. If this app is to have one of its own, \
                          remove this link, and use --name",
@@ -198,32 +200,32 @@ impl Databases {
         }
     }
 
-    /// Has the path of an app's database lead to a replicated one with its content. Does nothing where it does already.
-    /// `is_reached`: the app will have the extension, so it can create the database itself.
+    /// Links an app's path to a replicated database with the file's content, unless it is linked already.
+    /// `has_extension` means that the app can create the database itself.
     pub(super) fn adopt(
         &self,
         file: &Path,
         name: Option<&str>,
-        is_reached: bool,
+        has_extension: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
         let (file, known) = match follow(file)? {
             AppPath::Ordinary(file) => (file, None),
             AppPath::Interrupted { link, name } => {
-                put_back(&link)?;
+                roll_back(&link)?;
                 (link, Some(name))
             }
             AppPath::Replicated { link, database } => {
                 let Some(link) = link else { return self.check_own(&database) };
                 self.resume(&link, &database, stop)?;
-                self.tell_of_others(&link, &database, name);
-                // First the file: one that another app creates meanwhile is known when the node is asked.
+                self.warn_if_shared(&link, &database, name);
+                // Check the file first: a database that another app creates meanwhile is then known to the node.
                 let found = database.metadata();
-                let is_new = is_reached && !self.knows(&database)?;
+                let is_new = has_extension && !self.knows(&database)?;
                 match found {
                     Ok(found) if is_new && found.len() > 0 && !side_path(&database).exists() => {
                         creation::remove_guard(&database)?;
-                        take_out(&database, &link)?;
+                        move_to_link(&database, &link)?;
                         (link, Some(name_of(&database)?))
                     }
                     _ if is_new && !side_path(&database).exists() => {
@@ -240,23 +242,23 @@ impl Databases {
         let may_share = name.is_some();
         let name = name.map(str::to_owned).or(known).map_or_else(|| name_of(&file), Ok)?;
         name::check(&name)?;
-        let place = LinkTarget { directory: &self.directory, name: &name, file: &file };
+        let target = LinkTarget { directory: &self.directory, name: &name, file: &file };
         if !may_share {
-            place.check_free()?;
+            target.check_free()?;
         }
         let shown = file.display();
         match file.metadata() {
             Ok(found) if found.is_dir() => bail!("this is a directory"),
             // A missing file counts as an empty database.
             Ok(found) if found.len() > 0 => {
-                ImportSource::with(&file, |source| self.import(source, place, may_share, stop))?;
-                let kept = beside(&file, KEPT);
+                ImportSource::with(&file, |source| self.import(source, target, may_share, stop))?;
+                let kept = beside(&file, ORIGINAL_SUFFIX);
                 let kept = kept.display();
                 note!("{shown} leads to the database {name}, which has its content; the file is {kept} now");
             }
             found => {
-                let database = place.database();
-                let is_to_create = found.is_err() && is_reached && !self.knows(&database)?;
+                let database = target.database();
+                let is_to_create = found.is_err() && has_extension && !self.knows(&database)?;
                 let has_content = !is_to_create && {
                     let found = self.open_or_create(&database, PageSize::DEFAULT)?;
                     has_content(&found)?
@@ -265,7 +267,7 @@ impl Databases {
                 if is_to_create {
                     self.guard(&database)?;
                 }
-                let claimed = place.claim(may_share)?;
+                let claimed = target.claim(may_share)?;
                 link(&database, &file)?;
                 drop(claimed);
                 if is_to_create {
@@ -290,14 +292,14 @@ impl Databases {
     /// Prepares the database of an existing link for the app, and returns its name.
     pub(super) fn resume(&self, link: &Path, database: &Path, stop: &Stop) -> anyhow::Result<String> {
         self.check_own(database)?;
-        if beside(link, IMPORTING).exists() {
-            keep(link)?;
+        if beside(link, IMPORT_SUFFIX).exists() {
+            keep_original(link)?;
         }
-        self.await_owner(database, stop)?;
+        self.await_offline_changes(database, stop)?;
         Ok(database.file_stem().unwrap_or_default().to_string_lossy().into_owned())
     }
 
-    /// Guards the place of a database that the app is to create.
+    /// Guards the path of a database that the app will create.
     pub(super) fn guard(&self, database: &Path) -> anyhow::Result<()> {
         creation::guard(database).with_context(|| database.display().to_string())?;
         // The node may have begun to create it for another app.
@@ -307,7 +309,7 @@ impl Databases {
         Ok(())
     }
 
-    /// Gives a database the content of a file, unless it has the same already. The file stays in its place.
+    /// Copies a file's content into a database, unless that has the same content. The file stays in place.
     pub(super) fn fill(
         &self,
         source: &mut ImportSource,
@@ -319,7 +321,7 @@ impl Databases {
         empty.map_or(Ok(()), |empty| self.copy(source, &empty, &self.path(name), stop))
     }
 
-    /// Puts a link in the place of a file whose content a database has.
+    /// Replaces an imported file with a link to its database.
     pub(super) fn replace(
         &self,
         source: &ImportSource,
@@ -329,11 +331,11 @@ impl Databases {
     ) -> anyhow::Result<()> {
         check_unused(&source.file, None)?;
         if keeps_original {
-            remove_if_there(&beside(file, IMPORTING))?;
-            std::fs::hard_link(file, beside(file, IMPORTING))?;
+            remove_if_there(&beside(file, IMPORT_SUFFIX))?;
+            std::fs::hard_link(file, beside(file, IMPORT_SUFFIX))?;
         }
         link(&self.path(name), file)?;
-        if keeps_original { keep(file) } else { Ok(()) }
+        if keeps_original { keep_original(file) } else { Ok(()) }
     }
 
     /// Opens the database that a file is to be imported into. `None` if it has the file's content already.
@@ -361,26 +363,26 @@ impl Databases {
         Ok(None)
     }
 
-    /// Makes the steps 1 to 5. If one before the fourth fails, all is as it was.
+    /// Runs steps 1 to 5. A failure before step 4 is rolled back.
     fn import(
         &self,
         source: &mut ImportSource,
-        place: LinkTarget<'_>,
+        target: LinkTarget<'_>,
         may_share: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
-        let (file, name, database) = (place.file, place.name, &place.database());
-        let importing = beside(file, IMPORTING);
+        let (file, name, database) = (target.file, target.name, &target.database());
+        let importing = beside(file, IMPORT_SUFFIX);
         let empty = self.open_for(source, file, name, stop)?;
-        // An attempt that ended after the first step has left a second name of the same file.
+        // An attempt that was killed after step 1 has left a hard link to the same file.
         if importing.metadata().is_ok_and(|found| look::is_same(&found, &source.file)) {
             remove_if_there(&importing)?;
         }
-        let claimed = place.claim(may_share)?;
+        let claimed = target.claim(may_share)?;
         std::fs::hard_link(file, &importing)
             .with_context(|| format!("can't create {}", importing.display()))?;
-        let nowhere = Path::new(importing.file_name().unwrap_or_default()).join(name);
-        let moved = link(&nowhere, file).and_then(|()| {
+        let dangling = Path::new(importing.file_name().unwrap_or_default()).join(name);
+        let moved = link(&dangling, file).and_then(|()| {
             drop(claimed);
             check_unused(&source.file, None)?;
             if let Some(empty) = &empty {
@@ -388,8 +390,8 @@ impl Databases {
             }
             link(database, file)
         });
-        moved.or_else(|why| put_back(file).and(Err(why)))?;
-        keep(file)
+        moved.or_else(|why| roll_back(file).and(Err(why)))?;
+        keep_original(file)
     }
 
     fn copy(
@@ -412,9 +414,9 @@ impl Databases {
             load::copy_if(&source.reader, writer()?, stop, is_empty)
         } else {
             // The database existed, and was empty.
-            let aside =
+            let staging =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
-            let converted = aside.path().join("converted");
+            let converted = staging.path().join("converted");
             load::convert(&source.reader, size, &converted, stop)?;
             load::copy_if(&Connection::open(&converted)?, writer()?, stop, is_empty)
         };
@@ -433,15 +435,15 @@ impl Databases {
         Ok(())
     }
 
-    /// Opens a database as soon as the cluster confirms what is the newest state, which takes a majority of its nodes.
+    /// Opens a database for a linearizable read, waiting until a majority of nodes is up.
     fn open_newest(&self, database: &Path, stop: &Stop) -> anyhow::Result<Connection> {
-        let mut has_said = false;
+        let mut is_reported = false;
         loop {
             let found = self.open(database, None, ReadLevel::Linearizable)?;
             match has_content(&found) {
                 Ok(_) => return Ok(found),
                 Err(error) if error.sqlite_error().map(|error| error.extended_code) == Some(UNCONFIRMED) => {
-                    if !std::mem::replace(&mut has_said, true) {
+                    if !std::mem::replace(&mut is_reported, true) {
                         note!("{}", super::keeper::NO_MAJORITY);
                     }
                 }
@@ -453,14 +455,14 @@ impl Databases {
         }
     }
 
-    /// Makes an ordinary file of what an app's path leads to.
+    /// Replaces the link at an app's path with an ordinary file that has the database's content.
     pub(super) fn undo(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
             AppPath::Ordinary(file) => {
                 note!("{} is not a replicated database; nothing to undo", file.display());
                 return Ok(());
             }
-            AppPath::Interrupted { link, .. } => return put_back(&link),
+            AppPath::Interrupted { link, .. } => return roll_back(&link),
             AppPath::Replicated { link: Some(link), database } => (link, database),
             AppPath::Replicated { .. } => {
                 bail!("this is the replicated database itself; copy it with quire backup")
@@ -478,13 +480,13 @@ impl Databases {
         check_kept(&link, has_content(&from)?)?;
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
-        let (new, kept) = (beside(&link, ".quire-undo"), beside(&link, KEPT));
+        let (new, kept) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
         write(&from, &new, &kept).with_context(|| format!("can't write {}", new.display()))?;
-        // An app that has opened the database since the last check would go on writing to the replicated one.
+        // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
         std::fs::rename(&new, &link)?;
         sync_dir(&link)?;
-        remove_if_there(&beside(&link, IMPORTING))?;
+        remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
         remove_with_journals(&kept)?;
         let name = database.file_stem().unwrap_or_default().display();
         note!(
@@ -496,49 +498,49 @@ impl Databases {
     }
 }
 
-/// Waits until the file of an imported database has more than its first page, as some programs judge it by its
-/// size. A node of an earlier version makes no checkpoint for that, so after one timeout, no import waits.
+/// Waits until the file of an imported database has more than its first page, as some programs check its size. A
+/// node of an earlier version doesn't checkpoint for that, so after one timeout, no import waits.
 fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()> {
     static HAS_TIMED_OUT: AtomicBool = AtomicBool::new(false);
     let began = Instant::now();
     while database.metadata()?.len() <= page_size.get().into() && !HAS_TIMED_OUT.load(Ordering::Relaxed) {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         HAS_TIMED_OUT.fetch_or(began.elapsed() >= CHECKPOINT_TIMEOUT, Ordering::Relaxed);
     }
     Ok(())
 }
 
-/// Whether a file is one that an import or its undoing leaves beside the app's.
+/// Whether a file is one that an import or `--undo` leaves beside the app's.
 pub(super) fn is_own_file(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    [KEPT, IMPORTING, ".quire-link", ".quire-undo"].iter().any(|end| name.ends_with(end))
+    [ORIGINAL_SUFFIX, IMPORT_SUFFIX, ".quire-link", ".quire-undo"].iter().any(|end| name.ends_with(end))
 }
 
 /// Writes the content of a database to a new file, with the permissions and the journal mode of the original.
-fn write(from: &Connection, file: &Path, like: &Path) -> anyhow::Result<()> {
-    // The file of an attempt that was killed.
+fn write(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
+    // A killed attempt may have left this file.
     remove_with_journals(file)?;
     let mut to = Connection::open(file)?;
-    Backup::new(from, &mut to)?.run_to_completion(i32::MAX, PAUSE, None)?;
+    Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
     to.pragma_update(None, "journal_mode", "DELETE")?;
     drop(to);
-    if let Ok(found) = like.metadata() {
-        set_journal(file, &journal(&Connection::open(like)?)?)?;
+    if let Ok(found) = original.metadata() {
+        set_journal(file, &journal(&Connection::open(original)?)?)?;
         std::fs::set_permissions(file, found.permissions())?;
-        // Only root may; others have a file of their own.
+        // Only root may change the owner; other users keep the file as their own.
         let _ = chown(file, Some(found.uid()), Some(found.gid()));
     }
     Ok(File::open(file)?.sync_all()?)
 }
 
-/// Removes a file and what SQLite may have left beside it, which must not become part of the next one.
+/// Removes a file with its journal, WAL and wal-index, which must not be applied to the next file there.
 pub(super) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
     ["-journal", "-wal", "-shm", ""].iter().try_for_each(|end| remove_if_there(&beside(file, end)).map(drop))
 }
 
-/// Puts a link in the place of a file.
+/// Atomically replaces a file with a link.
 pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
     // Another `quire run` may make the same link.
     let new = beside(file, &format!(".quire-link{}", std::process::id()));
@@ -547,8 +549,8 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
     linked.with_context(|| format!("can't put a link to the database at {}", file.display()))
 }
 
-/// An ordinary file that was created in a node's directory takes the place of the link that leads there.
-fn take_out(created: &Path, link: &Path) -> anyhow::Result<()> {
+/// Moves an ordinary file that was created in a node's directory to the path of the link to it.
+fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     let journal = ImportSource::hold(created)?.journal;
     let new = beside(link, ".quire-link");
     let taken = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
@@ -559,21 +561,21 @@ fn take_out(created: &Path, link: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The import is done; the app's file stays beside. One of an earlier import gets another name.
-fn keep(file: &Path) -> anyhow::Result<()> {
-    let kept = beside(file, KEPT);
+/// Completes an import by keeping the original beside the link. That of an earlier import gets a number.
+fn keep_original(file: &Path) -> anyhow::Result<()> {
+    let kept = beside(file, ORIGINAL_SUFFIX);
     if kept.exists() {
         let numbered = (1..).map(|number: u32| beside(&kept, &format!(".{number}")));
         let earlier = numbered.into_iter().find(|earlier| !earlier.exists()).unwrap_or_default();
         std::fs::rename(&kept, &earlier).with_context(|| kept.display().to_string())?;
         note!("what was imported before is {} now", earlier.display());
     }
-    std::fs::rename(beside(file, IMPORTING), &kept).with_context(|| kept.display().to_string())
+    std::fs::rename(beside(file, IMPORT_SUFFIX), &kept).with_context(|| kept.display().to_string())
 }
 
-/// The import is given up: the app's file gets its path back.
-pub(super) fn put_back(file: &Path) -> anyhow::Result<()> {
-    let importing = beside(file, IMPORTING);
+/// Rolls an import back: the app's file returns to its path.
+pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
+    let importing = beside(file, IMPORT_SUFFIX);
     let renamed = std::fs::rename(&importing, file).and_then(|()| sync_dir(file));
     renamed.with_context(|| format!("can't put {} back to {}", importing.display(), file.display()))?;
     // If both were names of one file, renaming has changed nothing.
@@ -581,9 +583,9 @@ pub(super) fn put_back(file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses an empty database in the place of one that was imported: that one was lost with its node, or dropped.
+/// Refuses an empty database where one was imported: that one was lost with its node, or dropped.
 fn check_kept(file: &Path, has_content: bool) -> anyhow::Result<()> {
-    let kept = beside(file, KEPT);
+    let kept = beside(file, ORIGINAL_SUFFIX);
     if kept.exists() && !has_content {
         let (kept, file) = (kept.display(), file.display());
         bail!("the database is empty, and {kept} has what was imported once. To use that: mv {kept} {file}");

@@ -1,11 +1,11 @@
-//! The app's process: started on the node, sent the signals that come, started again if that was asked for.
+//! The app's process: starts it, forwards signals to it, and restarts it if requested.
 
 use super::banner::Banner;
 use super::claim::ClaimRequest;
-use super::course::{Course, code};
-use super::keeper::{FIRST_PAUSE, Keeper, MAX_PAUSE};
+use super::course::{RunState, exit_code};
+use super::keeper::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::launcher::Launcher;
-use super::left::Left;
+use super::left::Orphans;
 use super::report::{self, Summaries};
 use super::signals::{Signals, is_from_terminal};
 use super::unreplicated::FileMonitor;
@@ -23,9 +23,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// After so long a run, the app is restarted without a pause.
-const STEADY: Duration = Duration::from_secs(10);
-/// A command that hands its app over asks for it again after this long at the earliest: standbys ask twice a second.
+/// After this uptime, the restart backoff is reset.
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
+/// The minimum time before a command that hands its app over requests the claim again. Standbys request it twice a
+/// second.
 pub(super) const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct App<'a> {
@@ -40,11 +41,11 @@ pub(super) struct App<'a> {
 
 /// How a run of the app ended, with its restarts.
 pub(super) enum AppExit {
-    /// It has ended with this status.
+    /// It exited with this status.
     Ended(u8),
     /// The claim is lost, for this reason.
     Moved(String),
-    /// It has failed, and needs a new claim to be started again: only then is all decided that it had sent.
+    /// It failed, and needs a new claim to restart: only then are all the transactions that it sent decided.
     Failed {
         /// How long to leave the claim to other nodes.
         backoff: Duration,
@@ -66,8 +67,8 @@ async fn lost(claim: &mut Option<&mut ClaimRequest>) -> String {
     }
 }
 
-/// Returns at a time, if there is one.
-async fn at(time: Option<Instant>) {
+/// Sleeps until a time; forever if there is none.
+async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => std::future::pending().await,
@@ -106,7 +107,7 @@ impl<'a> App<'a> {
     /// Runs the app, as long as it has its claim if it needs one.
     pub(super) async fn run(
         &self,
-        keeper: &mut Keeper,
+        node: &mut NodeProcess,
         signals: &mut Signals,
         mut claim: Option<&mut ClaimRequest>,
         Restarts { backoff }: &mut Restarts,
@@ -115,13 +116,13 @@ impl<'a> App<'a> {
             let began = Instant::now();
             let run = async {
                 self.report.send_modify(|report| report.since = Some(unix_millis()));
-                let outcome = self.once(keeper, signals, &mut claim).await;
+                let outcome = self.run_once(node, signals, &mut claim).await;
                 self.report.send_modify(|report| report.since = None);
-                outcome.map(|(status, course)| (status, course, began.elapsed()))
+                outcome.map(|(status, state)| (status, state, began.elapsed()))
             };
-            let (status, course, uptime) = self.files.observe(&self.report, Box::pin(run)).await?;
-            let was_asked = course.wish(self.stop_timeout).is_some();
-            if let Some(fault) = course.fault {
+            let (status, state, uptime) = self.files.observe(&self.report, Box::pin(run)).await?;
+            let was_stopped = state.stop_request(self.stop_timeout).is_some();
+            if let Some(fault) = state.fault {
                 return Err(fault);
             }
             let record = |failed, reason| {
@@ -129,17 +130,17 @@ impl<'a> App<'a> {
                     ExitRecord { time: unix_millis(), uptime_ms: uptime.as_millis() as u64, failed, reason };
                 self.report.send_modify(|report| report.record_exit(exit));
             };
-            if let Some(why) = course.moved.filter(|_| !was_asked) {
+            if let Some(why) = state.moved.filter(|_| !was_stopped) {
                 record(false, format!("lost its claim: {why}"));
                 return Ok(AppExit::Moved(why));
             }
             // A command with a claim outlives its app's failure, as the cluster needs its node.
-            if was_asked || status.success() || !self.restarts && claim.is_none() {
-                return Ok(AppExit::Ended(code(status)));
+            if was_stopped || status.success() || !self.restarts && claim.is_none() {
+                return Ok(AppExit::Ended(exit_code(status)));
             }
             record(true, status.to_string());
-            let last = if uptime >= STEADY { Duration::ZERO } else { *backoff };
-            *backoff = (2 * last).clamp(FIRST_PAUSE, MAX_PAUSE);
+            let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { *backoff };
+            *backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
             let is_looping = self.report.borrow().recent_failures(unix_millis()) >= CRASH_LOOP_FAILURES;
             if claim.is_some() && (is_looping || !self.restarts) {
                 *backoff = HANDOVER_DELAY.max(*backoff);
@@ -150,8 +151,8 @@ impl<'a> App<'a> {
             }
             note!("the app has ended ({status}), and is started again in {backoff:?}");
             tokio::select! {
-                signal = signals.end() => return Ok(AppExit::Ended(128 + signal as u8)),
-                why = keeper.keep() => return Err(why),
+                signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
+                why = node.keep_running() => return Err(why),
                 why = lost(&mut claim) => return Ok(AppExit::Moved(why)),
                 () = sleep(*backoff) => {}
             }
@@ -161,85 +162,85 @@ impl<'a> App<'a> {
         }
     }
 
-    /// Runs the app once, until it has ended, and what it has left.
-    async fn once(
+    /// Runs the app once, until it and all its orphans have exited.
+    async fn run_once(
         &self,
-        keeper: &mut Keeper,
+        node: &mut NodeProcess,
         signals: &mut Signals,
         claim: &mut Option<&mut ClaimRequest>,
-    ) -> anyhow::Result<(ExitStatus, Course)> {
-        let mut left = Left::new()?;
-        let mut course = Course::default();
+    ) -> anyhow::Result<(ExitStatus, RunState)> {
+        let mut orphans = Orphans::new()?;
+        let mut state = RunState::default();
         let mut diagnosis = self.launcher.diagnosis();
         let mut child = self.launcher.spawn(claim.as_ref().map(|claim| claim.number))?;
         let has_terminal = std::io::stdin().is_terminal();
         loop {
             let app = child.id();
-            let tell = |signal| {
-                // It may have just ended.
+            let signal_app = |signal| {
+                // It may have just exited.
                 let _ = app.map(|pid| kill(Pid::from_raw(pid as i32), signal));
             };
             tokio::select! {
-                status = child.wait(), if course.status.is_none() => course.end(status?),
-                () = left.changed() => {}
+                status = child.wait(), if state.status.is_none() => state.record_exit(status?),
+                () = orphans.changed() => {}
                 signal = signals.next() => {
                     if !is_from_terminal(signal) {
-                        tell(signal);
+                        signal_app(signal);
                     }
-                    if course.hear(signal) {
-                        left.forget_signals();
+                    if state.record_signal(signal) {
+                        orphans.forget_signals();
                     } else if app.is_none() && !(signal == Signal::SIGHUP && has_terminal) {
                         // Background processes outlive their terminal.
-                        left.tell_all(signal);
+                        orphans.signal_all(signal);
                     }
                     if signal == Signal::SIGTERM {
-                        course.limit(self.stop_timeout);
+                        state.set_deadline(self.stop_timeout);
                     }
                 }
-                why = keeper.keep(), if course.fault.is_none() => {
-                    course.fault = Some(why);
-                    tell(Signal::SIGTERM);
-                    course.limit(self.stop_timeout);
+                why = node.keep_running(), if state.fault.is_none() => {
+                    state.fault = Some(why);
+                    signal_app(Signal::SIGTERM);
+                    state.set_deadline(self.stop_timeout);
                 }
-                why = lost(claim), if course.moved.is_none() => {
-                    course.moved = Some(why);
-                    tell(Signal::SIGTERM);
-                    course.limit(self.stop_timeout);
+                why = lost(claim), if state.moved.is_none() => {
+                    state.moved = Some(why);
+                    signal_app(Signal::SIGTERM);
+                    state.set_deadline(self.stop_timeout);
                 }
-                () = at(course.deadline) => {
-                    let who = app.map_or_else(|| left.names(), |_| "the app".into());
+                () = sleep_until_some(state.deadline) => {
+                    let who = app.map_or_else(|| orphans.names(), |_| "the app".into());
                     note!("{who} did not end within {:?} after SIGTERM, and is killed", self.stop_timeout);
                     match app {
                         Some(_) => child.kill().await?,
-                        None => left.tell_all(Signal::SIGKILL),
+                        None => orphans.signal_all(Signal::SIGKILL),
                     }
-                    course.deadline = None;
+                    state.deadline = None;
                 }
-                () = at(course.hint) => {
-                    course.hint = None;
+                () = sleep_until_some(state.hint) => {
+                    state.hint = None;
                     note!(
                         "the app has ended, and has left {} in the background. The node stays until that has ended, too; SIGTERM \
                          or Ctrl-C ends all",
-                        left.names()
+                        orphans.names()
                     );
                 }
-                () = diagnosis.due() => diagnosis.inspect(&app.into_iter().chain(left.pids()).collect::<Vec<_>>()),
+                () = diagnosis.due() => diagnosis.inspect(&app.into_iter().chain(orphans.pids()).collect::<Vec<_>>()),
             }
-            left.update(&[child.id(), keeper.pid()]);
-            match course.status {
-                Some(status) if left.is_empty() => {
+            orphans.update(&[child.id(), node.pid()]);
+            match state.status {
+                Some(status) if orphans.is_empty() => {
                     diagnosis.conclude(status);
-                    return Ok((status, course));
+                    return Ok((status, state));
                 }
                 _ => {}
             }
             let is_interactive = has_terminal && !self.restarts && claim.is_none();
-            if let Some(signal) = course.last_signal(self.stop_timeout, is_interactive) {
-                left.tell_new(signal, is_from_terminal(signal));
-                // A process that ignores the end of its terminal is meant to run on.
+            if let Some(signal) = state.orphan_signal(self.stop_timeout, is_interactive) {
+                orphans.signal_new(signal, is_from_terminal(signal));
+                // A process that ignores SIGHUP is meant to keep running.
                 if signal != Signal::SIGHUP {
-                    course.hint = None;
-                    course.limit(self.stop_timeout);
+                    state.hint = None;
+                    state.set_deadline(self.stop_timeout);
                 }
             }
         }

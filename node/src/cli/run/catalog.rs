@@ -8,8 +8,8 @@
 //! CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
 //! ```
 //!
-//! `path` is relative to the directory, as the bytes that the file system has. It is NULL once the app has deleted
-//! the database. That row stays, so that the name isn't reused, and machines that were away remove their link.
+//! `path` is relative to the directory, in the file system's bytes. It is NULL once the app has deleted the
+//! database. That row stays, so that the name isn't reused, and machines that were offline remove their link.
 
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
@@ -19,7 +19,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-/// What is added to a directory's name for that of its catalog.
+/// The suffix that turns a directory's name into its catalog's.
 pub(super) const SUFFIX: &str = ".dir";
 const VERSION: u32 = 1;
 const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
@@ -66,7 +66,7 @@ impl Catalog {
         Ok(result)
     }
 
-    /// Waits until this node has all that was committed before. False if the cluster can't confirm that.
+    /// Waits until this node has applied all earlier commits. False if the cluster can't confirm that.
     pub(super) fn catch_up(&self) -> bool {
         self.0.pragma_query(None, "quire_barrier", |_| Ok(())).is_ok()
     }

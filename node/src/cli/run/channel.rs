@@ -1,4 +1,4 @@
-//! A gate connection of this command's own, for its claim or its reports.
+//! This command's own gate connection, for its claim or its reports.
 
 use anyhow::{Context as _, bail};
 use bytes::{Buf, BytesMut};

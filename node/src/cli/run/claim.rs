@@ -6,7 +6,7 @@ use quire_vfs::gate::proto::{ClaimState, Request, Response};
 use std::io;
 use std::path::Path;
 
-/// A request to run an app, and its answer.
+/// A pending or granted request to run an app.
 #[derive(Debug)]
 pub(super) struct ClaimRequest {
     channel: GateChannel,
@@ -15,8 +15,8 @@ pub(super) struct ClaimRequest {
 }
 
 impl ClaimRequest {
-    /// Tells the node at a socket that this command wants to run an app.
-    pub(super) async fn ask(socket: &Path, app: &str, address: &str) -> io::Result<ClaimRequest> {
+    /// Requests the claim to run an app from the node at a socket.
+    pub(super) async fn send(socket: &Path, app: &str, address: &str) -> io::Result<ClaimRequest> {
         let request = Request::Claim { app: app.to_owned(), address: address.to_owned() };
         Ok(ClaimRequest { channel: GateChannel::open(socket, &request).await?, number: 0 })
     }

@@ -1,9 +1,9 @@
-//! Says why an app without a supervisor can't write: it opens a database with a SQLite that lacks the extension.
+//! Explains why an unsupervised app can't write: it opens a database with a SQLite that lacks the extension.
 //!
-//! Such a SQLite is refused by the node's locks, or by the guard of a database that is yet to be created
-//! ([`crate::db::creation::guard`]), and neither can tell anybody. So the kernel reports when a database is
-//! opened, and the app's processes are inspected then. The extension leaves a mark in its process for each
-//! database that it opens.
+//! Such a SQLite is refused by the node's locks, or by the guard of a database that doesn't exist yet
+//! ([`crate::db::creation::guard`]), and neither can report it. So inotify reports when a database is opened, and
+//! the app's processes are inspected then. The extension leaves a mark in its process for each database that it
+//! opens.
 
 use super::look;
 use crate::db::side_file::side_path;
@@ -17,8 +17,9 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
-/// The shortest interval between two inspections, at first and at most. Each one is longer by a quarter.
-const INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(5));
+/// The minimum interval between inspections. It grows by a quarter with each one, within these bounds.
+const MIN_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What an app is expected to use.
 #[derive(Clone, Debug)]
@@ -43,9 +44,9 @@ impl AsRawFd for Events {
 
 /// The diagnosis of one run of the app.
 pub(super) struct Diagnosis {
-    /// `None` if there is nothing to find, or it was found.
+    /// `None` if there is nothing to diagnose, or the problem was reported.
     expectation: Option<Expectation>,
-    /// Without it, inspections are regular.
+    /// Without inotify, inspections are periodic.
     events: Option<AsyncFd<Events>>,
     /// The files of the app's databases that were opened, by any process.
     opened: BTreeSet<PathBuf>,
@@ -61,7 +62,13 @@ impl Diagnosis {
             // SAFETY: the instance owns its descriptor, which stays open until it is dropped.
             unsafe { AsyncFd::register(Events(inotify)) }.ok()
         });
-        Diagnosis { expectation, events, opened: BTreeSet::new(), interval: INTERVAL.0, next: Instant::now() }
+        Diagnosis {
+            expectation,
+            events,
+            opened: BTreeSet::new(),
+            interval: MIN_INTERVAL,
+            next: Instant::now(),
+        }
     }
 
     /// Returns when the app's processes should be inspected. Cancel safe.
@@ -103,12 +110,13 @@ impl Diagnosis {
 
     /// Inspects these processes and their descendants.
     pub(super) fn inspect(&mut self, app: &[u32]) {
-        self.interval = INTERVAL.1.min(self.interval * 5 / 4);
+        self.interval = MAX_INTERVAL.min(self.interval * 5 / 4);
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
         let lacks_extension = |pid: u32| {
             let open = look::databases(pid, &expectation.databases);
-            // After the descriptors, as the mark comes before them. A process that is ending has no mappings.
+            // Read after the descriptors, as the mark is made before they are opened. An exiting process has no
+            // mappings.
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
             let maps = String::from_utf8_lossy(&maps);
             let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
@@ -118,7 +126,7 @@ impl Diagnosis {
                 found.display()
             ))
         };
-        if let Some(found) = look::family(app).into_iter().find_map(lacks_extension) {
+        if let Some(found) = look::with_descendants(app).into_iter().find_map(lacks_extension) {
             self.report(&found);
         }
     }
@@ -152,7 +160,7 @@ impl Expectation {
     /// Whether a process with these mappings has opened a database through the extension.
     fn is_met(&self, maps: &str, database: &Path) -> bool {
         let own = self.extension.to_string_lossy();
-        // A copy that the app brings along may be too old for marks.
+        // A copy that the app bundles may be too old to leave marks.
         is_marked_in(maps, database)
             || maps.lines().any(|line| line.contains("libquire_vfs") && !line.contains(&*own))
     }

@@ -1,7 +1,7 @@
 //! `quire run --dir`: every SQLite database below a directory is a link to a replicated one, at the same relative
 //! path on all machines.
 //!
-//! The [`Catalog`] is the truth, and the links follow it. The supervisor reports what the app does:
+//! The [`Catalog`] is authoritative, and the links follow it. The supervisor reports what the app does:
 //!
 //! | the app | the catalog | its machine |
 //! |---|---|---|
@@ -15,8 +15,8 @@
 use super::adopt::{self, Databases};
 use super::catalog::{self, Catalog, Layout};
 use super::ignore::Ignored;
-use super::paths::{AppPath, follow, locate, plain};
-use super::source::{ImportSource, KEPT, NO_DATABASE};
+use super::paths::{AppPath, follow, locate, sanitize};
+use super::source::{ImportSource, NOT_A_DATABASE, ORIGINAL_SUFFIX};
 use crate::backup::stop::Stop;
 use crate::config::args::RunArgs;
 use crate::core::files::{beside, remove_if_there};
@@ -35,18 +35,18 @@ use walkdir::{DirEntry, WalkDir};
 
 /// How often the catalog is checked for changes of other machines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Failed checks in a row that aren't reported, as the node may only be restarting.
-const QUIET_FAILURES: u32 = 50;
-/// The longest name of a directory, which leaves room for its databases' names.
+/// Consecutive failed checks that aren't reported, as the node may only be restarting.
+const MAX_SILENT_FAILURES: u32 = 50;
+/// The longest name of a directory, which leaves space for its databases' names.
 const MAX_NAME_LEN: usize = 32;
-/// Room at the end of a database's name for a number that makes it unique.
+/// Characters reserved at the end of a database's name for a number that makes it unique.
 const NUMBER_LEN: usize = 8;
 
 pub(super) struct AppDirectory {
     root: PathBuf,
     name: String,
     ignored: Ignored,
-    /// What is below the root and not its business: the node's directory, and the files of `--db`.
+    /// Paths below the root that it doesn't manage: the node's directory, and the files of `--db`.
     excluded: Vec<PathBuf>,
     databases: Databases,
     links: Mutex<Links>,
@@ -69,7 +69,9 @@ impl AppDirectory {
             "this is in the node's data directory; name the app's directory"
         );
         let own = || {
-            plain(&root.file_name().unwrap_or_default().to_string_lossy()).trim_matches(['.', '-']).to_owned()
+            sanitize(&root.file_name().unwrap_or_default().to_string_lossy())
+                .trim_matches(['.', '-'])
+                .to_owned()
         };
         // With `--db`, `--name` is that file's.
         let given = args.name.clone().filter(|_| args.db.is_empty());
@@ -87,8 +89,8 @@ impl AppDirectory {
         Ok(directory)
     }
 
-    /// Keeps two apps of one machine, whose directories are both called `data`, from sharing their databases
-    /// unawares. `DIR/db/.NAME.dir-of` is a link to the directory that has the name.
+    /// Keeps two apps on one machine, whose directories are both called `data`, from sharing their databases by
+    /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
     fn record_use(&self, may_share: bool) -> anyhow::Result<()> {
         let record = self.databases.directory().join(format!(".{}.dir-of", self.name));
         match record.canonicalize() {
@@ -107,10 +109,10 @@ impl AppDirectory {
 
     fn catalog(&self, claim: Option<u64>) -> anyhow::Result<Catalog> {
         let name = format!("{}{}", self.name, catalog::SUFFIX);
-        self.databases.under(claim).connect(&name).and_then(Catalog::new).context(name)
+        self.databases.with_claim(claim).connect(&name).and_then(Catalog::new).context(name)
     }
 
-    /// Imports the databases that are there, and makes the links that the catalog has.
+    /// Imports the existing databases, and creates the links in the catalog.
     pub(super) fn prepare(&self, stop: &Stop) -> anyhow::Result<()> {
         let catalog = self.catalog(None)?;
         if !catalog.catch_up() {
@@ -126,11 +128,11 @@ impl AppDirectory {
             match is_link.then(|| follow(&path)) {
                 None if has_sqlite_header(&path) => files.push(path),
                 Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
-                    adopt::put_back(&path)?;
+                    adopt::roll_back(&path)?;
                     files.push(path);
                 }
                 Some(Ok(AppPath::Replicated { link: Some(link), database })) if link == path => {
-                    let name = self.take_link(&catalog, &path, &database, stop);
+                    let name = self.adopt_link(&catalog, &path, &database, stop);
                     let name = name.with_context(|| path.display().to_string())?;
                     links.layout.extend(name.map(|name| (self.relative(&path).to_owned(), name)));
                 }
@@ -153,11 +155,11 @@ impl AppDirectory {
         }
         match files.len() {
             0 => {}
-            1 => note!("imported {0}; the original is kept as {0}{1}", files[0].display(), KEPT),
+            1 => note!("imported {0}; the original is kept as {0}{1}", files[0].display(), ORIGINAL_SUFFIX),
             count => note!(
                 "imported {count} databases below {}; the originals are kept as *{}",
                 self.root.display(),
-                KEPT
+                ORIGINAL_SUFFIX
             ),
         }
         let next = catalog.layout()?;
@@ -176,8 +178,8 @@ impl AppDirectory {
         Ok(())
     }
 
-    /// The name of the database of a link that a start finds; `None` if the directory has no use for it.
-    fn take_link(
+    /// Adopts a link found at startup, and returns its database's name; `None` if the link isn't this directory's.
+    fn adopt_link(
         &self,
         catalog: &Catalog,
         link: &Path,
@@ -211,7 +213,7 @@ impl AppDirectory {
         Ok(())
     }
 
-    /// Makes ordinary files of all databases.
+    /// Converts all databases back to ordinary files.
     pub(super) fn undo(&self, stop: &Stop) -> anyhow::Result<()> {
         let mut links = self.links_at(&self.root);
         if links.is_empty() {
@@ -241,10 +243,10 @@ impl AppDirectory {
                 std::thread::sleep(POLL_INTERVAL);
                 let result = self.refresh();
                 match &result {
-                    Err(why) if failures == QUIET_FAILURES => {
+                    Err(why) if failures == MAX_SILENT_FAILURES => {
                         note!("ATTENTION: {} no longer follows the cluster: {why:#}", self.root.display());
                     }
-                    Ok(()) if failures > QUIET_FAILURES => {
+                    Ok(()) if failures > MAX_SILENT_FAILURES => {
                         note!("{} follows the cluster again", self.root.display())
                     }
                     _ => {}
@@ -287,7 +289,7 @@ impl AppDirectory {
         *layout = next;
     }
 
-    /// Has a path lead to a database, or to nothing. Never removes a file with content.
+    /// Links a path to a database, or removes its link. Never removes a file with content.
     fn set_link(&self, path: &Path, name: Option<&str>) -> anyhow::Result<()> {
         let present = self.databases.linked(path);
         match name {
@@ -295,7 +297,7 @@ impl AppDirectory {
             None => Ok(remove_if_there(path).map(drop)?),
             Some(name) => {
                 let database = self.databases.path(name);
-                // As after the node's data directory has moved.
+                // The link dangles, as after the node's data directory has moved.
                 let dangles = !path.exists()
                     && std::fs::read_link(path).is_ok_and(|to| to.file_name() == database.file_name());
                 let is_free = match path.symlink_metadata() {
@@ -328,7 +330,7 @@ impl AppDirectory {
         Ok(name)
     }
 
-    /// The name of the database at a path. If there is none, the path goes to the one that `new` names.
+    /// The name of the database at a path. If there is none, the path is assigned to the one that `new` names.
     fn publish(
         &self,
         catalog: &Catalog,
@@ -369,7 +371,7 @@ impl AppDirectory {
         path.strip_prefix(&self.root).unwrap_or(path)
     }
 
-    /// What is at a path and below it, except for what isn't the directory's business. Links aren't followed.
+    /// The managed entries at and below a path. Links aren't followed.
     fn walk(&self, path: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
         let is_wanted = |entry: &DirEntry| {
             let path = entry.path();
@@ -404,10 +406,10 @@ impl AppDirectory {
             return Ok(());
         }
         let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
-        ensure!(!has_content || has_sqlite_header(path), "{}; --ignore leaves it out", NO_DATABASE);
-        let (catalog, databases) = (self.catalog(claim)?, self.databases.under(claim));
+        ensure!(!has_content || has_sqlite_header(path), "{}; --ignore leaves it out", NOT_A_DATABASE);
+        let (catalog, databases) = (self.catalog(claim)?, self.databases.with_claim(claim));
         if has_content {
-            self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT))?;
+            self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT_TIMEOUT))?;
         } else {
             let name = self.publish(&catalog, path, || self.add(&catalog, path))?;
             databases.connect(&name)?;
@@ -433,8 +435,9 @@ impl AppDirectory {
             _ => return self.record(&catalog, layout, paths, operation),
         };
         ImportSource::with(from, |source| {
-            let (databases, name) = (self.databases.under(claim), catalog.write(|| self.add(&catalog, to))?);
-            databases.fill(source, from, &name, &Stop::after(super::IMPORT))?;
+            let (databases, name) =
+                (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
+            databases.fill(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
             let mut replace = || {
                 operation().and_then(|()| adopt::link(&databases.path(&name), to).map_err(io::Error::other))
             };
@@ -469,7 +472,7 @@ impl AppDirectory {
             deleted.retain(|_, name| !moved.values().any(|other| other == name));
             Ok(Ok(()))
         });
-        // If the change isn't known to be committed, the links go back, and with them a directory's other files.
+        // If the change isn't known to be committed, undo the rename, which also moves a directory's other files back.
         if let (Err(_), [from, to]) = (&recorded, paths)
             && has_run
             && from.symlink_metadata().is_err()
@@ -529,17 +532,17 @@ impl ManagedDirectory for AppDirectory {
 fn create_parents(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|parent| !parent.exists()) else { return Ok(()) };
     create_parents(parent)?;
-    let like = parent.parent().unwrap_or(parent).metadata()?;
+    let template = parent.parent().unwrap_or(parent).metadata()?;
     std::fs::create_dir_all(parent)?;
-    // Only root may; other users are the app's.
-    let _ = chown(parent, Some(like.uid()), Some(like.gid()));
-    std::fs::set_permissions(parent, like.permissions())
+    // Only root may change the owner; any other user is the app's.
+    let _ = chown(parent, Some(template.uid()), Some(template.gid()));
+    std::fs::set_permissions(parent, template.permissions())
 }
 
 /// The name for a new database, unless that is taken: `data.users-ann` for `users/ann.db` in `data`.
 fn base_name(directory: &str, path: &Path) -> String {
     let mut name =
-        format!("{directory}.{}", plain(&path.with_extension("").to_string_lossy()).replace('.', "-"));
+        format!("{directory}.{}", sanitize(&path.with_extension("").to_string_lossy()).replace('.', "-"));
     name.truncate(name::MAX_LEN - NUMBER_LEN);
     name
 }

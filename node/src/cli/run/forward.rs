@@ -1,6 +1,6 @@
-//! An address on every node that leads to the app, wherever it runs. The command that runs the app connects clients to
-//! it, and tells it their addresses. A standby forwards connections to that command ([`hop`]), which never forwards
-//! them again, so that none goes in circles while the app moves.
+//! An address on every node that reaches the app, wherever it runs. The command that runs the app connects clients
+//! to it, and passes their addresses on. A standby forwards connections to that command ([`hop`]), which never
+//! forwards them again, so none can loop while the app moves.
 
 mod hop;
 mod http;
@@ -26,7 +26,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a connection to another node, and of sending a refusal.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-const NOWHERE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
+const UNAVAILABLE_RESPONSE: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
                          Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
 
 /// Where the app runs.
@@ -34,7 +35,7 @@ const NOWHERE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/
 pub(super) enum AppLocation {
     Nowhere,
     Here,
-    /// Where another command listens.
+    /// On another node, whose command listens at this address.
     There(String),
 }
 
@@ -47,7 +48,7 @@ pub(super) struct Forwarder {
 struct Target {
     app: String,
     mode: ClientAddress,
-    place: watch::Receiver<AppLocation>,
+    location: watch::Receiver<AppLocation>,
     summaries: Summaries,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
@@ -66,7 +67,7 @@ impl Forwarder {
     pub(super) async fn bind(
         listen: SocketAddr,
         (app, mode): (String, ClientAddress),
-        place: watch::Receiver<AppLocation>,
+        location: watch::Receiver<AppLocation>,
         summaries: Summaries,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
@@ -80,7 +81,7 @@ impl Forwarder {
         }
         let is_loopback = found.iter().any(|found| found.ip().is_loopback() || found.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let target = Target { app, mode, place, summaries, seen_as };
+        let target = Target { app, mode, location, summaries, seen_as };
         Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
@@ -101,18 +102,18 @@ impl Forwarder {
         ))
     }
 
-    /// Passes connections on.
+    /// Accepts and forwards connections.
     pub(super) async fn serve(self) {
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let Ok(place) = places.clone().acquire_owned().await else { return };
+            let Ok(permit) = permits.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
                 Ok((client, _)) => {
                     let target = self.target.clone();
                     tokio::spawn(async move {
-                        // Either end may break off at any time.
-                        let _ = target.pass_on(client).await;
-                        drop(place);
+                        // Either end may disconnect at any time.
+                        let _ = target.forward(client).await;
+                        drop(permit);
                     });
                 }
                 // For example, too many files are open.
@@ -123,11 +124,11 @@ impl Forwarder {
 }
 
 impl Target {
-    async fn pass_on(&self, mut client: TcpStream) -> io::Result<()> {
+    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
         let mut endpoints = Endpoints::of(&client)?;
         let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
-        let Ok((mut next, place)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
+        let Ok((mut next, location)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
             // A standby that waits for its nonce answers its client itself.
             return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
         };
@@ -136,7 +137,7 @@ impl Target {
             endpoints = signed.unwrap_or(endpoints);
         }
         let relay = async {
-            match place {
+            match location {
                 AppLocation::Here => self.deliver(client, endpoints, next).await,
                 _ => copy_bidirectional(&mut client, &mut next).await.map(drop),
             }
@@ -144,7 +145,7 @@ impl Target {
         tokio::select! {
             relayed = relay => relayed,
             // A machine without power closes no connection. So this side does, and the client can connect again.
-            () = self.moved(&place) => Ok(()),
+            () = self.moved(&location) => Ok(()),
         }
     }
 
@@ -169,8 +170,8 @@ impl Target {
 
     /// Returns once the app runs elsewhere.
     async fn moved(&self, last: &AppLocation) {
-        let mut place = self.place.clone();
-        if place.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
+        let mut location = self.location.clone();
+        if location.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
             std::future::pending().await
         }
     }
@@ -178,9 +179,9 @@ impl Target {
     /// Connects to the app, or to the command that runs it, as soon as that is possible.
     async fn connect(&self, caller: Caller, endpoints: Endpoints) -> (TcpStream, AppLocation) {
         loop {
-            let place = self.place.borrow().clone();
+            let location = self.location.borrow().clone();
             let attempt = async {
-                let stream = match &place {
+                let stream = match &location {
                     AppLocation::Here => dial(&self.app).await,
                     AppLocation::There(address) if caller == Caller::Client => {
                         self.hop(address, endpoints).await
@@ -194,14 +195,14 @@ impl Target {
             };
             tokio::select! {
                 stream = attempt => if let Ok(stream) = stream {
-                    return (stream, place);
+                    return (stream, location);
                 },
-                () = self.moved(&place) => {}
+                () = self.moved(&location) => {}
             }
         }
     }
 
-    /// Connects to another command. Nothing of the client's is sent before that one has reached the app.
+    /// Connects to another command. No client data is sent before that command has reached the app.
     async fn hop(&self, address: &str, endpoints: Endpoints) -> io::Result<TcpStream> {
         let mut stream = dial(address).await?;
         stream.write_all(PREAMBLE_2).await?;
@@ -244,13 +245,13 @@ async fn peek(stream: &TcpStream) -> io::Result<u8> {
     }
 }
 
-/// Answers an HTTP client with 503, as the app runs nowhere; others can only be disconnected. What the client has sent
-/// is read, and what it still sends for a moment: a connection that is closed with unread bytes loses the answer.
+/// Answers an HTTP client with 503, as the app runs nowhere; other clients can only be disconnected. The client's
+/// data is drained for a short time, as closing a socket with unread bytes would discard the response.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     if !timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase() {
         return Ok(());
     }
-    client.write_all(NOWHERE).await?;
+    client.write_all(UNAVAILABLE_RESPONSE).await?;
     client.shutdown().await?;
     timeout(CONNECT_TIMEOUT, tokio::io::copy(&mut client, &mut tokio::io::sink())).await?.map(drop)
 }

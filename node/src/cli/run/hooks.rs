@@ -1,6 +1,6 @@
-//! Has the runtime of an app load the extension, each by its own documented means: `node/hooks` has a file for each, which
-//! this program carries. Programs that no hook reaches, as they have a SQLite of their own, get a supervisor
-//! ([`crate::supervisor`]).
+//! Makes an app's runtime load the extension, each by its own documented mechanism. `node/hooks` has a file for
+//! each runtime, which this program embeds. Programs that no hook reaches, as they bundle their own SQLite, get a
+//! supervisor ([`crate::supervisor`]).
 
 use super::super::extension::{self, make_readable, put};
 use super::super::libc;
@@ -17,7 +17,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The hooks: a directory, a file name and the content.
+/// The hooks: relative path and content.
 const FILES: [(&str, &str); 5] = [
     ("python/sitecustomize.py", include_str!("../../../hooks/python/sitecustomize.py")),
     ("node/quire.cjs", include_str!("../../../hooks/node/quire.cjs")),
@@ -27,19 +27,19 @@ const FILES: [(&str, &str); 5] = [
 ];
 /// Prefixes of the names of programs that load one of the hooks.
 const RUNTIMES: [&str; 6] = ["python", "pypy", "node", "ruby", "perl", "php"];
-/// Whole names of such programs.
+/// Exact names of such programs.
 const OTHER_RUNTIMES: [&str; 3] = ["java", "R", "Rscript"];
 /// Text in every program that contains SQLite or is linked with the system's.
-const SIGNS: [&[u8]; 2] = [b"SQLite format 3\0", b"libsqlite3.so"];
+const SQLITE_MARKERS: [&[u8]; 2] = [b"SQLite format 3\0", b"libsqlite3.so"];
 
 /// Where root unpacks the hooks if other users can't read its cache directory.
-const FOR_ALL: &str = "/var/cache/quire";
-/// The file that has PHP load the extension.
+const SHARED_CACHE_DIR: &str = "/var/cache/quire";
+/// The file that makes PHP load the extension.
 const PHP_SETTINGS: &str = "quire.ini";
 
 type Variable = (&'static str, OsString);
 
-/// What is in every app's environment.
+/// The variables in every app's environment.
 pub(super) fn variables(extension: &Path) -> Vec<Variable> {
     vec![
         ("QUIRE_EXTENSION", extension.into()),
@@ -49,7 +49,7 @@ pub(super) fn variables(extension: &Path) -> Vec<Variable> {
     ]
 }
 
-/// Unpacks the hooks beside the extension, and returns the variables that have runtimes load them.
+/// Unpacks the hooks beside the extension, and returns the variables that make runtimes load them.
 pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     for (name, text) in FILES {
         let path = directory.join(name);
@@ -69,28 +69,28 @@ pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     let profile = directory.join("r/Rprofile");
     let given = std::env::var_os("R_PROFILE").filter(|given| !given.is_empty() && given != &profile);
     let mut variables = vec![
-        ("PYTHONPATH", before("PYTHONPATH", &directory.join("python"))),
-        ("NODE_OPTIONS", after("NODE_OPTIONS", format!("--require {required}"))),
-        ("RUBYLIB", before("RUBYLIB", &directory.join("ruby"))),
-        ("RUBYOPT", after("RUBYOPT", "-rquire")),
-        ("PERL5LIB", before("PERL5LIB", &directory.join("perl"))),
-        ("PERL5OPT", after("PERL5OPT", "-MQuire")),
-        ("PHP_INI_SCAN_DIR", settings_of_php(&php)),
+        ("PYTHONPATH", prepend("PYTHONPATH", &directory.join("python"))),
+        ("NODE_OPTIONS", append("NODE_OPTIONS", format!("--require {required}"))),
+        ("RUBYLIB", prepend("RUBYLIB", &directory.join("ruby"))),
+        ("RUBYOPT", append("RUBYOPT", "-rquire")),
+        ("PERL5LIB", prepend("PERL5LIB", &directory.join("perl"))),
+        ("PERL5OPT", append("PERL5OPT", "-MQuire")),
+        ("PHP_INI_SCAN_DIR", php_scan_dirs(&php)),
         ("R_PROFILE", profile.into()),
     ];
-    // The VM takes what follows a `=` for options.
+    // The VM parses anything after a `=` as options.
     let agent = directory.join(extension::NAME).display().to_string();
     if !agent.contains(['=', '"']) {
-        variables.push(("JAVA_TOOL_OPTIONS", after("JAVA_TOOL_OPTIONS", format!("\"-agentpath:{agent}\""))));
+        variables.push(("JAVA_TOOL_OPTIONS", append("JAVA_TOOL_OPTIONS", format!("\"-agentpath:{agent}\""))));
     }
     // The hook runs it.
     variables.extend(given.map(|given| ("QUIRE_R_PROFILE", given)));
     Ok(variables)
 }
 
-/// The directories where PHP looks for settings. An empty entry is the one that it has by default. Those of another `quire run`, which
-/// has started this one, would have PHP load the extension twice.
-fn settings_of_php(own: &Path) -> OsString {
+/// The directories that PHP scans for settings; an empty entry stands for its default. Those of an outer `quire
+/// run` are removed, as PHP would load the extension twice.
+fn php_scan_dirs(own: &Path) -> OsString {
     let given = std::env::var_os("PHP_INI_SCAN_DIR").unwrap_or_default();
     let is_other =
         |entry: &&[u8]| entry.is_empty() || !Path::new(OsStr::from_bytes(entry)).join(PHP_SETTINGS).exists();
@@ -105,11 +105,11 @@ fn joined(parts: [OsString; 2], separator: &str) -> OsString {
     parts.join(OsStr::new(separator))
 }
 
-fn before(name: &str, directory: &Path) -> OsString {
+fn prepend(name: &str, directory: &Path) -> OsString {
     joined([directory.into(), std::env::var_os(name).unwrap_or_default()], ":")
 }
 
-fn after(name: &str, addition: impl Into<OsString>) -> OsString {
+fn append(name: &str, addition: impl Into<OsString>) -> OsString {
     joined([std::env::var_os(name).unwrap_or_default(), addition.into()], " ")
 }
 
@@ -132,8 +132,8 @@ pub(super) fn find(program: &OsStr) -> anyhow::Result<PathBuf> {
     found.with_context(|| format!("there is no program {shown} in PATH"))
 }
 
-/// The program itself, or what runs it if it is a script. A script of a script is rare enough not to be followed.
-fn runner(program: &Path) -> Option<PathBuf> {
+/// The program itself, or its interpreter if it is a script. Nested interpreters are too rare to follow.
+fn executable(program: &Path) -> Option<PathBuf> {
     let mut file = BufReader::new(File::open(program).ok()?);
     if !file.fill_buf().is_ok_and(|head| head.starts_with(b"#!")) {
         return Some(program.to_owned());
@@ -149,43 +149,46 @@ fn runner(program: &Path) -> Option<PathBuf> {
 
 /// How a program's writes reach the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// Its runtime loads the extension, it is one of Quire's own commands, or this command has a supervisor itself, which is the
-    /// program's, too.
-    Itself,
-    /// Through a supervisor, as for all that has a SQLite of its own, and for what starts other programs.
+pub(super) enum WriteMode {
+    /// Its runtime loads the extension, it is one of Quire's own commands, or it shares the supervisor of an outer
+    /// `quire run`.
+    Direct,
+    /// Through a supervisor: for programs that bundle SQLite, and those that start other programs.
     Supervisor,
-    /// By the extension, which the program has to load itself, for this reason.
+    /// Through the extension, which the program must load itself, for this reason.
     Extension(String),
 }
 
-/// The way of a program. A script is judged by what runs it. One that `is_single` has a claim, of which only its own supervisor knows.
-pub(super) fn way(program: &Path, is_single: bool) -> Way {
+/// Chooses a program's write mode; for a script, by its interpreter. One that `is_single` has a claim, which only
+/// its own supervisor knows.
+pub(super) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
     let own = std::env::current_exe().ok();
-    let Some(runner) = runner(program).filter(|runner| runner.canonicalize().ok() != own) else {
-        return Way::Itself;
+    let Some(executable) = executable(program).filter(|executable| executable.canonicalize().ok() != own)
+    else {
+        return WriteMode::Direct;
     };
-    if is_runtime(&runner) || !is_single && std::env::var_os(supervisor::SUPERVISED).is_some() {
-        return Way::Itself;
+    if is_runtime(&executable) || !is_single && std::env::var_os(supervisor::SUPERVISED).is_some() {
+        return WriteMode::Direct;
     }
-    if is_of_32_bits(&runner) {
-        return Way::Extension("quire run can't follow the writes of programs of 32 bits".to_owned());
+    if is_32_bit(&executable) {
+        return WriteMode::Extension("quire run can't follow the writes of programs of 32 bits".to_owned());
     }
-    supervisor::check().map_or_else(Way::Extension, |()| Way::Supervisor)
+    supervisor::check().map_or_else(WriteMode::Extension, |()| WriteMode::Supervisor)
 }
 
-/// The way of a program that has to have a supervisor, for this flag. `is_own`: it can't share that of another `quire run`.
-pub(super) fn supervised(flag: &str, is_own: bool) -> anyhow::Result<Way> {
+/// The write mode of a program that needs a supervisor because of `flag`. `is_own`: it can't share that of an outer
+/// `quire run`.
+pub(super) fn supervised(flag: &str, is_own: bool) -> anyhow::Result<WriteMode> {
     if !is_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
-        return Ok(Way::Itself);
+        return Ok(WriteMode::Direct);
     }
     supervisor::check().map_err(|why| anyhow!("{flag} doesn't work here: {why}"))?;
-    Ok(Way::Supervisor)
+    Ok(WriteMode::Supervisor)
 }
 
 /// Whether a program contains a SQLite that no hook reaches.
 pub(super) fn is_out_of_reach(program: &Path) -> bool {
-    runner(program).is_some_and(|program| !is_runtime(&program) && has_sqlite(&program))
+    executable(program).is_some_and(|program| !is_runtime(&program) && has_sqlite(&program))
 }
 
 fn is_runtime(program: &Path) -> bool {
@@ -197,58 +200,58 @@ fn is_runtime(program: &Path) -> bool {
 }
 
 /// The fifth byte of an ELF file is its class.
-fn is_of_32_bits(program: &Path) -> bool {
+fn is_32_bit(program: &Path) -> bool {
     let mut head = [0; 5];
     File::open(program).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head == *b"\x7fELF\x01"
 }
 
 /// The C library that the extension of a program must be for. A static program may start others.
 pub(super) fn libc(program: &Path) -> Libc {
-    runner(program).and_then(|program| libc::of(&program)).unwrap_or_else(libc::of_this_machine)
+    executable(program).and_then(|program| libc::of(&program)).unwrap_or_else(libc::of_this_machine)
 }
 
 fn has_sqlite(program: &Path) -> bool {
     let Ok(mut file) = File::open(program) else { return false };
-    let longest = SIGNS.iter().map(|sign| sign.len()).max().unwrap_or_default();
-    let mut piece = Vec::new();
+    let longest = SQLITE_MARKERS.iter().map(|marker| marker.len()).max().unwrap_or_default();
+    let mut chunk = Vec::new();
     loop {
-        // The text may lie across two blocks.
-        let kept = piece.len().saturating_sub(longest);
-        piece.drain(..kept);
-        match file.by_ref().take(1 << 20).read_to_end(&mut piece) {
+        // The marker may span two chunks.
+        let kept = chunk.len().saturating_sub(longest);
+        chunk.drain(..kept);
+        match file.by_ref().take(1 << 20).read_to_end(&mut chunk) {
             Ok(0) | Err(_) => return false,
             Ok(_) => {}
         }
-        if SIGNS.iter().any(|sign| piece.windows(sign.len()).any(|found| found == *sign)) {
+        if SQLITE_MARKERS.iter().any(|marker| chunk.windows(marker.len()).any(|found| found == *marker)) {
             return true;
         }
     }
 }
 
 /// Whether all users can reach a file.
-fn is_open(file: &Path) -> bool {
+fn is_world_accessible(file: &Path) -> bool {
     let mut directories = file.ancestors().skip(1);
     directories.all(|path| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o001 != 0))
 }
 
-fn unpack_for_all(libc: Libc) -> Option<PathBuf> {
-    let directory = Path::new(FOR_ALL);
+fn unpack_shared(libc: Libc) -> Option<PathBuf> {
+    let directory = Path::new(SHARED_CACHE_DIR);
     make_readable(directory).ok()?;
     // No process could load the extension from there.
     if statvfs(directory).ok()?.flags().contains(FsFlags::ST_NOEXEC) {
         return None;
     }
     let path = extension::unpack(Some(directory), libc).ok()?;
-    is_open(&path).then_some(path)
+    is_world_accessible(&path).then_some(path)
 }
 
-/// Where the extension and the hooks are unpacked: the user's own place, or else the node's. What root runs may start processes
-/// of other users, as web servers do, and a runtime doesn't start if it may not read its hook.
+/// Unpacks the extension into the user's cache directory, or else the node's directory. An app of root may start
+/// processes of other users, as web servers do, and a runtime doesn't start if it can't read its hook.
 pub(super) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
     let own = extension::unpack(None, libc);
     if geteuid().is_root()
-        && !own.as_ref().is_ok_and(|path| is_open(path))
-        && let Some(path) = unpack_for_all(libc)
+        && !own.as_ref().is_ok_and(|path| is_world_accessible(path))
+        && let Some(path) = unpack_shared(libc)
     {
         return Ok(path);
     }
@@ -264,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_told_by_what_is_in_them() {
+    fn programs_are_classified_by_their_content() {
         let dir = tempfile::tempdir().unwrap();
         let program = |name: &str, content: &[u8]| {
             let path = dir.path().join(name);
@@ -272,8 +275,8 @@ mod tests {
             std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
             path
         };
-        // Across the border of two pieces.
-        let built_in = [vec![b'x'; (1 << 20) - 5], SIGNS[0].to_vec()].concat();
+        // Across the boundary of two chunks.
+        let built_in = [vec![b'x'; (1 << 20) - 5], SQLITE_MARKERS[0].to_vec()].concat();
         let app = program("app", &built_in);
         assert!(is_out_of_reach(&app));
         assert!(!is_out_of_reach(&program("python3.13", &built_in)));
@@ -282,12 +285,12 @@ mod tests {
         assert!(is_out_of_reach(&program("script", script.as_bytes())));
         assert!(!is_out_of_reach(&program("shell", b"#!/bin/sh\nSQLite format 3\0")));
         assert!(!is_out_of_reach(&dir.path().join("missing")));
-        let of_32_bits = program("old", b"\x7fELF\x01");
-        assert!(matches!(way(&of_32_bits, false), Way::Extension(why) if why.contains("32 bits")));
+        let old = program("old", b"\x7fELF\x01");
+        assert!(matches!(write_mode(&old, false), WriteMode::Extension(why) if why.contains("32 bits")));
         for itself in ["python3.13", "java", "Rscript"] {
-            assert_eq!(way(&program(itself, &built_in), false), Way::Itself);
+            assert_eq!(write_mode(&program(itself, &built_in), false), WriteMode::Direct);
         }
-        assert_eq!(way(&std::env::current_exe().unwrap(), true), Way::Itself);
+        assert_eq!(write_mode(&std::env::current_exe().unwrap(), true), WriteMode::Direct);
     }
 
     #[test]
@@ -315,8 +318,8 @@ mod tests {
         for (missing, why) in
             [("no-such-program", "in PATH"), ("/etc/passwd", "permission"), ("/tmp/", "directory")]
         {
-            let said = find(OsStr::new(missing)).unwrap_err().to_string();
-            assert!(said.contains(why), "{said}");
+            let message = find(OsStr::new(missing)).unwrap_err().to_string();
+            assert!(message.contains(why), "{message}");
         }
     }
 }

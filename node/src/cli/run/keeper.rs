@@ -1,10 +1,11 @@
 //! Keeps a node running on a data directory while the app runs.
 //!
-//! A node that runs there already is used as it is. Otherwise this command starts one, as a process of its own, and stops it in
-//! order after the app. Several `quire run` share a node: the one that started it holds `DIR/run.lock`, and when that one ends,
-//! the next one that gets the lock starts a node again. The apps of the others go on meanwhile, as in any restart.
+//! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and
+//! stops it gracefully after the app. Several `quire run` share a node: the one that started it holds
+//! `DIR/run.lock`, and when that one exits, the next one to get the lock starts a new node. The other apps keep
+//! running meanwhile, as in any restart.
 //!
-//! Only its own user, such as that of a service, starts a node. This command waits for it.
+//! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for it.
 
 use super::manager;
 use crate::config::Config;
@@ -31,30 +32,29 @@ use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Interval between two looks at a node that another process started.
-const POLL: Duration = Duration::from_millis(200);
+/// How often a node that another process started is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the app's start waits for a leader, once the node is up.
-const LEADER: Duration = Duration::from_secs(30);
-/// After so long, the command tells the user what it waits for.
-const QUIET: Duration = Duration::from_secs(3);
-/// First pause before an ended node is restarted. Each pause is twice as long as the one before, up to
-/// `MAX_PAUSE`.
-pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(200);
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// How long a node may take to stop: longer than it takes for its checkpoints and its log.
-const STOP: Duration = Duration::from_secs(30);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before the command reports what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The backoff before a node or an app is restarted. It doubles each time.
+pub(super) const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(200);
+pub(super) const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
+/// How long a node may take to stop, which must cover its checkpoints and syncing its log.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Advice for the user.
 pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. Start this command, or \
                                       `quire node`, on the other machines, too";
 /// Log filter of the node: its warnings and errors. The node itself reports why Raft has stopped.
-const FILTER: &str = "warn,openraft=off";
+const LOG_FILTER: &str = "warn,openraft=off";
 
 /// Who runs the node.
 enum Node {
     /// This command runs it, and reads its state from this socket.
-    Ours(Box<Child>, UnixDatagram),
-    /// It has ended, and is to be started again at this time.
-    Ended(Instant),
+    Child(Box<Child>, UnixDatagram),
+    /// It has exited, and will be restarted at this time.
+    Exited(Instant),
     /// Another `quire run` has started it.
     Shared,
     /// It runs as a service, or another user has to start it.
@@ -77,7 +77,7 @@ fn other_owner(directory: &Path) -> Option<String> {
 }
 
 /// How this user can get access to the node's databases.
-fn way_in(directory: &Path) -> String {
+fn access_advice(directory: &Path) -> String {
     let group = directory.join("db").metadata().ok().filter(|found| found.mode() & 0o070 == 0o070);
     let group = group.and_then(|found| Group::from_gid(Gid::from_raw(found.gid())).ok().flatten());
     match group {
@@ -90,75 +90,82 @@ fn way_in(directory: &Path) -> String {
     }
 }
 
-pub(super) struct Keeper {
+pub(super) struct NodeProcess {
     dir: PathBuf,
-    claim: Option<Flock<File>>,
+    run_lock: Option<Flock<File>>,
     node: Node,
     restarts: bool,
-    pause: Duration,
+    backoff: Duration,
     /// How long the node may take to stop.
-    patience: Duration,
+    stop_timeout: Duration,
 }
 
-impl Keeper {
-    pub(super) fn new(config: &Config, restarts: bool) -> Keeper {
+impl NodeProcess {
+    pub(super) fn new(config: &Config, restarts: bool) -> NodeProcess {
         let dir = config.data_dir.clone();
-        let patience = STOP + config.archive_stop;
-        Keeper { dir, claim: None, node: Node::Foreign, restarts, pause: FIRST_PAUSE, patience }
+        let stop_timeout = STOP_TIMEOUT + config.archive_stop;
+        NodeProcess {
+            dir,
+            run_lock: None,
+            node: Node::Foreign,
+            restarts,
+            backoff: MIN_RESTART_BACKOFF,
+            stop_timeout,
+        }
     }
 
-    /// Finds the node of the data directory, or starts one, and waits until it serves. Without a leader, that is when apps can
-    /// read, unless the leader is needed.
+    /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader`, it stops
+    /// waiting for a leader after a timeout, as apps can read without one.
     pub(super) async fn start(&mut self, needs_leader: bool) -> anyhow::Result<()> {
         if let Some(owner) = other_owner(&self.dir) {
             return self.wait_for(&owner).await;
         }
-        if self.answers() {
-            self.node = if self.claims()? { Node::Foreign } else { Node::Shared };
+        if self.is_up() {
+            self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
             return Ok(());
         }
         Access::make(&self.dir)?;
         let began = Instant::now();
-        while !self.claims()? {
+        while !self.try_lock()? {
             // Another process has just started the node.
-            if self.answers() {
+            if self.is_up() {
                 self.node = Node::Shared;
                 return Ok(());
             }
-            if began.elapsed() > LEADER {
+            if began.elapsed() > LEADER_TIMEOUT {
                 bail!("{}: another quire run has it, and its node does not answer", self.dir.display());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.spawn()?;
         let Err(why) = self.wait_serving(needs_leader).await else { return Ok(()) };
-        // A service of this user may have had the directory: one that is being restarted answers soon.
+        // A service of this user may hold the directory; if it is restarting, it will be up soon.
         while matches!(start::lock(&self.dir.join("lock")), Err(start::NodeError::Locked(_)))
-            && began.elapsed() < LEADER
+            && began.elapsed() < LEADER_TIMEOUT
         {
-            if self.answers() {
+            if self.is_up() {
                 note!("the node that runs in {} serves the app", self.dir.display());
                 self.node = Node::Foreign;
                 return Ok(());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err(why)
     }
 
-    /// Waits for the node of another user, which may be being started.
+    /// Waits for the node of another user, which may be starting.
     async fn wait_for(&mut self, owner: &str) -> anyhow::Result<()> {
         let (dir, began) = (self.dir.display().to_string(), Instant::now());
-        let mut hint = Some(QUIET);
+        let mut hint = Some(WAIT_NOTICE_DELAY);
         while let Err(error) = self.connect() {
             if error.kind() == io::ErrorKind::PermissionDenied {
                 bail!(
                     "this user may not open the databases of the node in {dir}: {}. Or have a node of your own, with \
                      another --data-dir",
-                    way_in(&self.dir)
+                    access_advice(&self.dir)
                 );
             }
-            if began.elapsed() > LEADER && !self.restarts {
+            if began.elapsed() > LEADER_TIMEOUT && !self.restarts {
                 bail!(
                     "no node runs in {dir}, and it is for {owner} to start one there: start its service (`sudo systemctl \
                      start quire`), or have a node of your own, with another --data-dir"
@@ -167,7 +174,7 @@ impl Keeper {
             if hint.take_if(|hint| began.elapsed() > *hint).is_some() {
                 note!("waiting for the node in {dir}, which {owner} has to start");
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.node = Node::Foreign;
         Ok(())
@@ -178,21 +185,21 @@ impl Keeper {
         UnixStream::connect(socket.as_path()).map(drop)
     }
 
-    /// Whether a node takes connections of apps.
-    fn answers(&self) -> bool {
+    /// Whether a node accepts connections from apps.
+    fn is_up(&self) -> bool {
         self.connect().is_ok()
     }
 
-    /// Whether this command has to keep a node running.
-    fn claims(&mut self) -> anyhow::Result<bool> {
-        if self.claim.is_none() {
-            self.claim = match start::lock(&self.dir.join("run.lock")) {
+    /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
+    fn try_lock(&mut self) -> anyhow::Result<bool> {
+        if self.run_lock.is_none() {
+            self.run_lock = match start::lock(&self.dir.join("run.lock")) {
                 Ok(lock) => Some(lock),
                 Err(start::NodeError::Locked(_)) => None,
                 Err(error) => return Err(error.into()),
             };
         }
-        Ok(self.claim.is_some())
+        Ok(self.run_lock.is_some())
     }
 
     /// Starts the node. The node reports its state by systemd's protocol.
@@ -204,20 +211,20 @@ impl Keeper {
         // In a group of its own, so that Ctrl-C at the terminal doesn't end it before the app.
         command.stdin(Stdio::null()).process_group(0);
         let child = command.spawn().context("can't start a node")?;
-        self.node = Node::Ours(Box::new(child), UnixDatagram::from_std(states)?);
+        self.node = Node::Child(Box::new(child), UnixDatagram::from_std(states)?);
         Ok(())
     }
 
     async fn wait_serving(&mut self, needs_leader: bool) -> anyhow::Result<()> {
-        let Node::Ours(child, states) = &mut self.node else { return Ok(()) };
+        let Node::Child(child, states) = &mut self.node else { return Ok(()) };
         let mut deadline = None;
-        let mut hint = Some(Instant::now() + QUIET);
+        let mut hint = Some(Instant::now() + WAIT_NOTICE_DELAY);
         let mut state = [0; 2048];
         loop {
             tokio::select! {
                 received = states.recv(&mut state) => match &state[..received?] {
                     b"READY=1" if needs_leader => {}
-                    b"READY=1" => deadline = Some(Instant::now() + LEADER),
+                    b"READY=1" => deadline = Some(Instant::now() + LEADER_TIMEOUT),
                     super::super::node::HAS_LEADER => return Ok(()),
                     other => if let Some(line) = other.strip_prefix(super::super::node::STATUS.as_bytes()) {
                         hint = None;
@@ -237,35 +244,35 @@ impl Keeper {
         }
     }
 
-    /// Keeps the node running, and returns why it can't. May be dropped and called again at any time.
-    pub(super) async fn keep(&mut self) -> anyhow::Error {
+    /// Keeps the node running, and returns the error that ends that. Cancel safe.
+    pub(super) async fn keep_running(&mut self) -> anyhow::Error {
         loop {
             match &mut self.node {
                 Node::Foreign => std::future::pending().await,
-                Node::Ours(child, _) => {
+                Node::Child(child, _) => {
                     let status = match child.wait().await {
                         Ok(status) => status,
                         Err(error) => return error.into(),
                     };
-                    self.node = Node::Ended(Instant::now() + self.pause);
+                    self.node = Node::Exited(Instant::now() + self.backoff);
                     if !self.restarts {
                         return anyhow!("the node has ended ({status})");
                     }
                     note!("the node has ended ({status}), and is started again");
-                    self.pause = (2 * self.pause).min(MAX_PAUSE);
+                    self.backoff = (2 * self.backoff).min(MAX_RESTART_BACKOFF);
                 }
-                Node::Ended(at) => {
+                Node::Exited(at) => {
                     sleep_until(*at).await;
                     if let Err(error) = self.spawn() {
                         return error;
                     }
                 }
                 Node::Shared => {
-                    sleep(POLL).await;
-                    match self.claims() {
+                    sleep(POLL_INTERVAL).await;
+                    match self.try_lock() {
                         Err(error) => return error,
                         // The node of an ended `quire run` may still be stopping.
-                        Ok(true) if !self.answers() => self.node = Node::Ended(Instant::now()),
+                        Ok(true) if !self.is_up() => self.node = Node::Exited(Instant::now()),
                         Ok(_) => {}
                     }
                 }
@@ -276,19 +283,19 @@ impl Keeper {
     /// The node's process, if it is this command's.
     pub(super) fn pid(&self) -> Option<u32> {
         match &self.node {
-            Node::Ours(child, _) => child.id(),
-            Node::Ended(_) | Node::Shared | Node::Foreign => None,
+            Node::Child(child, _) => child.id(),
+            Node::Exited(_) | Node::Shared | Node::Foreign => None,
         }
     }
 
     pub(super) async fn stop(mut self) {
-        let Node::Ours(child, _) = &mut self.node else { return };
+        let Node::Child(child, _) = &mut self.node else { return };
         let Some(pid) = child.id() else { return };
         let _ = kill(Pid::from_raw(pid as i32), super::super::node::STOP);
-        let patience = self.patience;
-        if timeout(patience, child.wait()).await.is_err() {
+        let stop_timeout = self.stop_timeout;
+        if timeout(stop_timeout, child.wait()).await.is_err() {
             note!(
-                "the node takes longer than {patience:?} to stop, and is killed; the next start reads its log"
+                "the node takes longer than {stop_timeout:?} to stop, and is killed; the next start reads its log"
             );
             let _ = child.kill().await;
         }
@@ -317,7 +324,7 @@ fn settings() -> Vec<(OsString, OsString)> {
     };
     let mut all: Vec<_> = node.get_arguments().filter_map(value).collect();
     if given.value_source("log") == Some(ValueSource::DefaultValue) {
-        all.push(("QUIRE_LOG".into(), FILTER.into()));
+        all.push(("QUIRE_LOG".into(), LOG_FILTER.into()));
     } else if let Some(filter) = given.get_raw("log").and_then(|mut values| values.next()) {
         all.push(("QUIRE_LOG".into(), filter.to_owned()));
     }

@@ -3,7 +3,7 @@
 use super::super::node::PARENT;
 use super::diagnosis::{Diagnosis, Expectation};
 use super::directory::AppDirectory;
-use super::hooks::{self, Way};
+use super::hooks::{self, WriteMode};
 use super::paths::{AppPath, follow};
 use crate::cli::local::find_extension;
 use crate::config::Config;
@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::process::{Child, Command};
 
-const SUPERVISE: &str =
+const SUPERVISE_ADVICE: &str =
     "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
 
 pub(super) struct Launcher<'a> {
     args: &'a RunArgs,
     program: PathBuf,
     /// How the app's writes reach the node.
-    way: Way,
+    write_mode: WriteMode,
     /// The links to its databases.
     links: Vec<PathBuf>,
     environment: Vec<(&'static str, OsString)>,
@@ -40,7 +40,7 @@ impl<'a> Launcher<'a> {
         args: &'a RunArgs,
         config: &Config,
         program: PathBuf,
-        way: Way,
+        write_mode: WriteMode,
         directory: Option<Arc<AppDirectory>>,
     ) -> anyhow::Result<Launcher<'a>> {
         let unpacked = hooks::unpack(&config.data_dir, hooks::libc(&program))
@@ -62,17 +62,17 @@ impl<'a> Launcher<'a> {
         let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
         environment.push((LINKS_VARIABLE, std::env::join_paths(listed)?));
         let shown = program.display();
-        let remedy = match way {
-            Way::Itself => SUPERVISE.to_owned(),
-            Way::Supervisor | Way::Extension(_) => how_to_load(&extension),
+        let remedy = match write_mode {
+            WriteMode::Direct => SUPERVISE_ADVICE.to_owned(),
+            WriteMode::Supervisor | WriteMode::Extension(_) => how_to_load(&extension),
         };
-        match &way {
-            Way::Extension(why) if hooks::is_out_of_reach(&program) => {
+        match &write_mode {
+            WriteMode::Extension(why) if hooks::is_out_of_reach(&program) => {
                 note!(
                     "{shown} has a SQLite that only the app itself can load the extension into: {why}. {remedy}"
                 );
             }
-            Way::Supervisor if supervisor::loses_privileges(&program) => note!(
+            WriteMode::Supervisor if supervisor::loses_privileges(&program) => note!(
                 "{shown} has file capabilities or setuid, which the kernel ignores under quire run. To listen on a port \
                  below 1024, give quire run the capability: AmbientCapabilities=CAP_NET_BIND_SERVICE in its systemd unit"
             ),
@@ -80,7 +80,7 @@ impl<'a> Launcher<'a> {
         }
         let databases = config.data_dir.join("db").canonicalize()?;
         let expectation = Expectation { databases, own, extension: unpacked.canonicalize()?, remedy };
-        Ok(Launcher { args, program, way, links, environment, directory, expectation })
+        Ok(Launcher { args, program, write_mode, links, environment, directory, expectation })
     }
 
     /// Adds a variable to the app's environment.
@@ -88,7 +88,7 @@ impl<'a> Launcher<'a> {
         self.environment.push(variable);
     }
 
-    /// Starts the app, by way of [`super::become_app`].
+    /// Starts the app, through [`super::become_app`].
     pub(super) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
@@ -96,7 +96,7 @@ impl<'a> Launcher<'a> {
         command.env_remove("QUIRE_JOIN").env(PARENT, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
-        if self.way != Way::Supervisor {
+        if self.write_mode != WriteMode::Supervisor {
             command.env_remove(supervisor::VARIABLE);
             return command.spawn().context("can't start the app");
         }
@@ -125,8 +125,8 @@ impl<'a> Launcher<'a> {
 
     /// Watches one run of the app for databases that it opens in a way that can't write.
     pub(super) fn diagnosis(&self) -> Diagnosis {
-        let is_supervised = self.way == Way::Supervisor
-            || self.way == Way::Itself && std::env::var_os(supervisor::SUPERVISED).is_some();
+        let is_supervised = self.write_mode == WriteMode::Supervisor
+            || self.write_mode == WriteMode::Direct && std::env::var_os(supervisor::SUPERVISED).is_some();
         let is_quire = self.program.canonicalize().ok() == std::env::current_exe().ok();
         Diagnosis::new((!is_supervised && !is_quire).then(|| self.expectation.clone()))
     }

@@ -1,4 +1,4 @@
-//! Open files of this user's processes, from `/proc`.
+//! Processes and their open files, from `/proc`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -30,7 +30,7 @@ fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     entries.filter_map(|entry| Some(entry.ok()?.path()))
 }
 
-/// Whether two names are of one file.
+/// Whether two paths are the same file.
 pub(super) fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
@@ -44,7 +44,7 @@ fn all() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
 }
 
-/// The processes that have a file open, but for this one and those that also have `except`.
+/// The processes that have a file open, other than this one and those that also have `except` open.
 pub(super) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
     all()
         .filter(|&pid| pid != std::process::id() && has_open(pid, file))
@@ -61,7 +61,7 @@ pub(super) fn children(pid: u32) -> Vec<u32> {
 }
 
 /// Processes and their descendants.
-pub(super) fn family(of: &[u32]) -> Vec<u32> {
+pub(super) fn with_descendants(of: &[u32]) -> Vec<u32> {
     let mut all = of.to_vec();
     let mut next = 0;
     while let Some(&parent) = all.get(next) {
@@ -80,10 +80,10 @@ pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
     files.filter(is_database).collect()
 }
 
-/// A process that has a database of a directory open, and that no `quire run` has started, nor a process of such an app.
-pub(super) fn stranger(directory: &Path) -> Option<(FileUser, PathBuf)> {
+/// A process that has a database of a directory open, and that doesn't descend from any `quire run`.
+pub(super) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
-    let served = family(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
+    let served = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
     let mut others = all().filter(|pid| !served.contains(pid));
     others.find_map(|pid| Some((process(pid), databases(pid, directory).pop_first()?)))
 }

@@ -1,16 +1,16 @@
-//! Passes what a service manager such as systemd gives to `quire run` on to the app.
+//! Passes the service manager's protocols (systemd's) through from `quire run` to the app.
 //!
 //! | variable | what it is for | what the app gets |
 //! |---|---|---|
-//! | `LISTEN_PID`, `WATCHDOG_PID` | the process that the sockets, or the watchdog, are for | its own number (`sd_listen_fds(3)`) |
-//! | `NOTIFY_SOCKET` | where a service says that it is ready | a socket of this command, which passes on what it hears |
+//! | `LISTEN_PID`, `WATCHDOG_PID` | the process that the sockets, or the watchdog, are for | its own process id (`sd_listen_fds(3)`) |
+//! | `NOTIFY_SOCKET` | where a service reports that it is ready | a socket of this command, which relays the notifications |
 //!
-//! A service manager listens to a service's main process alone, unless it is told otherwise, and that is this command. So
-//! it passes messages on as its own, with the files that come along. What an app says of a new main process is left out: this
-//! command stops the node in order, and has to be asked.
+//! By default, a service manager accepts notifications only from a service's main process, which is this command.
+//! So it relays them as its own, with their file descriptors. `MAINPID` is removed: this command must remain the
+//! one that is signalled, to stop the node gracefully.
 
 use super::super::node::PARENT;
-use super::look::family;
+use super::look::with_descendants;
 use anyhow::Context as _;
 use nix::cmsg_space;
 use nix::errno::Errno;
@@ -30,12 +30,12 @@ use std::process::Command;
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-/// Where a service says how it is.
-const NOTIFY: &str = "NOTIFY_SOCKET";
+/// The variable that names the notification socket.
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 /// Variables with the process id of the receiver.
-const ADDRESSED: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
+const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 /// The first descriptor that a service manager passes (`SD_LISTEN_FDS_START`).
-const FIRST: RawFd = 3;
+const FIRST_FD: RawFd = 3;
 /// The longest message that systemd takes (`NOTIFY_BUFFER_MAX`), and the most files that Linux passes with one (`SCM_MAX_FD`).
 const MAX_MESSAGE: usize = 4096;
 const MAX_FILES: usize = 253;
@@ -45,10 +45,10 @@ fn is_for_parent(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|pid| Some(pid) == std::env::var_os(PARENT))
 }
 
-/// Puts the id of this process, which becomes the app, in the place of its parent's.
+/// Replaces the parent's process id with that of this process, which becomes the app.
 pub(super) fn readdress(app: &mut Command) {
     let own = std::process::id().to_string();
-    for variable in ADDRESSED.iter().filter(|variable| is_for_parent(variable)) {
+    for variable in PID_VARIABLES.iter().filter(|variable| is_for_parent(variable)) {
         app.env(variable, &own);
     }
     // This variable identifies the parent by the id of its pidfd.
@@ -60,22 +60,22 @@ pub(super) fn readdress(app: &mut Command) {
 pub(in crate::cli) fn close_sockets() {
     let number = std::env::var("LISTEN_FDS").ok().and_then(|number| number.parse::<u16>().ok());
     if let Some(number) = number.filter(|_| is_for_parent("LISTEN_PID")) {
-        (FIRST..FIRST + RawFd::from(number)).for_each(|file| {
+        (FIRST_FD..FIRST_FD + RawFd::from(number)).for_each(|file| {
             let _ = close(file);
         });
     }
 }
 
-/// Tells the service manager how this process is, if it has one (`sd_notify(3)`).
-pub(in crate::cli) fn tell(state: &[u8]) -> io::Result<()> {
-    match std::env::var_os(NOTIFY) {
+/// Notifies the service manager, if there is one (`sd_notify(3)`).
+pub(in crate::cli) fn notify(state: &[u8]) -> io::Result<()> {
+    match std::env::var_os(NOTIFY_SOCKET) {
         Some(to) => send(&StdDatagram::unbound()?, &address(&to)?, state, &[]),
         None => Ok(()),
     }
 }
 
-/// A socket for what a process of this command says of itself, and its name without the `@`. Containers may share a network, and
-/// have processes of the same number.
+/// Binds a socket for a child's notifications, and returns its name without the `@`. The name is random, as
+/// containers may share a network namespace and have equal process ids.
 pub(super) fn listen(process: &str) -> io::Result<(String, StdDatagram)> {
     let own = std::process::id();
     let name = format!("quire-{process}-{own}-{:x}", RandomState::new().hash_one(own));
@@ -98,7 +98,7 @@ fn send(socket: &StdDatagram, to: &UnixAddr, state: &[u8], files: &[RawFd]) -> i
     Ok(())
 }
 
-/// Passes on what the app tells the service manager.
+/// Relays the app's notifications to the service manager.
 pub(super) struct Relay {
     name: String,
     from: UnixDatagram,
@@ -111,30 +111,30 @@ impl Relay {
     pub(super) fn new() -> anyhow::Result<Option<Relay>> {
         // Virtual machines use other kinds of addresses.
         let is_local = |to: &OsString| matches!(to.as_bytes().first(), Some(b'/' | b'@'));
-        let Some(to) = std::env::var_os(NOTIFY).filter(is_local) else { return Ok(None) };
+        let Some(to) = std::env::var_os(NOTIFY_SOCKET).filter(is_local) else { return Ok(None) };
         let relay = || -> io::Result<Relay> {
             let to = address(&to)?;
             let (name, from) = listen("app")?;
             setsockopt(&from, PassCred, &true)?;
             Ok(Relay { name, from: UnixDatagram::from_std(from)?, socket: StdDatagram::unbound()?, to })
         };
-        relay().map(Some).with_context(|| format!("{NOTIFY}={}", to.display()))
+        relay().map(Some).with_context(|| format!("{NOTIFY_SOCKET}={}", to.display()))
     }
 
     /// The app's variable.
     pub(super) fn variable(&self) -> (&'static str, OsString) {
-        (NOTIFY, format!("@{}", self.name).into())
+        (NOTIFY_SOCKET, format!("@{}", self.name).into())
     }
 
-    /// Passes messages on until it is dropped.
+    /// Relays notifications until it is dropped.
     pub(super) async fn run(self) {
         loop {
-            // A message that can't be taken or sent is lost, as it would be without this.
-            let _ = self.from.async_io(Interest::READABLE, || self.pass_on()).await;
+            // A message that can't be received or sent is lost, as it would be without the relay.
+            let _ = self.from.async_io(Interest::READABLE, || self.relay_one()).await;
         }
     }
 
-    fn pass_on(&self) -> io::Result<()> {
+    fn relay_one(&self) -> io::Result<()> {
         let mut message = [0; MAX_MESSAGE];
         let mut control = cmsg_space!([RawFd; MAX_FILES], UnixCredentials);
         let mut parts = [IoSliceMut::new(&mut message)];
@@ -160,7 +160,7 @@ impl Relay {
         files.into_iter().for_each(|file| {
             let _ = close(file);
         });
-        // An empty message would look like "no message yet".
+        // `WouldBlock` from the send must not look like "no message yet".
         sent.map_err(
             |error| if error.kind() == io::ErrorKind::WouldBlock { Errno::ENOBUFS.into() } else { error },
         )
@@ -170,7 +170,10 @@ impl Relay {
 /// Whether a message is from the app: from a process of the same user, who could do worse, or from one that the app has started.
 fn is_of_app(sender: &UnixCredentials) -> bool {
     let is_trusted = [0, geteuid().as_raw()].contains(&sender.uid());
-    is_trusted || family(&[std::process::id()]).iter().any(|&pid| i64::from(pid) == i64::from(sender.pid()))
+    is_trusted
+        || with_descendants(&[std::process::id()])
+            .iter()
+            .any(|&pid| i64::from(pid) == i64::from(sender.pid()))
 }
 
 fn without_main_process(state: &[u8]) -> Vec<u8> {

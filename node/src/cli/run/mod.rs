@@ -2,20 +2,20 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `keeper` | has a node run on the data directory |
-//! | `adopt`, `source` | has the path of an app's database lead to a replicated one, and undoes that |
+//! | `node_process` | keeps a node running on the data directory |
+//! | `adopt`, `source` | link an app's database path to a replicated database, and undo that |
 //! | `directory`, `catalog`, `ignore` | the same for all databases below a directory |
-//! | `paths`, `watch` | which paths lead to which database, and whether they still do |
-//! | `hooks` | has the app's runtime load the extension, or says that the app needs a supervisor |
-//! | `launcher`, `diagnosis` | starts the app, and says why it can't write |
+//! | `paths`, `link_monitor` | which paths link to which database, and whether they still do |
+//! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
+//! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
 //! | `app`, `signals` | the app's process |
-//! | `course`, `left` | what happens to the processes that it leaves |
-//! | `manager` | what a service manager wants of the app, and gives it |
+//! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
+//! | `systemd` | socket activation, watchdog and notifications |
 //! | `single`, `claim` | an app that runs on one node of the cluster at a time |
-//! | `forward` | an address that leads to it |
+//! | `forward` | an address that reaches it from every node |
 //! | `channel`, `report`, `banner` | what this command and its node report to each other |
 //! | `unreplicated` | files that the app changes on this machine only |
-//! | `look` | what processes have open |
+//! | `procfs` | processes and their open files |
 
 /// Prints a line for the user. A closed terminal ends neither this command nor the node.
 macro_rules! note {
@@ -59,8 +59,8 @@ use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
 use directory::AppDirectory;
-use hooks::Way;
-use keeper::Keeper;
+use hooks::WriteMode;
+use keeper::NodeProcess;
 use launcher::Launcher;
 use manager::Relay;
 use nix::sys::signal::Signal;
@@ -74,12 +74,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
-use watch::Watch;
+use watch::LinkMonitor;
 
 /// How long the import of a database may take.
-const IMPORT: Duration = Duration::from_secs(6 * 3600);
-/// Timeout for an interrupted import to put the app's file back.
-const BACK: Duration = Duration::from_secs(10);
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Timeout for an interrupted import to roll back.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let config = super::configure::configure_for_app(args.node.clone())?;
@@ -89,12 +89,12 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     ignore::Ignored::new(&args.ignore)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(Box::pin(on_node(args, &config, program)));
-    runtime.shutdown_timeout(BACK);
+    runtime.shutdown_timeout(ROLLBACK_TIMEOUT);
     code.map(ExitCode::from)
 }
 
-/// Becomes an app that ends when `quire run` does, however that ends: the one that a supervisor starts next has the place
-/// for itself.
+/// Executes the app so that it dies with `quire run`, however that exits. So it never runs beside the next instance
+/// that a service manager starts.
 pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     // An app with a claim must not outlive it, even if it ignores SIGTERM.
     let is_single = std::env::var_os(CLAIM_VARIABLE).is_some();
@@ -113,34 +113,36 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
 
 async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
     let mut signals = Signals::new()?;
-    let mut keeper = Keeper::new(config, args.restart);
+    let mut node = NodeProcess::new(config, args.restart);
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
-    let way = |program| match (&args.dir, args.supervise) {
+    let write_mode = |program| match (&args.dir, args.supervise) {
         (Some(_), _) => hooks::supervised("--dir", true),
         (None, true) => hooks::supervised("--supervise", args.single.is_some()),
-        (None, false) => Ok(hooks::way(program, args.single.is_some())),
+        (None, false) => Ok(hooks::write_mode(program, args.single.is_some())),
     };
-    let way = program.as_deref().map(way).transpose()?;
-    let is_reached = match (&way, &program) {
-        (Some(Way::Extension(_)), Some(program)) => !hooks::is_out_of_reach(program),
-        (way, _) => way.is_some(),
+    let write_mode = program.as_deref().map(write_mode).transpose()?;
+    let has_extension = match (&write_mode, &program) {
+        (Some(WriteMode::Extension(_)), Some(program)) => !hooks::is_out_of_reach(program),
+        (write_mode, _) => write_mode.is_some(),
     };
     let prepared = tokio::select! {
-        signal = signals.end() => Ok(Err(128 + signal as u8)),
-        prepared = prepare(args, config, is_reached, &mut keeper) => prepared.map(Ok),
+        signal = signals.next_stop() => Ok(Err(128 + signal as u8)),
+        prepared = prepare(args, config, has_extension, &mut node) => prepared.map(Ok),
     };
-    let code = match (prepared, program.zip(way)) {
+    let code = match (prepared, program.zip(write_mode)) {
         (Err(why), _) => Err(why),
         (Ok(Err(code)), _) => Ok(code),
         (Ok(Ok(_)), None) => Ok(0),
-        (Ok(Ok(directory)), Some((program, way))) => match app(args, config, (program, way), directory) {
-            Ok(app) => run_app(args, config, &app, &mut keeper, &mut signals).await,
-            Err(why) => Err(why),
-        },
+        (Ok(Ok(directory)), Some((program, write_mode))) => {
+            match app(args, config, (program, write_mode), directory) {
+                Ok(app) => run_app(args, config, &app, &mut node, &mut signals).await,
+                Err(why) => Err(why),
+            }
+        }
     };
-    if keeper.pid().is_some()
+    if node.pid().is_some()
         && let Ok(databases) = config.data_dir.join("db").canonicalize()
-        && let Some((process, database)) = look::stranger(&databases)
+        && let Some((process, database)) = look::foreign_process(&databases)
     {
         note!(
             "the node ends, and {process}, which this command hasn't started, has {} open: it can read, and write only while a node \
@@ -148,7 +150,7 @@ async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> a
             database.display()
         );
     }
-    keeper.stop().await;
+    node.stop().await;
     code
 }
 
@@ -156,15 +158,15 @@ async fn run_app(
     args: &RunArgs,
     config: &Config,
     app: &App<'_>,
-    keeper: &mut Keeper,
+    node: &mut NodeProcess,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
-    tokio::spawn(Watch::new(&args.db).run());
+    tokio::spawn(LinkMonitor::new(&args.db).run());
     let summaries = app.start_reporting(args, config).await;
     if args.single.is_some() {
-        return single::run(args, config, app, summaries, keeper, signals).await;
+        return single::run(args, config, app, summaries, node, signals).await;
     }
-    match app.run(keeper, signals, None, &mut Restarts::default()).await? {
+    match app.run(node, signals, None, &mut Restarts::default()).await? {
         AppExit::Ended(code) => Ok(code),
         AppExit::Moved(why) => bail!(why),
         AppExit::Failed { .. } => bail!("the app has failed"),
@@ -175,12 +177,12 @@ async fn run_app(
 async fn prepare(
     args: &RunArgs,
     config: &Config,
-    is_reached: bool,
-    keeper: &mut Keeper,
+    has_extension: bool,
+    node: &mut NodeProcess,
 ) -> anyhow::Result<Option<Arc<AppDirectory>>> {
-    keeper.start(args.undo).await?;
+    node.start(args.undo).await?;
     let flags = keeper::node_flags();
-    if keeper.pid().is_none() && !flags.is_empty() {
+    if node.pid().is_none() && !flags.is_empty() {
         note!(
             "a node already runs in {}, so these flags have no effect: {}. `quire config` shows and changes the \
              cluster's settings",
@@ -188,16 +190,16 @@ async fn prepare(
             flags.join(", ")
         );
     }
-    let stop = Stop::after(IMPORT);
+    let stop = Stop::after(IMPORT_TIMEOUT);
     // A signal drops this future, and with it the import.
-    let _asker = stop.asker();
+    let _cancel_on_drop = stop.asker();
     let (args, data_dir) = (args.clone(), config.data_dir.clone());
     spawn_blocking(move || {
         let databases = Databases::new(&data_dir)?;
         for file in &args.db {
             let done = match args.undo {
                 true => databases.undo(file, &stop),
-                false => databases.adopt(file, args.name.as_deref(), is_reached, &stop),
+                false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
             };
             done.with_context(|| file.display().to_string())?;
         }
@@ -217,10 +219,10 @@ async fn prepare(
 fn app<'a>(
     args: &'a RunArgs,
     config: &Config,
-    (program, way): (PathBuf, Way),
+    (program, write_mode): (PathBuf, WriteMode),
     directory: Option<Arc<AppDirectory>>,
 ) -> anyhow::Result<App<'a>> {
-    let mut launcher = Launcher::new(args, config, program, way, directory)?;
+    let mut launcher = Launcher::new(args, config, program, write_mode, directory)?;
     if let Some(relay) = Relay::new()? {
         launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());

@@ -1,12 +1,12 @@
-//! Where the paths of apps' databases lead, and which of them lead to the same database.
+//! Resolves apps' database paths, and detects paths that link to the same database.
 //!
-//! Files of two apps may have one name: each Django project has a `db.sqlite3`. So that the second app doesn't get the first
-//! one's database unawares, `quire run` leaves a record of each path that it has had lead to a database:
-//! `DIR/db/.NAME.used-by-HASH`, a link to that path. It counts as long as the path leads there. So an app whose directory was moved
-//! keeps its database, and so does one whose directory was replaced. Other machines have records of their own: there, the same
-//! app may have another path.
+//! Two apps' files may have the same name: each Django project has a `db.sqlite3`. So that the second app doesn't
+//! get the first one's database by accident, `quire run` records each path that it links to a database:
+//! `DIR/db/.NAME.used-by-HASH` is a link to that path. A record is valid for as long as the path links to the
+//! database. So an app keeps its database if its directory is moved or replaced. Each machine has its own records,
+//! as the same app may have another path there.
 //!
-//! A record is a link because a node that finds files of another user in its directory doesn't start; it passes over links.
+//! A record is a link because a node refuses to start if its directory has files of another user, but ignores links.
 
 use crate::core::files::beside;
 use crate::core::name;
@@ -23,23 +23,23 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// What is added to the name of the app's file while it is imported.
-pub(super) const IMPORTING: &str = ".quire-import";
+/// The suffix of the app's file while it is imported.
+pub(super) const IMPORT_SUFFIX: &str = ".quire-import";
 /// Most links to follow, as links can form a cycle.
 const MAX_LINKS: usize = 40;
 /// How long to wait for another process that records a path.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between attempts to get that lock.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// What comes between a database's name and the hash of the path in the name of a record.
-const INFIX: &str = ".used-by-";
+const RECORD_INFIX: &str = ".used-by-";
 
 pub(in crate::cli) enum AppPath {
-    /// It leads to an ordinary file, or to none.
+    /// An ordinary file, or a missing one.
     Ordinary(PathBuf),
-    /// It leads nowhere: an import into a database of this name has left the link.
+    /// A dangling link, left by an interrupted import into the database of this name.
     Interrupted { link: PathBuf, name: String },
-    /// It leads to a replicated database, by this link if it isn't the file itself.
+    /// A replicated database, reached through this link unless the path is the database file itself.
     Replicated { link: Option<PathBuf>, database: PathBuf },
 }
 
@@ -50,29 +50,28 @@ pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
             bail!("this is not a file")
         };
         let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
-        let there = parent.join(name);
+        let resolved = parent.join(name);
         if parent.join(MARKER).exists() {
-            return Ok(AppPath::Replicated { link, database: there });
+            return Ok(AppPath::Replicated { link, database: resolved });
         }
-        let Ok(target) = std::fs::read_link(&there) else { return Ok(AppPath::Ordinary(there)) };
-        if target.parent() == Some(&beside(Path::new(name), IMPORTING)) {
+        let Ok(target) = std::fs::read_link(&resolved) else { return Ok(AppPath::Ordinary(resolved)) };
+        if target.parent() == Some(&beside(Path::new(name), IMPORT_SUFFIX)) {
             let name = target.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            return Ok(AppPath::Interrupted { link: there, name });
+            return Ok(AppPath::Interrupted { link: resolved, name });
         }
         path = parent.join(target);
-        link = Some(there);
+        link = Some(resolved);
     }
     bail!("too many levels of symbolic links")
 }
 
-/// A file's absolute path, without links but for the file itself.
+/// A file's absolute path, with all links resolved except the last component.
 pub(super) fn locate(file: &Path) -> Option<PathBuf> {
     let file = std::path::absolute(file).ok()?;
     Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
 }
 
-/// The replicated database that a path leads to. To put another file there would cut its app off from the
-/// cluster.
+/// The replicated database that a path links to. Replacing that file would cut its app off from the cluster.
 pub(in crate::cli) fn replicated(file: &Path) -> Option<String> {
     match follow(file).ok()? {
         AppPath::Replicated { database, .. } => Some(database.file_stem()?.to_string_lossy().into_owned()),
@@ -80,20 +79,20 @@ pub(in crate::cli) fn replicated(file: &Path) -> Option<String> {
     }
 }
 
-/// Makes a database's name of a file's or a directory's.
-pub(super) fn plain(text: &str) -> String {
+/// Replaces the characters that a database name can't have.
+pub(super) fn sanitize(text: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "_-.".contains(c) { c } else { '-' };
     text.chars().map(plain).collect()
 }
 
-/// The database's name, if none is given: the file's, without its ending.
+/// The default database name: the file's name without its extension.
 pub(super) fn name_of(file: &Path) -> anyhow::Result<String> {
-    let name = plain(&file.file_stem().unwrap_or_default().to_string_lossy());
+    let name = sanitize(&file.file_stem().unwrap_or_default().to_string_lossy());
     name::check(&name).context("name the database with --name")?;
     Ok(name)
 }
 
-/// A replicated database that the path of an app's file is to lead to.
+/// A replicated database that an app's file will link to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkTarget<'a> {
     /// The directory of the node's databases.
@@ -104,17 +103,17 @@ pub(super) struct LinkTarget<'a> {
 }
 
 impl LinkTarget<'_> {
-    /// Another path on this machine that leads to the database.
+    /// Another path on this machine that links to the database.
     pub(super) fn other(&self) -> Option<PathBuf> {
         let mut recorded = self.recorded();
         if recorded.is_empty() {
-            recorded = self.namesakes();
+            recorded = self.sibling_files();
         }
-        recorded.into_iter().find_map(|path| self.leads_here(&path))
+        recorded.into_iter().find_map(|path| self.other_link(&path))
     }
 
     fn recorded(&self) -> Vec<PathBuf> {
-        let prefix = format!(".{}{INFIX}", self.name);
+        let prefix = format!(".{}{RECORD_INFIX}", self.name);
         let is_record = |name: &str| {
             name.strip_prefix(&prefix).is_some_and(|hash| hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
         };
@@ -123,9 +122,9 @@ impl LinkTarget<'_> {
         records.filter_map(|record| std::fs::read_link(record.path()).ok()).collect()
     }
 
-    /// The files of this name in the directories beside the app's. Versions without records may have had one lead here. What
-    /// is mounted there isn't looked at: its server may be away.
-    fn namesakes(&self) -> Vec<PathBuf> {
+    /// Files of the same name in the sibling directories of the app's, which versions without records may have
+    /// linked here. Mount points are skipped, as their server may be down.
+    fn sibling_files(&self) -> Vec<PathBuf> {
         let (Some(name), Some(own)) = (self.file.file_name(), self.file.parent()) else { return Vec::new() };
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let is_mounted = |path: &Path| mounts.split(' ').any(|word| Path::new(word) == path);
@@ -139,8 +138,8 @@ impl LinkTarget<'_> {
             .collect()
     }
 
-    /// The file by which a path leads to the database, if it does so by another one than the app's.
-    fn leads_here(&self, path: &Path) -> Option<PathBuf> {
+    /// The link through which a path reaches the database, unless that is the app's own file.
+    fn other_link(&self, path: &Path) -> Option<PathBuf> {
         let link = match follow(path).ok()? {
             AppPath::Replicated { link, database } if database == self.database() => link?,
             AppPath::Interrupted { link, name } if name == self.name => link,
@@ -157,7 +156,7 @@ impl LinkTarget<'_> {
     pub(super) fn check_free(&self) -> anyhow::Result<()> {
         let Some(other) = self.other() else { return Ok(()) };
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
-        let own = Some(plain(&app)).filter(|own| own != self.name && name::check(own).is_ok());
+        let own = Some(sanitize(&app)).filter(|own| own != self.name && name::check(own).is_ok());
         let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));
         bail!(
             "the database {name} is that of {}. Give this file one of its own with --name {own}, on all machines; or, if \
@@ -166,8 +165,8 @@ impl LinkTarget<'_> {
         )
     }
 
-    /// Records that the file leads to the database. Until the result is dropped, no other `quire run` does so: two apps that start
-    /// at the same time don't both find the name free.
+    /// Records that the file links to the database. Until the result is dropped, no other `quire run` can do so, so
+    /// two apps that start at the same time don't both find the name free.
     pub(super) fn claim(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
         let lock = self.lock();
         if !may_share {
@@ -177,24 +176,24 @@ impl LinkTarget<'_> {
         Ok(lock)
     }
 
-    /// Locks the directory, unless its file system has no locks or somebody keeps it locked: that is no reason not to run the app.
+    /// Locks the directory. If the file system has no locks or the lock times out, the app runs anyway.
     fn lock(&self) -> Option<Flock<File>> {
         let began = Instant::now();
         let mut directory = File::open(self.directory).ok()?;
         loop {
             match Flock::lock(directory, FlockArg::LockExclusiveNonblock) {
                 Ok(lock) => return Some(lock),
-                Err((back, Errno::EWOULDBLOCK)) if began.elapsed() < PATIENCE => directory = back,
+                Err((back, Errno::EWOULDBLOCK)) if began.elapsed() < LOCK_TIMEOUT => directory = back,
                 Err(_) => return None,
             }
-            sleep(PAUSE);
+            sleep(LOCK_RETRY_DELAY);
         }
     }
 
-    /// Returns whether there was no record yet. One that can't be written is no reason not to run the app.
+    /// Returns whether the record is new. If it can't be written, the app runs anyway.
     pub(super) fn record(&self) -> bool {
         let hash = hex(&digest(&SHA256, self.file.as_os_str().as_bytes()).as_ref()[..8]);
-        symlink(self.file, self.directory.join(format!(".{}{INFIX}{hash}", self.name))).is_ok()
+        symlink(self.file, self.directory.join(format!(".{}{RECORD_INFIX}{hash}", self.name))).is_ok()
     }
 }
 
@@ -212,28 +211,28 @@ mod tests {
         }
         std::fs::write(directory.join(MARKER), "").unwrap();
         let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));
-        let place = |file| LinkTarget { directory: &directory, name: "db", file };
-        assert_eq!(place(&blog).other(), None);
+        let target = |file| LinkTarget { directory: &directory, name: "db", file };
+        assert_eq!(target(&blog).other(), None);
 
         // One that a version without records has linked.
         symlink(directory.join("db.db"), &shop).unwrap();
-        assert_eq!(place(&blog).other(), Some(shop.clone()));
-        assert_eq!(place(&shop).other(), None);
-        assert_eq!(LinkTarget { name: "d", ..place(&blog) }.other(), None);
-        assert!(place(&shop).record() && !place(&shop).record());
-        assert_eq!(place(&blog).other(), Some(shop.clone()));
-        let said = place(&blog).check_free().unwrap_err().to_string();
-        assert!(said.contains("--name blog,") && said.contains("--name db"), "{said}");
-        assert!(place(&blog).claim(false).is_err());
+        assert_eq!(target(&blog).other(), Some(shop.clone()));
+        assert_eq!(target(&shop).other(), None);
+        assert_eq!(LinkTarget { name: "d", ..target(&blog) }.other(), None);
+        assert!(target(&shop).record() && !target(&shop).record());
+        assert_eq!(target(&blog).other(), Some(shop.clone()));
+        let message = target(&blog).check_free().unwrap_err().to_string();
+        assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
+        assert!(target(&blog).claim(false).is_err());
 
         // In the middle of its import.
         std::fs::remove_file(&shop).unwrap();
         symlink("db.sqlite3.quire-import/db", &shop).unwrap();
-        assert_eq!(place(&blog).other(), Some(shop.clone()));
+        assert_eq!(target(&blog).other(), Some(shop.clone()));
         // An ordinary file again.
         std::fs::remove_file(&shop).unwrap();
         std::fs::write(&shop, "").unwrap();
-        assert_eq!(place(&blog).other(), None);
-        drop(place(&blog).claim(false).unwrap());
+        assert_eq!(target(&blog).other(), None);
+        drop(target(&blog).claim(false).unwrap());
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 /// How often the summary is refreshed, or the connection retried, while the report doesn't change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the app's start waits for the first answer. A later one still prints the banner.
+/// How long the app's start waits for the first response. A later one still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node's last summary, if it has sent one.

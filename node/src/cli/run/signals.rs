@@ -1,4 +1,4 @@
-//! Signals that a supervisor, a terminal or another process sends to `quire run`.
+//! Signals that a service manager, a terminal or another process sends to `quire run`.
 
 use nix::sys::signal::Signal;
 use nix::unistd::{getpgrp, tcgetpgrp};
@@ -7,41 +7,41 @@ use std::future::poll_fn;
 use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-const PASSED_ON: [Signal; 6] =
+const FORWARDED: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
 
-/// The signals that are passed on to the app.
+/// The signals that are forwarded to the app.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new() -> std::io::Result<Signals> {
-        let streams = PASSED_ON.iter().map(|&kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?)));
+        let streams = FORWARDED.iter().map(|&kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?)));
         Ok(Signals(streams.collect::<std::io::Result<_>>()?))
     }
 
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
-            let come = self
+            let received = self
                 .0
                 .iter_mut()
                 .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            come.map_or(Poll::Pending, Poll::Ready)
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 
-    /// The next signal that asks a program to end.
-    pub(super) async fn end(&mut self) -> Signal {
+    /// The next signal that asks a program to stop.
+    pub(super) async fn next_stop(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
-            if asks_to_end(signal) {
+            if is_stop_signal(signal) {
                 return signal;
             }
         }
     }
 }
 
-pub(super) fn asks_to_end(signal: Signal) -> bool {
+pub(super) fn is_stop_signal(signal: Signal) -> bool {
     !matches!(signal, Signal::SIGUSR1 | Signal::SIGUSR2)
 }
 

@@ -1,14 +1,15 @@
 //! `quire run --single`: the app runs on one node of the cluster at a time. The commands on the other nodes
 //! stand by. When the node fails or the command ends, one of them starts the app.
 //!
-//! The leader decides which command runs it ([`crate::core::claim`]). A command that loses its claim ends its
-//! app, which can't write any more by then, and stands by again. So does one whose app fails: at once, or with
-//! `--restart` when the app is crash-looping. It asks again after a backoff, in which another node can take over.
+//! The leader decides which command runs it ([`crate::core::claim`]). A command that loses its claim stops its app,
+//! which by then can't write any more, and stands by again. So does one whose app fails: at once, or with
+//! `--restart` when the app is crash-looping. It requests the claim again after a backoff, during which another
+//! node can take over.
 
 use super::app::{App, AppExit, HANDOVER_DELAY, Restarts};
 use super::claim::ClaimRequest;
 use super::forward::{AppLocation, Forwarder};
-use super::keeper::Keeper;
+use super::keeper::NodeProcess;
 use super::manager;
 use super::report::Summaries;
 use super::signals::Signals;
@@ -24,10 +25,10 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Pause between two attempts to reach a node.
-const PAUSE: Duration = Duration::from_millis(200);
-/// After so many of those have failed, the user is told.
-const QUIET_FAILURES: u64 = 25;
+/// The delay between attempts to reach the node.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The user is warned after this many failed attempts.
+const MAX_SILENT_FAILURES: u64 = 25;
 
 /// This command's role in running the app.
 struct Single<'a> {
@@ -35,23 +36,24 @@ struct Single<'a> {
     socket: PathBuf,
     /// Where other nodes reach the app through this one.
     address: String,
-    place: watch::Sender<AppLocation>,
+    location: watch::Sender<AppLocation>,
     args: &'a RunArgs,
 }
 
-/// Runs the app where and when it is its turn, until it exits cleanly or is asked to end, and returns its exit status.
+/// Runs the app whenever this command has the claim, until it exits cleanly or is asked to stop, and returns its
+/// exit status.
 pub(super) async fn run(
     args: &RunArgs,
     config: &Config,
     app: &App<'_>,
     summaries: Summaries,
-    keeper: &mut Keeper,
+    node: &mut NodeProcess,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {
-    let place = watch::Sender::new(AppLocation::Nowhere);
+    let location = watch::Sender::new(AppLocation::Nowhere);
     let forwarder = match (args.listen, args.app_addr.clone()) {
         (Some(listen), Some(app)) => {
-            Some(Forwarder::bind(listen, (app, args.client_address), place.subscribe(), summaries).await?)
+            Some(Forwarder::bind(listen, (app, args.client_address), location.subscribe(), summaries).await?)
         }
         _ => None,
     };
@@ -63,7 +65,7 @@ pub(super) async fn run(
         name: app.name.clone(),
         socket: config.data_dir.join("db").join(SOCKET),
         address: address.map_or_else(String::new, |address| address.to_string()),
-        place,
+        location,
         args,
     };
     let serving = async {
@@ -73,27 +75,27 @@ pub(super) async fn run(
         }
     };
     tokio::select! {
-        code = single.run(app, keeper, signals) => code,
+        code = single.run(app, node, signals) => code,
         () = serving => Ok(0),
     }
 }
 
 impl Single<'_> {
-    async fn run(&self, app: &App<'_>, keeper: &mut Keeper, signals: &mut Signals) -> anyhow::Result<u8> {
+    async fn run(&self, app: &App<'_>, node: &mut NodeProcess, signals: &mut Signals) -> anyhow::Result<u8> {
         let mut restarts = Restarts::default();
         let mut backoff = Duration::ZERO;
         loop {
             let mut claim = tokio::select! {
-                signal = signals.end() => return Ok(128 + signal as u8),
-                why = keeper.keep() => return Err(why),
+                signal = signals.next_stop() => return Ok(128 + signal as u8),
+                why = node.keep_running() => return Err(why),
                 claim = self.stand_by_after(std::mem::take(&mut backoff)) => claim?,
             };
             note!("{} runs here now", self.name);
-            self.tell(self.args.on_active.as_deref()).await;
-            self.place.send_replace(AppLocation::Here);
-            let outcome = app.run(keeper, signals, Some(&mut claim), &mut restarts).await;
-            self.place.send_replace(AppLocation::Nowhere);
-            self.tell(self.args.on_standby.as_deref()).await;
+            self.run_hook(self.args.on_active.as_deref()).await;
+            self.location.send_replace(AppLocation::Here);
+            let outcome = app.run(node, signals, Some(&mut claim), &mut restarts).await;
+            self.location.send_replace(AppLocation::Nowhere);
+            self.run_hook(self.args.on_standby.as_deref()).await;
             // Gives up the claim, so that the next command can begin.
             drop(claim);
             match outcome? {
@@ -104,8 +106,8 @@ impl Single<'_> {
         }
     }
 
-    /// Waits until the app may run here, and a backoff has passed. It leaves the claim to others only for the
-    /// beginning of that: until it asks, it doesn't know where to forward connections.
+    /// Waits until the app may run here, and a backoff has passed. It requests the claim early in the backoff, as
+    /// it doesn't know until then where to forward connections.
     async fn stand_by_after(&self, backoff: Duration) -> anyhow::Result<ClaimRequest> {
         let restart = Instant::now() + backoff;
         sleep(backoff.min(HANDOVER_DELAY)).await;
@@ -116,18 +118,18 @@ impl Single<'_> {
 
     /// Waits until the app may run here.
     async fn stand_by(&self) -> anyhow::Result<ClaimRequest> {
-        let (mut said, mut failures) = (None, 0);
+        let (mut reported, mut failures) = (None, 0);
         loop {
             // The node may be restarting.
-            let Ok(mut claim) = ClaimRequest::ask(&self.socket, &self.name, &self.address).await else {
+            let Ok(mut claim) = ClaimRequest::send(&self.socket, &self.name, &self.address).await else {
                 failures += 1;
-                if failures == QUIET_FAILURES {
+                if failures == MAX_SILENT_FAILURES {
                     note!(
                         "this machine's node doesn't answer: {} can't move here until it is back",
                         self.name
                     );
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             failures = 0;
@@ -136,13 +138,13 @@ impl Single<'_> {
                     Ok(ClaimState::Holds(_)) => return Ok(claim),
                     Ok(ClaimState::StandsBy { node, address }) => {
                         if !address.is_empty() {
-                            self.place.send_replace(AppLocation::There(address));
+                            self.location.send_replace(AppLocation::There(address));
                         }
-                        if let Some(node) = node.filter(|_| said != node) {
+                        if let Some(node) = node.filter(|_| reported != node) {
                             note!("{} runs on node {node}; standing by", self.name);
-                            // Otherwise a service manager would give up a service that stands by.
-                            let _ = manager::tell(b"READY=1\nSTATUS=standing by");
-                            said = Some(node);
+                            // Otherwise a service manager would time out a service that stands by.
+                            let _ = manager::notify(b"READY=1\nSTATUS=standing by");
+                            reported = Some(node);
                         }
                     }
                     Ok(ClaimState::Lost(why)) => anyhow::bail!("{} can't run here: {why}", self.name),
@@ -150,24 +152,24 @@ impl Single<'_> {
                     Err(error) => return Err(error),
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Runs one of the user's commands, and waits for its end.
-    async fn tell(&self, command: Option<&str>) {
+    /// Runs `--on-active` or `--on-standby`, and waits for it.
+    async fn run_hook(&self, command: Option<&str>) {
         let Some(command) = command else { return };
-        let patience = Duration::from_secs(self.args.stop_timeout);
+        let limit = Duration::from_secs(self.args.stop_timeout);
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", command]).env("QUIRE_APP", &self.name).stdin(Stdio::null()).kill_on_drop(true);
         let ended = async {
             let status = shell.status().await.context("can't start it")?;
             if status.success() { Ok(()) } else { Err(anyhow::anyhow!("{status}")) }
         };
-        let why = match timeout(patience, ended).await {
+        let why = match timeout(limit, ended).await {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why.to_string(),
-            Err(_) => format!("it took longer than {patience:?}, and was killed"),
+            Err(_) => format!("it took longer than {limit:?}, and was killed"),
         };
         note!("{command}: {why}");
     }

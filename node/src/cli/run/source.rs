@@ -1,4 +1,4 @@
-//! An app's own database file while it is imported, and what an import asks of SQLite.
+//! An app's database file while it is imported, and the queries that an import needs.
 
 use super::look;
 use crate::core::files::beside;
@@ -10,9 +10,9 @@ use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What is added to the name of the app's file after its import.
-pub(super) const KEPT: &str = ".before-quire";
-pub(super) const NO_DATABASE: &str =
+/// The suffix of the original file after its import.
+pub(super) const ORIGINAL_SUFFIX: &str = ".before-quire";
+pub(super) const NOT_A_DATABASE: &str =
     "this is not a SQLite database, or is an encrypted one, which can't be replicated";
 /// How long to wait for another process that has the app's file locked.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) fn page_size(database: &Connection) -> anyhow::Result<PageSize> {
     PageSize::new(size).with_context(|| format!("{size} is not a valid page size"))
 }
 
-/// Whether a database has the tables and rows of another one, in the same order: it is a copy.
+/// Whether two databases have the same schema and the same rows in the same order.
 pub(super) fn are_same(one: &Connection, other: &Connection) -> bool {
     let compare = || -> rusqlite::Result<bool> {
         let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
@@ -81,9 +81,9 @@ pub(super) struct ImportSource {
     pub reader: Connection,
     pub page_size: PageSize,
     pub file: Metadata,
-    /// Which kind of journal the file had.
+    /// The file's original journal mode.
     pub journal: String,
-    /// After `reader`.
+    /// Dropped after `reader`.
     _lock: Connection,
     _registered: Locked,
 }
@@ -99,16 +99,17 @@ impl ImportSource {
         let result = run(&mut source);
         let (file, journal) = (source.file.clone(), source.journal.clone());
         drop(source);
-        let is_there =
-            |place: &PathBuf| place.symlink_metadata().is_ok_and(|found| look::is_same(&found, &file));
-        let now = [path.to_owned(), beside(path, KEPT)].into_iter().find(is_there);
+        let is_source = |candidate: &PathBuf| {
+            candidate.symlink_metadata().is_ok_and(|found| look::is_same(&found, &file))
+        };
+        let now = [path.to_owned(), beside(path, ORIGINAL_SUFFIX)].into_iter().find(is_source);
         let restored =
             now.map_or(Ok(()), |now| set_journal(&now, &journal).with_context(|| now.display().to_string()));
         result.and_then(|value| restored.map(|()| value))
     }
 
     pub(super) fn hold(path: &Path) -> anyhow::Result<ImportSource> {
-        // SQLite has to be the only one in this process that opens the file: closing it would end all locks.
+        // Only SQLite may open the file in this process: closing any descriptor of it would release all POSIX locks.
         let file = path.metadata()?;
         let registered = Locked::new(&file);
         check_unused(&file, None)?;
@@ -116,20 +117,20 @@ impl ImportSource {
             let lock = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             lock.busy_timeout(BUSY_TIMEOUT)?;
             let journal = journal(&lock)?;
-            // Puts the WAL, if there is one, into the file, and fails while others have that open.
+            // Checkpoints and removes a WAL. This fails while others have it open.
             lock.pragma_update(None, "journal_mode", "DELETE")?;
             lock.execute_batch("BEGIN IMMEDIATE")?;
             Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
         };
         let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy) => anyhow!("another process uses it; stop that first"),
-            Some(ErrorCode::NotADatabase) => anyhow!(NO_DATABASE),
+            Some(ErrorCode::NotADatabase) => anyhow!(NOT_A_DATABASE),
             Some(ErrorCode::ReadOnly | ErrorCode::CannotOpen) => {
                 anyhow!("this user may not write it ({error}); run this as its owner")
             }
             _ => error.into(),
         })?;
-        // Its WAL is in it by now.
+        // The checkpoint may have changed its size.
         let file = path.metadata()?;
         Ok(ImportSource {
             page_size: page_size(&reader)?,

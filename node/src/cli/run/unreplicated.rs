@@ -6,7 +6,7 @@
 
 use super::adopt::is_own_file;
 use super::ignore::Ignored;
-use super::look::{children, family};
+use super::look::{children, with_descendants};
 use super::paths::locate;
 use crate::config::args::RunArgs;
 use crate::core::apps::{RunReport, Unreplicated, printable};
@@ -27,7 +27,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use walkdir::WalkDir;
 
-/// Between two steps of a scan. The interval between two scans starts there, and grows up to `MAX_INTERVAL`.
+/// The interval between the steps of a scan. The interval between scans starts there, and grows up to `MAX_INTERVAL`.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// Directory entries, and descriptors, that one step inspects: some 20 ms of work.
@@ -65,7 +65,7 @@ impl FileMonitor {
         let outputs = [1, 2].iter().filter_map(|fd| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok());
         let scanner = Scanner {
             roots: parents.chain(args.dir.iter().filter_map(|dir| dir.canonicalize().ok())).collect(),
-            // `watch` reports a file that takes a link's place.
+            // `link_monitor` reports a file that replaces a link.
             skipped: replicated.into_iter().chain(outputs).chain(data_dir.canonicalize()).collect(),
             ignored: Ignored::new(&args.ignore)?,
             cwd: std::env::current_dir().unwrap_or_else(|_| "/".into()),
@@ -184,7 +184,8 @@ impl Scanner {
                     WalkDir::new(root).min_depth(1).max_depth(depth).same_file_system(true).into_iter(),
                 )
             };
-            let roots = self.roots.iter().filter(|root| !self.is_skipped(root, root) && !is_quires(root));
+            let roots =
+                self.roots.iter().filter(|root| !self.is_skipped(root, root) && !is_quire_directory(root));
             [usize::MAX, SHALLOW_DEPTH]
                 .iter()
                 .flat_map(|depth| roots.clone().map(|root| walk(root, *depth)))
@@ -201,7 +202,7 @@ impl Scanner {
                     let is_excluded = CODE_DIRECTORIES.iter().any(|name| entry.file_name() == *name)
                         || self.roots.contains(path)
                         || self.is_skipped(root, path)
-                        || is_quires(path);
+                        || is_quire_directory(path);
                     if is_excluded && device(path) == device(root) {
                         walk.skip_current_dir();
                     }
@@ -216,7 +217,7 @@ impl Scanner {
     }
 
     fn check_open_files(&mut self, since: FileTime) {
-        let processes = family(&self.parent.map(children).unwrap_or_default());
+        let processes = with_descendants(&self.parent.map(children).unwrap_or_default());
         let tables = processes.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok());
         let mut files = std::mem::take(&mut self.open_files);
         for descriptor in tables.flat_map(|table| table.flatten().take(MAX_DESCRIPTORS)).take(STEP_ENTRIES) {
@@ -227,7 +228,7 @@ impl Scanner {
                 && files.len() < MAX_OPEN_FILES
                 && !files.contains(&path)
                 && !self.is_skipped(&self.cwd, &path)
-                && !path.parent().is_some_and(is_quires)
+                && !path.parent().is_some_and(is_quire_directory)
                 && has_sqlite_header(&path)
             {
                 files.insert(path);
@@ -281,13 +282,13 @@ impl Scanner {
 }
 
 /// Whether a directory is a node's, that of its databases, or an archive.
-fn is_quires(directory: &Path) -> bool {
+fn is_quire_directory(directory: &Path) -> bool {
     [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
         .iter()
         .any(|marker| marker.exists())
 }
 
-/// The entry of the root that a file is, or is below; the latter ends in `/`.
+/// The root's direct child that is or contains the file; a directory ends in `/`.
 fn collapse(root: &Path, file: &Path) -> PathBuf {
     let mut names = file.strip_prefix(root).unwrap_or(file).iter();
     let top = root.join(names.next().unwrap_or_default());

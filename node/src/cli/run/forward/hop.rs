@@ -6,10 +6,10 @@
 //! standby → active   u8 length, "SOURCE DESTINATION" of the client's connection, HMAC-SHA256 of nonce and addresses
 //! ```
 //!
-//! The client's bytes follow. Anybody can send a preamble, so addresses count only with a valid MAC, whose key the
-//! nodes derive from the cluster key. Otherwise the sender itself is the client. So it is with version 1,
-//! `"\0quire run 1\n"`, which the client's bytes follow at once. A command that only knows version 1 closes the
-//! connection at the preamble of version 2.
+//! The client's bytes follow. Anybody can send a preamble, so the addresses are trusted only with a valid MAC,
+//! whose key the nodes derive from the cluster key. Otherwise the sender itself counts as the client, as it does in
+//! version 1, `"\0quire run 1\n"`, which the client's bytes follow at once. A command that only knows version 1
+//! closes the connection at the preamble of version 2.
 
 use ring::hmac;
 use std::io;
@@ -41,10 +41,10 @@ impl Endpoints {
     pub(super) fn proxy_header(&self) -> String {
         let Endpoints { source: from, destination: to } = self;
         let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
-        format!("PROXY {family} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
+        format!("PROXY {with_descendants} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
     }
 
-    /// The standby's answer to a nonce. Without a key, it won't verify.
+    /// The standby's response to a nonce. Without a key, it won't verify.
     pub(super) fn sign(&self, nonce: &Nonce, keys: &[String]) -> Vec<u8> {
         let text = format!("{} {}", self.source, self.destination);
         let key = hmac::Key::new(hmac::HMAC_SHA256, keys.first().map_or(b"", String::as_bytes));

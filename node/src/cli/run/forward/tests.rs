@@ -43,14 +43,14 @@ async fn web() -> String {
     serve(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             if head.contains("websocket") {
-                let answer = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nhi ";
-                stream.write_all(answer).await.unwrap();
+                let response = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nhi ";
+                stream.write_all(response).await.unwrap();
                 let (mut read, mut write) = stream.split();
                 tokio::io::copy(&mut read, &mut write).await.unwrap();
                 return;
             }
-            let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len());
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     })
     .await
@@ -59,15 +59,15 @@ async fn web() -> String {
 async fn forwarder(
     app: String,
     mode: ClientAddress,
-    place: AppLocation,
+    location: AppLocation,
 ) -> (String, watch::Sender<AppLocation>) {
-    let place = watch::Sender::new(place);
+    let location = watch::Sender::new(location);
     let summary = NodeSummary { forwarding_keys: vec!["secret".into()], ..NodeSummary::default() };
     let (listen, summaries) = ("127.0.0.1:0".parse().unwrap(), watch::channel(Some(summary)).1);
-    let forwarder = Forwarder::bind(listen, (app, mode), place.subscribe(), summaries).await.unwrap();
+    let forwarder = Forwarder::bind(listen, (app, mode), location.subscribe(), summaries).await.unwrap();
     let address = forwarder.address().unwrap().to_string();
     tokio::spawn(forwarder.serve());
-    (address, place)
+    (address, location)
 }
 
 /// The addresses of the command that runs an app, and of a standby.
@@ -86,52 +86,53 @@ async fn connect(address: &str) -> TcpStream {
 async fn finish(mut stream: TcpStream, request: &str) -> String {
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
-/// The same for HTTP, whose client keeps its side open until it has the answer.
+/// Like `finish`, for HTTP, whose client keeps its side open until it has the response.
 async fn request(mut stream: TcpStream, request: &str) -> String {
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
-async fn ask(address: &str, request: &str) -> String {
+async fn round_trip(address: &str, request: &str) -> String {
     finish(connect(address).await, request).await
 }
 
-fn forwarded_for(answer: &str) -> Vec<&str> {
-    answer.lines().filter_map(|line| line.strip_prefix("X-Forwarded-For: ")).collect()
+fn forwarded_for(response: &str) -> Vec<&str> {
+    response.lines().filter_map(|line| line.strip_prefix("X-Forwarded-For: ")).collect()
 }
 
 #[tokio::test]
 async fn every_address_leads_to_the_app_while_it_moves() {
-    let (first, first_place) = forwarder(echo("first ").await, ClientAddress::None, AppLocation::Here).await;
+    let (first, first_location) =
+        forwarder(echo("first ").await, ClientAddress::None, AppLocation::Here).await;
     let there = AppLocation::There(first.clone());
-    let (second, second_place) = forwarder(echo("second ").await, ClientAddress::None, there).await;
-    assert_eq!([ask(&first, "GET ").await, ask(&second, "GET ").await], ["first GET "; 2]);
+    let (second, second_location) = forwarder(echo("second ").await, ClientAddress::None, there).await;
+    assert_eq!([round_trip(&first, "GET ").await, round_trip(&second, "GET ").await], ["first GET "; 2]);
 
-    // Each takes the other for the one that runs it: a connection waits there until one does.
-    first_place.send_replace(AppLocation::There(second.clone()));
-    let asked = tokio::spawn(async move { ask(&first, "GET ").await });
+    // Each believes that the other runs the app: a connection waits until one does.
+    first_location.send_replace(AppLocation::There(second.clone()));
+    let pending = tokio::spawn(async move { round_trip(&first, "GET ").await });
     tokio::task::yield_now().await;
-    second_place.send_replace(AppLocation::Here);
-    assert_eq!(asked.await.unwrap(), "second GET ");
+    second_location.send_replace(AppLocation::Here);
+    assert_eq!(pending.await.unwrap(), "second GET ");
 }
 
-/// It was closed when the app moved away from the command where it waited.
+/// Regression: it was closed when the app moved away from the command where it waited.
 #[tokio::test]
 async fn a_waiting_connection_follows_the_app() {
     let failing = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let there = AppLocation::There(failing.local_addr().unwrap().to_string());
-    let (standby, place) = forwarder(echo("here ").await, ClientAddress::None, there).await;
-    let asked = tokio::spawn(async move { ask(&standby, "GET ").await });
+    let (standby, location) = forwarder(echo("here ").await, ClientAddress::None, there).await;
+    let pending = tokio::spawn(async move { round_trip(&standby, "GET ").await });
     let _waiting = failing.accept().await.unwrap();
-    place.send_replace(AppLocation::Here);
-    assert_eq!(asked.await.unwrap(), "here GET ");
+    location.send_replace(AppLocation::Here);
+    assert_eq!(pending.await.unwrap(), "here GET ");
 }
 
 #[tokio::test]
@@ -140,10 +141,17 @@ async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
     let (active, _) = forwarder(app.clone(), ClientAddress::None, AppLocation::Nowhere).await;
     let (standby, _) = forwarder(app, ClientAddress::None, AppLocation::There(active.clone())).await;
     let old_standby = "\0quire run 1\nGET ";
-    let answers = tokio::join!(ask(&active, "GET "), ask(&standby, "GET "), ask(&active, old_standby));
-    for answer in <[String; 3]>::from(answers) {
-        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.ends_with("no node at present"), "{answer}");
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let responses = tokio::join!(
+        round_trip(&active, "GET "),
+        round_trip(&standby, "GET "),
+        round_trip(&active, old_standby)
+    );
+    for response in <[String; 3]>::from(responses) {
+        assert!(
+            response.starts_with("HTTP/1.1 503 ") && response.ends_with("no node at present"),
+            "{response}"
+        );
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())));
     }
 }
@@ -151,12 +159,13 @@ async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
 #[tokio::test]
 async fn every_request_names_its_client() {
     for address in pair(web().await, ClientAddress::Headers).await {
-        let answer = request(connect(&address).await, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
-        assert_eq!(forwarded_for(&answer), [CLIENT; 2], "{answer}");
+        let response =
+            request(connect(&address).await, &format!("GET /first HTTP/1.1\r\n\r\n{REQUEST}")).await;
+        assert_eq!(forwarded_for(&response), [CLIENT; 2], "{response}");
     }
 }
 
-/// Each abandoned long poll kept two descriptors, until no client could connect.
+/// Regression: each abandoned long poll kept two descriptors, until no client could connect.
 #[tokio::test]
 async fn the_app_is_disconnected_when_a_waiting_client_leaves() {
     let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -179,9 +188,9 @@ async fn a_client_is_disconnected_when_the_app_closes_its_connection() {
     let [active, _] = pair(app.await, ClientAddress::Headers).await;
     let mut stream = connect(&active).await;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    timeout(Duration::from_secs(120), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    assert!(answer.ends_with("\r\n\r\nok"), "{answer}");
+    let mut response = String::new();
+    timeout(Duration::from_secs(120), stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    assert!(response.ends_with("\r\n\r\nok"), "{response}");
 }
 
 #[tokio::test]
@@ -218,7 +227,7 @@ async fn websockets_and_other_protocols_pass() {
     }
     for address in pair(echo("").await, ClientAddress::None).await {
         for request in ["\x16\x03\x01hello", "PING\r\n", REQUEST] {
-            assert_eq!(ask(&address, request).await, request);
+            assert_eq!(round_trip(&address, request).await, request);
         }
     }
     let [strict, _] = pair(echo("").await, ClientAddress::Headers).await;
@@ -248,5 +257,5 @@ async fn a_standby_reaches_a_command_of_an_earlier_version() {
         }
     });
     let (standby, _) = forwarder(echo("").await, ClientAddress::None, AppLocation::There(old.await)).await;
-    assert_eq!(ask(&standby, REQUEST).await, REQUEST);
+    assert_eq!(round_trip(&standby, REQUEST).await, REQUEST);
 }
