@@ -11,8 +11,8 @@ use super::Params;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
-use crate::archive::moment::{Moment, rfc3339};
-use crate::archive::past::Past;
+use crate::archive::moment::{PointInTime, rfc3339};
+use crate::archive::past::HistoricalView;
 use crate::backup::dump;
 use crate::backup::load;
 use crate::backup::stop::Stop;
@@ -53,7 +53,7 @@ struct Wanted {
     vacuum: bool,
     compress: bool,
     grace: Duration,
-    at: Option<Moment>,
+    at: Option<PointInTime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Wanted {
 #[derive(Clone)]
 enum Origin {
     Now(Arc<Database>),
-    Then(Arc<Past>),
+    Then(Arc<HistoricalView>),
 }
 
 impl Origin {
@@ -132,7 +132,7 @@ impl Origin {
 /// The source of the body.
 enum Source {
     View(Arc<Database>, Box<View>),
-    Past(Arc<Past>),
+    Past(Arc<HistoricalView>),
     /// A compacted copy, and its size.
     Packed(TempDir, File, u64),
     /// A connection in a read transaction.
@@ -319,7 +319,7 @@ fn write(source: Source, wanted: &Wanted, out: &mut impl Write) -> anyhow::Resul
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> anyhow::Result<()> {
+fn write_past(past: &HistoricalView, journal: JournalMode, out: &mut impl Write) -> anyhow::Result<()> {
     let mut sum = 0;
     for page in (1..=past.pages()).map(PageNo) {
         let mut image = past.image(page).map_err(|why| anyhow!("the archive: {why}"))?.to_vec();

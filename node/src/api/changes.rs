@@ -20,8 +20,8 @@ use super::refused::Refused;
 use super::sink::{self, BodySink};
 use super::tally::Tally;
 use super::{Params, live};
-use crate::archive::changes::{At, Changes, Event, Wanted};
-use crate::archive::moment::Moment;
+use crate::archive::changes::{At, ChangeFilter, Changes, Event};
+use crate::archive::moment::PointInTime;
 use crate::backup::stop::Stop;
 use crate::feed::event;
 use crate::sql::json::Json;
@@ -60,10 +60,10 @@ async fn begin(api: Arc<Api>, params: &Params) -> Result<Body, Refused> {
     let last = last.transpose()?;
     let moments = match last {
         Some(_) if params.get("from").is_some() => return Err("give either from or last".into()),
-        Some(_) => (Moment::Newest, common::moment(params, "to")?),
+        Some(_) => (PointInTime::Newest, common::moment(params, "to")?),
         None => common::moments(params)?,
     };
-    if let Moment::Entry(from) = moments.0 {
+    if let PointInTime::Entry(from) = moments.0 {
         super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
     }
     let form = Form { counts: params.flag("counts"), says_begin: last.is_some() };
@@ -90,7 +90,7 @@ struct Form {
     says_begin: bool,
 }
 
-fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
+fn send(changes: &Changes, wanted: &ChangeFilter, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::LONGEST), sink.is_gone());
     let may_go_on = || match stop.why() {
         Some(why) => Err(why.to_owned()),

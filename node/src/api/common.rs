@@ -13,9 +13,9 @@ use super::auth::Auth;
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::archive::ArchiveError;
-use crate::archive::changes::Wanted;
-use crate::archive::moment::Moment;
-use crate::archive::past::Past;
+use crate::archive::changes::ChangeFilter;
+use crate::archive::moment::PointInTime;
+use crate::archive::past::HistoricalView;
 use crate::feed::keep::Feeds;
 use crate::node::Node;
 use crate::sql::service::Service;
@@ -59,7 +59,11 @@ impl Api {
         Api { node, sql, feeds, auth, staging, backups, loads }
     }
 
-    pub(super) async fn past(&self, database: &str, moment: Moment) -> Result<Arc<Past>, ArchiveError> {
+    pub(super) async fn past(
+        &self,
+        database: &str,
+        moment: PointInTime,
+    ) -> Result<Arc<HistoricalView>, ArchiveError> {
         self.sql.pasts.get(&self.node, database, moment, ARCHIVE).await
     }
 
@@ -90,17 +94,17 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
 }
 
 /// The two moments of a request: `from`, and `to`, which is now by default.
-pub(super) fn moments(params: &Params) -> Result<(Moment, Moment), String> {
+pub(super) fn moments(params: &Params) -> Result<(PointInTime, PointInTime), String> {
     Ok((moment(params, "from")?, moment(params, "to")?))
 }
 
-pub(super) fn moment(params: &Params, key: &str) -> Result<Moment, String> {
+pub(super) fn moment(params: &Params, key: &str) -> Result<PointInTime, String> {
     let default = if key == "to" { "now" } else { "" };
     params.get(key).unwrap_or(default).parse().map_err(|why| format!("{key}: {why}"))
 }
 
-pub(super) fn wanted(params: &Params) -> Wanted {
-    Wanted { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
+pub(super) fn wanted(params: &Params) -> ChangeFilter {
+    ChangeFilter { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
 }
 
 pub(super) fn database_name(params: &Params) -> Result<String, String> {

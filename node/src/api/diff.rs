@@ -12,7 +12,7 @@ use super::refused::{HttpResult, Refused};
 use super::{Params, body};
 use crate::archive::diff::Diff;
 use crate::archive::moment::rfc3339;
-use crate::archive::past::Past;
+use crate::archive::past::HistoricalView;
 use crate::backup::stop::Stop;
 use axum::extract::State;
 use serde_json::json;
@@ -37,7 +37,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let wanted = params.flag("paired").then(|| common::wanted(&params));
     let mut answer = json!({});
     if wanted.is_some() {
-        let told = |past: &Past| json!({ "index": past.index, "time": rfc3339(past.time) });
+        let told = |past: &HistoricalView| json!({ "index": past.index, "time": rfc3339(past.time) });
         answer = json!({ "from": told(diff.from()), "to": told(diff.to()) });
     }
     let compared = spawn_blocking(move || {

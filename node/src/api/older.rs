@@ -3,9 +3,9 @@
 
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
-use crate::archive::changes::{Changes, Event, Wanted};
-use crate::archive::diff::MayGoOn;
-use crate::archive::moment::Moment;
+use crate::archive::changes::{ChangeFilter, Changes, Event};
+use crate::archive::diff::CancelCheck;
+use crate::archive::moment::PointInTime;
 use crate::core::command::DbId;
 use crate::feed::event::{Events, TakeRecord};
 use crate::feed::member::Member;
@@ -36,7 +36,7 @@ impl Older {
 pub(super) struct ArchivedChanges {
     api: Arc<Api>,
     changes: Changes,
-    wanted: Wanted,
+    wanted: ChangeFilter,
     _place: OwnedSemaphorePermit,
 }
 
@@ -47,14 +47,14 @@ impl ArchivedChanges {
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");
         let place = api.place_to_compare().map_err(|Refused(_, why)| text(&why))?;
-        let moments = (Moment::Entry(from), Moment::Entry(to));
+        let moments = (PointInTime::Entry(from), PointInTime::Entry(to));
         let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE).await;
         let changes = changes.map_err(|why| text(&why))?;
-        Ok(ArchivedChanges { api: api.clone(), changes, wanted: Wanted::default(), _place: place })
+        Ok(ArchivedChanges { api: api.clone(), changes, wanted: ChangeFilter::default(), _place: place })
     }
 
     /// Delivers them. Blocks.
-    pub(super) fn read(&self, may_go_on: MayGoOn<'_>, take: TakeRecord<'_>) -> io::Result<()> {
+    pub(super) fn read(&self, may_go_on: CancelCheck<'_>, take: TakeRecord<'_>) -> io::Result<()> {
         let mut events: Option<Events> = None;
         let read = self.changes.read(&self.wanted, &self.api.staging, may_go_on, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {

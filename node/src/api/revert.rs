@@ -16,7 +16,7 @@ use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body, revert_job};
 use crate::archive::moment::rfc3339;
-use crate::archive::past::Past;
+use crate::archive::past::HistoricalView;
 use crate::backup::load;
 use crate::backup::revert::{self, PAST, Policy, Reverted};
 use crate::backup::revert_job::RevertJob;
@@ -99,7 +99,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn response(database: &Database, past: &Past) -> Value {
+fn response(database: &Database, past: &HistoricalView) -> Value {
     let (status, at) = (database.status(), json!({ "index": past.index, "time": rfc3339(past.time) }));
     json!({ "database": database.name, "pages": status.pages, "index": status.index, "at": at })
 }

@@ -6,7 +6,7 @@
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
 use super::upload::LoadPermit;
-use crate::archive::moment::Moment;
+use crate::archive::moment::PointInTime;
 use crate::backup::revert::{Policy, RevertError};
 use crate::backup::revert_job::{RevertJob, read_history};
 use crate::backup::stop::Stop;
@@ -53,7 +53,7 @@ pub(super) async fn run<T: Send + 'static>(
         let Err(RevertError::NeedsHistory(keys)) = result else { return Ok(result) };
         job.policy.history.track(keys);
         let since = job.states.iter().map(|(_, state)| state.index).min().unwrap_or_default();
-        let range = (Moment::Entry(since), Moment::Newest);
+        let range = (PointInTime::Entry(since), PointInTime::Newest);
         match api.sql.pasts.changes(&api.node, &database.name, range, None, ARCHIVE).await {
             Ok(changes) => {
                 let (stop, staging) = (Stop::after(remaining()), api.staging.clone());

@@ -15,7 +15,7 @@ use super::ArchiveError;
 use super::journal::JournalRecord;
 use super::lineage::writer;
 use super::locate::History;
-use super::moment::{Moment, now, rfc3339};
+use super::moment::{PointInTime, now, rfc3339};
 use super::restore::{RestoreProgress, restore};
 use super::store::{Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
 use super::upload::Batch;
@@ -175,7 +175,7 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     }
     // Check that every database is restorable before writing anything.
     for name in archive.existing().await? {
-        History::look_up(&archive.of(&name), Moment::Newest, false).await?;
+        History::look_up(&archive.of(&name), PointInTime::Newest, false).await?;
     }
 
     let first = (last / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
@@ -306,7 +306,7 @@ async fn restore_all(
         let progress =
             StatusProgress { node, label, bytes: Cell::default(), reported: Cell::new(Instant::now()) };
         let file = database_path(&staging, name);
-        restored.push((restore(&archive.of(name), Moment::Newest, &file, &progress).await?, file));
+        restored.push((restore(&archive.of(name), PointInTime::Newest, &file, &progress).await?, file));
     }
     // A database keeps its id, unless it was created after the manifest was written.
     let known: BTreeSet<_> = manifest.databases.keys().collect();

@@ -2,8 +2,8 @@
 //! view. It needs only the archive.
 
 use super::chain::{File, cover};
-use super::diff::{AwaitedPast, MayGoOn};
-use super::past::Past;
+use super::diff::{CancelCheck, CancellableView};
+use super::past::HistoricalView;
 use super::reader::Journal;
 use super::replay::{Replay, ReplayedState};
 use super::store::Folder;
@@ -25,14 +25,14 @@ const MAX_ATTEMPTS: u32 = 5;
 pub struct Changes {
     folder: Folder,
     /// `None`: there was no database of that name.
-    base: Option<Arc<Past>>,
+    base: Option<Arc<HistoricalView>>,
     /// The last entry that is included.
     pub through: u64,
 }
 
 /// Selects tables and rows.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct ChangeFilter {
     /// Rows of these tables; of all tables if the list is empty.
     pub tables: Vec<String>,
     /// Rows with this primary key, by its columns; all rows if the list is empty.
@@ -74,7 +74,7 @@ impl Changes {
     /// The transactions after `base`, up to entry `through`. Fails if the archive lacks some.
     pub(super) async fn new(
         folder: &Folder,
-        base: Option<Arc<Past>>,
+        base: Option<Arc<HistoricalView>>,
         through: u64,
     ) -> Result<Changes, ArchiveError> {
         let after = base.as_ref().map_or(0, |base| base.index);
@@ -99,20 +99,20 @@ impl Changes {
     /// Passes the changes to `take` in order. Written pages are spilled to `directory`. Blocks.
     pub fn read(
         &self,
-        wanted: &Wanted,
+        filter: &ChangeFilter,
         directory: &Path,
-        may_go_on: MayGoOn<'_>,
+        check_cancelled: CancelCheck<'_>,
         take: TakeEvent<'_>,
     ) -> Result<(), ChangesError> {
-        let base = self.base.as_deref().map(|past| AwaitedPast { past, may_go_on });
+        let base = self.base.as_deref().map(|view| CancellableView { view, check_cancelled });
         let at = self.base.as_ref().map_or(0, |base| base.index);
         let replay = Replay::new(base, directory)?;
-        let missing = wanted.tables.clone();
+        let missing = filter.tables.clone();
         let mut reader =
-            Reader { changes: self, wanted, replay, at, time: 0, missing, changed: Changed::default(), take };
+            Reader { changes: self, filter, replay, at, time: 0, missing, changed: Changed::default(), take };
         let (mut attempts, mut reached) = (0, at);
         loop {
-            match reader.read(may_go_on) {
+            match reader.read(check_cancelled) {
                 Err(ChangesError::Archive(ArchiveError::Store(object_store::Error::NotFound { .. })))
                     if attempts < MAX_ATTEMPTS || reader.at > reached =>
                 {
@@ -148,7 +148,7 @@ impl Changes {
 
 struct Reader<'a> {
     changes: &'a Changes,
-    wanted: &'a Wanted,
+    filter: &'a ChangeFilter,
     replay: Replay<'a>,
     /// The last entry that was read, and its time.
     at: u64,
@@ -160,7 +160,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn read(&mut self, may_go_on: MayGoOn<'_>) -> Result<(), ChangesError> {
+    fn read(&mut self, check_cancelled: CancelCheck<'_>) -> Result<(), ChangesError> {
         let runtime = Handle::current();
         let folder = &self.changes.folder;
         for file in runtime.block_on(self.changes.journals(self.at))? {
@@ -173,7 +173,7 @@ impl Reader<'_> {
             while let Some(found) = runtime.block_on(journal.next())? {
                 match found {
                     journal::JournalItem::Record(found) => {
-                        may_go_on().map_err(io::Error::other)?;
+                        check_cancelled().map_err(io::Error::other)?;
                         if found.index > self.changes.through {
                             return Ok(());
                         }
@@ -224,22 +224,22 @@ impl Reader<'_> {
 
     fn compare(&mut self, at: At, next: &NextPages) -> Result<(), rows::RowsError> {
         let [before, after] = [None, Some(next)].map(|next| ReplayedState { replay: &self.replay, next });
-        let Reader { wanted, missing, changed, take, .. } = self;
+        let Reader { filter, missing, changed, take, .. } = self;
         changed.compare(
             (&before, &after),
             &next.pages(),
-            &mut |schema| wanted.tables(schema, missing),
+            &mut |schema| filter.tables(schema, missing),
             &mut |pair, change| match change {
-                Some(change) if wanted.has(pair, change) => take(at, Event::Row(pair, change)),
+                Some(change) if filter.has(pair, change) => take(at, Event::Row(pair, change)),
                 // A dropped table loses all its rows.
-                None if wanted.key.is_empty() || pair.new.is_none() => take(at, Event::Schema(pair)),
+                None if filter.key.is_empty() || pair.new.is_none() => take(at, Event::Schema(pair)),
                 _ => Ok(()),
             },
         )
     }
 }
 
-impl Wanted {
+impl ChangeFilter {
     /// The requested tables of a state.
     fn tables(
         &self,

@@ -129,7 +129,7 @@ mod tests {
     use super::super::survey::survey;
     use super::*;
     use crate::archive::merge::MERGE_FANOUT;
-    use crate::archive::moment::Moment;
+    use crate::archive::moment::PointInTime;
     use crate::archive::tests::{Fixture, time};
     use std::collections::BTreeMap;
     use std::time::Duration;
@@ -158,7 +158,7 @@ mod tests {
         for &index in fixture.states.keys().rev().step_by(419).chain(early) {
             fixture.has(index, index + 3).await;
         }
-        assert_eq!(fixture.restored(Moment::Newest).await.unwrap().0, last);
+        assert_eq!(fixture.restored(PointInTime::Newest).await.unwrap().0, last);
         fixture.lacks(2, "no state").await;
     }
 

@@ -4,7 +4,7 @@
 //! of values, ignoring rowids. [`Diff::changes`] pairs the old and new version of each row by its key.
 
 use super::ArchiveError;
-use super::past::Past;
+use super::past::HistoricalView;
 use crate::core::rows::{
     self, Change, Comparison, Go, Object, Pages, Pair, Parents, Row, Side, Table, TablesAt,
 };
@@ -21,28 +21,28 @@ use std::sync::Arc;
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 /// Fails, with the reason, if the work was cancelled.
-pub type MayGoOn<'a> = &'a dyn Fn() -> Result<(), String>;
+pub type CancelCheck<'a> = &'a dyn Fn() -> Result<(), String>;
 
 /// A historical view whose reads fail once the request is cancelled.
-pub(super) struct AwaitedPast<'a> {
-    pub(super) past: &'a Past,
-    pub(super) may_go_on: MayGoOn<'a>,
+pub(super) struct CancellableView<'a> {
+    pub(super) view: &'a HistoricalView,
+    pub(super) check_cancelled: CancelCheck<'a>,
 }
 
-impl Pages for AwaitedPast<'_> {
+impl Pages for CancellableView<'_> {
     fn count(&self) -> u32 {
-        self.past.pages()
+        self.view.pages()
     }
 
     fn read(&self, page: u32) -> Result<Bytes, rows::RowsError> {
-        (self.may_go_on)().map_err(rows::RowsError::Read)?;
-        self.past.image(PageNo(page)).map_err(|error| rows::RowsError::Read(error.to_string()))
+        (self.check_cancelled)().map_err(rows::RowsError::Read)?;
+        self.view.image(PageNo(page)).map_err(|error| rows::RowsError::Read(error.to_string()))
     }
 }
 
 /// Two states, the earlier one first, and the pages in which they may differ.
 pub struct Diff {
-    states: [Arc<Past>; 2],
+    states: [Arc<HistoricalView>; 2],
     changed: Vec<u32>,
     is_backwards: bool,
 }
@@ -62,7 +62,7 @@ struct ComparedStates<'s> {
 
 impl Diff {
     /// Finds the pages that may differ.
-    pub async fn new(from: Arc<Past>, to: Arc<Past>) -> Result<Diff, ArchiveError> {
+    pub async fn new(from: Arc<HistoricalView>, to: Arc<HistoricalView>) -> Result<Diff, ArchiveError> {
         let is_backwards = from.index > to.index;
         let states = if is_backwards { [to, from] } else { [from, to] };
         let changed = states[1].changed_since(&states[0]).await?;
@@ -70,22 +70,22 @@ impl Diff {
     }
 
     /// The `from` state, which may be the later one.
-    pub fn from(&self) -> &Arc<Past> {
+    pub fn from(&self) -> &Arc<HistoricalView> {
         &self.states[usize::from(self.is_backwards)]
     }
 
     /// The `to` state.
-    pub fn to(&self) -> &Arc<Past> {
+    pub fn to(&self) -> &Arc<HistoricalView> {
         &self.states[usize::from(!self.is_backwards)]
     }
 
     /// Reads both schemas, and prepares the comparison for `work`.
     fn compare<T>(
         &self,
-        may_go_on: MayGoOn<'_>,
+        check_cancelled: CancelCheck<'_>,
         work: impl FnOnce(ComparedStates<'_>) -> Result<T, rows::RowsError>,
     ) -> Result<T, rows::RowsError> {
-        let [old, new] = self.states.each_ref().map(|past| AwaitedPast { past, may_go_on });
+        let [old, new] = self.states.each_ref().map(|view| CancellableView { view, check_cancelled });
         let (old, new) = (Side::new(&old)?, Side::new(&new)?);
         let (was, is) = (old.schema()?, new.schema()?);
         let tables = schema::tables(&was)?;
@@ -115,10 +115,10 @@ impl Diff {
     /// differs, as JSON: `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
     pub fn changes(
         &self,
-        may_go_on: MayGoOn<'_>,
+        check_cancelled: CancelCheck<'_>,
         take: TakeDifference<'_>,
     ) -> Result<Vec<Value>, rows::RowsError> {
-        self.compare(may_go_on, |mut both| {
+        self.compare(check_cancelled, |mut both| {
             for pair in rows::pairs(both.tables, both.new_tables) {
                 let oriented = match self.is_backwards {
                     true => Pair { old: pair.new.clone(), new: pair.old.clone() },
@@ -147,8 +147,12 @@ impl Diff {
     /// The differences as JSON: `{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}` with the values as
     /// SQL has them and one row more than `limit` if there are more, or `"more": true` if they are too large;
     /// and `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
-    pub fn differences(&self, limit: usize, may_go_on: MayGoOn<'_>) -> Result<Vec<Value>, rows::RowsError> {
-        self.compare(may_go_on, |both| self.listed(both, limit))
+    pub fn differences(
+        &self,
+        limit: usize,
+        check_cancelled: CancelCheck<'_>,
+    ) -> Result<Vec<Value>, rows::RowsError> {
+        self.compare(check_cancelled, |both| self.listed(both, limit))
     }
 
     fn listed(&self, both: ComparedStates<'_>, limit: usize) -> Result<Vec<Value>, rows::RowsError> {

@@ -12,18 +12,18 @@ const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// Images of one size, addressed by their offsets in the file.
 #[derive(Debug)]
-pub(crate) struct Images {
+pub(crate) struct SpillFile {
     directory: PathBuf,
     file: File,
     end: u64,
     free: Vec<u64>,
 }
 
-impl Images {
+impl SpillFile {
     /// Creates an empty spill file in this directory.
-    pub(crate) fn new(directory: &Path) -> io::Result<Images> {
+    pub(crate) fn new(directory: &Path) -> io::Result<SpillFile> {
         let file = tempfile::tempfile_in(directory)?;
-        Ok(Images { directory: directory.to_owned(), file, end: 0, free: Vec::new() })
+        Ok(SpillFile { directory: directory.to_owned(), file, end: 0, free: Vec::new() })
     }
 
     /// Stores an image, and returns its offset.

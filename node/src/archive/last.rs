@@ -3,7 +3,7 @@
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, records};
 use super::locate::{attempt, first_transaction, next_state};
-use super::moment::Moment;
+use super::moment::PointInTime;
 use super::store::Folder;
 use super::summary::find_gaps;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ async fn find(folder: &Folder, count: usize, through: u64) -> Result<u64, Archiv
         return Err(ArchiveError::Empty(folder.database.clone()));
     };
     let start = first.saturating_sub(1);
-    let has_creation = is_before_first(folder, &files, Moment::Entry(start)).await?;
+    let has_creation = is_before_first(folder, &files, PointInTime::Entry(start)).await?;
     let start = if has_creation { start } else { first };
     let after_holes =
         find_gaps(&files, through).into_iter().filter_map(|(_, to)| to).filter(|to| *to <= through);
@@ -42,19 +42,19 @@ async fn find(folder: &Folder, count: usize, through: u64) -> Result<u64, Archiv
 }
 
 /// Whether this point precedes the database's first transaction, and the archive has that transaction.
-pub(super) async fn is_before_creation(folder: &Folder, moment: Moment) -> Result<bool, ArchiveError> {
-    is_before_first(folder, &folder.list().await?, moment).await
+pub(super) async fn is_before_creation(folder: &Folder, point: PointInTime) -> Result<bool, ArchiveError> {
+    is_before_first(folder, &folder.list().await?, point).await
 }
 
 async fn is_before_first(
     folder: &Folder,
     files: &ArchiveFiles,
-    moment: Moment,
+    point: PointInTime,
 ) -> Result<bool, ArchiveError> {
-    Ok(first_transaction(folder, files, 0).await?.is_some_and(|first| match moment {
-        Moment::Entry(index) => index < first.index,
-        Moment::Time(time) => time < first.time,
-        Moment::Newest | Moment::Ago(_) => false,
+    Ok(first_transaction(folder, files, 0).await?.is_some_and(|first| match point {
+        PointInTime::Entry(index) => index < first.index,
+        PointInTime::Time(time) => time < first.time,
+        PointInTime::Newest | PointInTime::Ago(_) => false,
     }))
 }
 

@@ -4,7 +4,7 @@
 //! The manifest has the entry and the time up to which the archive is complete.
 
 use super::chain::{ArchiveFiles, Chain, File, cover, header, records};
-use super::moment::{Moment, rfc3339};
+use super::moment::{PointInTime, rfc3339};
 use super::reader::first_record;
 use super::store::Folder;
 use super::{ArchiveError, journal};
@@ -90,12 +90,12 @@ impl<'a> History<'a> {
     /// Lists the files, and finds the chain for a point in time.
     pub(crate) async fn look_up(
         folder: &'a Folder,
-        moment: Moment,
+        point: PointInTime,
         is_awaited: bool,
     ) -> Result<(History<'a>, Chain), ArchiveError> {
         attempt(async || {
             let history = History::open(folder, is_awaited).await?;
-            let chain = history.find(moment).await?;
+            let chain = history.find(point).await?;
             Ok((history, chain))
         })
         .await
@@ -119,17 +119,17 @@ impl<'a> History<'a> {
     }
 
     /// The chain for a point in time.
-    pub(crate) async fn find(&self, moment: Moment) -> Result<Chain, ArchiveError> {
+    pub(crate) async fn find(&self, point: PointInTime) -> Result<Chain, ArchiveError> {
         if self.files.all().next().is_none() {
             return Err(ArchiveError::Empty(self.folder.database.clone()));
         }
-        match moment {
-            Moment::Newest | Moment::Ago(_) => self.at_entry(u64::MAX, Moment::Newest).await,
-            Moment::Entry(index) => {
-                let chain = self.at_entry(index, moment).await?;
+        match point {
+            PointInTime::Newest | PointInTime::Ago(_) => self.at_entry(u64::MAX, PointInTime::Newest).await,
+            PointInTime::Entry(index) => {
+                let chain = self.at_entry(index, point).await?;
                 self.check_not_lost(index).await.map(|()| chain)
             }
-            Moment::Time(time) => {
+            PointInTime::Time(time) => {
                 let chain = self.at_time(time).await?;
                 self.check_unambiguous(time, &chain).await.map(|()| chain)
             }
@@ -164,7 +164,7 @@ impl<'a> History<'a> {
                 Uncertainty::Clock { paused_at } => {
                     let second = match self.at_time(paused_at).await {
                         Err(ArchiveError::NotYetArchived(_)) => {
-                            self.at_entry(u64::MAX, Moment::Newest).await?
+                            self.at_entry(u64::MAX, PointInTime::Newest).await?
                         }
                         found => found?,
                     };
@@ -184,12 +184,12 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    async fn at_entry(&self, through: u64, moment: Moment) -> Result<Chain, ArchiveError> {
+    async fn at_entry(&self, through: u64, point: PointInTime) -> Result<Chain, ArchiveError> {
         let (mut chain, next) = self.chain(through).await?;
         if chain.reach() < through || chain.is_empty() {
-            self.check_rest(&chain, next, moment).await?;
+            self.check_rest(&chain, next, point).await?;
         }
-        if moment == Moment::Newest {
+        if point == PointInTime::Newest {
             // Later files are of another state.
             chain.through = chain.reach();
         }
@@ -223,14 +223,19 @@ impl<'a> History<'a> {
     }
 
     /// Checks that nothing is missing between the last file and the requested entry.
-    async fn check_rest(&self, chain: &Chain, next: Option<u64>, moment: Moment) -> Result<(), ArchiveError> {
+    async fn check_rest(
+        &self,
+        chain: &Chain,
+        next: Option<u64>,
+        point: PointInTime,
+    ) -> Result<(), ArchiveError> {
         if chain.is_empty() {
-            return Err(self.too_early(moment).await?);
+            return Err(self.too_early(point).await?);
         }
         let reach = chain.reach();
         let is_lost = |file: &&File| file.max > reach && next.is_none_or(|next| file.max < next);
         let has_later = self.files.all().any(|file| is_lost(&file));
-        if next.is_none() && self.end.last == u64::MAX && (moment == Moment::Newest || !has_later) {
+        if next.is_none() && self.end.last == u64::MAX && (point == PointInTime::Newest || !has_later) {
             let last = self
                 .last(chain)
                 .await?
@@ -242,12 +247,12 @@ impl<'a> History<'a> {
             )));
         }
         if has_later || next.is_none() && self.end.last > reach {
-            return Err(self.gap(chain, moment).await?);
+            return Err(self.gap(chain, point).await?);
         }
-        let is_pending = match moment {
-            Moment::Newest | Moment::Ago(_) => false,
-            Moment::Entry(index) => self.end.index.is_some_and(|end| index > end),
-            Moment::Time(time) => self.end.time.is_some_and(|end| time > end),
+        let is_pending = match point {
+            PointInTime::Newest | PointInTime::Ago(_) => false,
+            PointInTime::Entry(index) => self.end.index.is_some_and(|end| index > end),
+            PointInTime::Time(time) => self.end.time.is_some_and(|end| time > end),
         };
         if next.is_some() || !is_pending {
             return Ok(());
@@ -258,26 +263,26 @@ impl<'a> History<'a> {
             }
             None => String::new(),
         };
-        let until = match moment {
-            Moment::Time(_) => {
+        let until = match point {
+            PointInTime::Time(_) => {
                 self.end.time.map(|time| format!("what was committed until {}", rfc3339(time)))
             }
             _ => self.end.index.map(|index| format!("the log up to entry {index}")),
         };
         let until = until.unwrap_or_default();
-        let hint = match moment {
-            Moment::Entry(index) if index > UNIX_TIME_THRESHOLD => {
+        let hint = match point {
+            PointInTime::Entry(index) if index > UNIX_TIME_THRESHOLD => {
                 "; seconds since 1970 are written with an @ before them"
             }
             _ => "",
         };
         Err(ArchiveError::NotYetArchived(format!(
-            "{moment} is not archived: the archive has {until}{newest}{hint}"
+            "{point} is not archived: the archive has {until}{newest}{hint}"
         )))
     }
 
     async fn at_time(&self, time: u64) -> Result<Chain, ArchiveError> {
-        let (folder, moment) = (self.folder, Moment::Time(time));
+        let (folder, point) = (self.folder, PointInTime::Time(time));
         // Times ascend with the entries, so the first file whose last transaction is later contains the requested one.
         let ltx = &self.files.ltx;
         let (mut low, mut high) = (0, ltx.len());
@@ -320,17 +325,17 @@ impl<'a> History<'a> {
             Some(next) if next.is_initial() => {
                 first_record(folder, next).await?.map_or(after, |first| first.index)
             }
-            Some(_) => return self.at_entry(found, moment).await,
+            Some(_) => return self.at_entry(found, point).await,
             None => after,
         };
         if !is_next_known {
             let through = found.max(end.saturating_sub(1));
             let (rest, next) = self.chain(through).await?;
             if rest.reach() < through {
-                self.check_rest(&rest, next, moment).await?;
+                self.check_rest(&rest, next, point).await?;
             }
         }
-        self.at_entry(found, moment).await
+        self.at_entry(found, point).await
     }
 
     /// Whether the last non-empty journal starts at or before `time`.
@@ -357,7 +362,7 @@ impl<'a> History<'a> {
         Ok(Some((file.max, header(self.folder, file).await?.time)))
     }
 
-    async fn gap(&self, chain: &Chain, moment: Moment) -> Result<ArchiveError, ArchiveError> {
+    async fn gap(&self, chain: &Chain, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
         let (before, after) =
             (self.last(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
         let nearest = match (before, after) {
@@ -373,18 +378,18 @@ impl<'a> History<'a> {
             (None, None) => "no state is complete".into(),
         };
         Ok(ArchiveError::Gap(format!(
-            "{} can't be restored as of {moment}: the archive lacks files after entry {}; {nearest}",
+            "{} can't be restored as of {point}: the archive lacks files after entry {}; {nearest}",
             self.folder.database,
             chain.reach()
         )))
     }
 
-    async fn too_early(&self, moment: Moment) -> Result<ArchiveError, ArchiveError> {
+    async fn too_early(&self, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
         let oldest = next_state(self.folder, &self.files, 0).await?.map_or_else(String::new, |oldest| {
             format!(": the first one in it is that of {}", describe(oldest))
         });
         Ok(ArchiveError::Missing(format!(
-            "the archive has no state of {} at {moment}{oldest}",
+            "the archive has no state of {} at {point}{oldest}",
             self.folder.database
         )))
     }
@@ -409,7 +414,7 @@ mod tests {
                 .lacks(index, "lacks files after entry 20; the last complete state is that of entry 20 (1970")
                 .await;
         }
-        let why = fixture.restored(Moment::Newest).await.unwrap_err();
+        let why = fixture.restored(PointInTime::Newest).await.unwrap_err();
         assert!(why.contains("the newest state: the archive lacks files after entry 20"), "{why}");
 
         fixture.upload_snapshot().await;
@@ -435,15 +440,15 @@ mod tests {
         fixture.record(35, time(35)).await;
         fixture.has(30, 35).await;
         fixture.lacks(36, "is not archived: the archive has").await;
-        let why = fixture.restored(Moment::Entry(1_777_630_830)).await.unwrap_err();
+        let why = fixture.restored(PointInTime::Entry(1_777_630_830)).await.unwrap_err();
         assert!(why.contains("the log up to entry 35") && why.contains("with an @"), "{why}");
         fixture.lose(30).await;
         fixture.has_entry(20, 20).await;
         for index in [30, 34, 36] {
             fixture.lacks(index, "the last complete state is that of entry 20").await;
         }
-        assert!(fixture.restored(Moment::Newest).await.is_err());
-        let future = Moment::Time(crate::archive::moment::now() + 5000);
+        assert!(fixture.restored(PointInTime::Newest).await.is_err());
+        let future = PointInTime::Time(crate::archive::moment::now() + 5000);
         assert!(fixture.restored(future).await.unwrap_err().contains("is in the future"));
     }
 
@@ -493,7 +498,7 @@ mod tests {
             .unwrap();
         fixture.has_entry(30, 30).await;
         fixture.lose(10).await;
-        let why = fixture.restored(Moment::Entry(30)).await.unwrap_err();
+        let why = fixture.restored(PointInTime::Entry(30)).await.unwrap_err();
         assert!(why.contains("is corrupt"), "{why}");
     }
 

@@ -3,7 +3,7 @@
 
 use super::ArchiveError;
 use super::cursor::{Cursor, Effect};
-use super::past::{LocalPages, LocalReplica, Past};
+use super::past::{HistoricalView, LocalPages, LocalReplica};
 use crate::core::command::{Command, date_of};
 use crate::db::database::Database;
 use crate::node::Node;
@@ -39,16 +39,16 @@ pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError>
 /// the manifest had before the view was looked up. Returns false if the log lacks some; the caller must then wait
 /// for the archive.
 pub(super) async fn add_recent(
-    past: &mut Past,
+    view: &mut HistoricalView,
     node: &Node,
     recorded: u64,
     through: u64,
 ) -> Result<bool, ArchiveError> {
-    let Some(id) = node.registry().id_of(past.database()) else { return Ok(false) };
+    let Some(id) = node.registry().id_of(view.database()) else { return Ok(false) };
     if node.raft().bytes_after(recorded) > MAX_LOG_BYTES {
         return Ok(false);
     }
-    let (mut cursor, mut next) = (Cursor::new(past.index.max(id.0)), recorded + 1);
+    let (mut cursor, mut next) = (Cursor::new(view.index.max(id.0)), recorded + 1);
     while next <= through {
         let entries = node.raft().entries(next, through + 1).await.map_err(|error| failed(next)(&error))?;
         if entries.first().is_none_or(|first| first.position.index != next) {
@@ -70,13 +70,13 @@ pub(super) async fn add_recent(
                         Effect::Change(parts) => {
                             for index in parts {
                                 let body = part(node, index).await?;
-                                past.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
+                                view.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
                             }
-                            past.apply(&txn);
-                            (past.index, past.checksum) = (position.index, None);
+                            view.apply(&txn);
+                            (view.index, view.checksum) = (position.index, None);
                             let date = date_of(&bytes);
                             let date = date.unwrap_or_else(|| node.machine().calendar().time(position.index));
-                            past.time = past.time.max(date);
+                            view.time = view.time.max(date);
                         }
                     }
                 }
@@ -94,22 +94,22 @@ pub(super) async fn add_recent(
 
 /// This node's replica, as a source for pages that haven't changed since the view. `None` if the log since then is
 /// too long, or was purged.
-pub(super) async fn local_pages(past: &Past, node: &Node) -> Option<LocalPages> {
+pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<LocalPages> {
     let registry = node.registry();
-    let database = registry.get(registry.id_of(past.database())?)?;
+    let database = registry.get(registry.id_of(view.database())?)?;
     let is_small =
-        database.pages() <= MAX_HASHED_PAGES && node.raft().bytes_after(past.index) <= MAX_LOG_BYTES;
+        database.pages() <= MAX_HASHED_PAGES && node.raft().bytes_after(view.index) <= MAX_LOG_BYTES;
     // A database that was created later is another incarnation.
-    if !is_small || database.page_size != past.page_size() || database.id.0 > past.index {
+    if !is_small || database.page_size != view.page_size() || database.id.0 > view.index {
         return None;
     }
     database.caught_up().await;
     let (now, hashes) = database.hashes();
-    if now < past.index {
+    if now < view.index {
         return None;
     }
     let mut hashes: Vec<_> = hashes.into_iter().map(Some).collect();
-    let mut next = past.index + 1;
+    let mut next = view.index + 1;
     while next <= now {
         let entries = node.raft().entries(next, now + 1).await.ok()?;
         if entries.first()?.position.index != next {

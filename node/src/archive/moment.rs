@@ -11,7 +11,7 @@ const HELP: &str = "give the index of a log entry, a time such as 2026-05-01T10:
 
 /// Identifies a state of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum PointInTime {
     /// The newest state.
     Newest,
     /// The state after this log entry.
@@ -33,23 +33,23 @@ pub fn rfc3339(millis: u64) -> String {
     time.map_or_else(|| format!("{millis} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for PointInTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Moment::Newest => f.write_str("the newest state"),
-            Moment::Entry(index) => write!(f, "entry {index}"),
-            Moment::Time(time) => f.write_str(&rfc3339(*time)),
-            Moment::Ago(millis) => write!(f, "{} s ago", *millis as f64 / 1000.0),
+            PointInTime::Newest => f.write_str("the newest state"),
+            PointInTime::Entry(index) => write!(f, "entry {index}"),
+            PointInTime::Time(time) => f.write_str(&rfc3339(*time)),
+            PointInTime::Ago(millis) => write!(f, "{} s ago", *millis as f64 / 1000.0),
         }
     }
 }
 
-impl Moment {
-    /// Converts [`Moment::Ago`] to an absolute time. Rejects times in the future.
-    pub fn resolve(self, now: u64) -> Result<Moment, String> {
+impl PointInTime {
+    /// Converts [`PointInTime::Ago`] to an absolute time. Rejects times in the future.
+    pub fn resolve(self, now: u64) -> Result<PointInTime, String> {
         match self {
-            Moment::Ago(millis) => Ok(Moment::Time(now.saturating_sub(millis))),
-            Moment::Time(time) if time > now => {
+            PointInTime::Ago(millis) => Ok(PointInTime::Time(now.saturating_sub(millis))),
+            PointInTime::Time(time) if time > now => {
                 Err(format!("{self} is in the future: it is {} now", rfc3339(now)))
             }
             _ => Ok(self),
@@ -99,25 +99,25 @@ fn time(text: &str) -> Option<i64> {
     found.map(|time| time.and_utc().timestamp_millis())
 }
 
-impl FromStr for Moment {
+impl FromStr for PointInTime {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Moment, String> {
+    fn from_str(text: &str) -> Result<PointInTime, String> {
         let text = text.trim();
         let bad = || format!("{text:?} is no moment: {HELP}");
         if text == "now" {
-            return Ok(Moment::Ago(0));
+            return Ok(PointInTime::Ago(0));
         }
         if let Some(text) = text.strip_prefix('-').filter(|text| !text.is_empty()) {
-            return ago(text).map(Moment::Ago).ok_or_else(bad);
+            return ago(text).map(PointInTime::Ago).ok_or_else(bad);
         }
         if let Some(text) = text.strip_prefix('@') {
-            return since_1970(text).map(Moment::Time).ok_or_else(bad);
+            return since_1970(text).map(PointInTime::Time).ok_or_else(bad);
         }
         if let Ok(index) = text.parse() {
-            return Ok(Moment::Entry(index));
+            return Ok(PointInTime::Entry(index));
         }
-        time(text).and_then(|time| u64::try_from(time).ok()).map(Moment::Time).ok_or_else(bad)
+        time(text).and_then(|time| u64::try_from(time).ok()).map(PointInTime::Time).ok_or_else(bad)
     }
 }
 
@@ -129,27 +129,27 @@ mod tests {
     fn common_notations_are_parsed() {
         let at = 1_777_630_830_000;
         for (text, expected) in [
-            ("4711", Moment::Entry(4711)),
-            ("2026-05-01T10:20:30Z", Moment::Time(at)),
-            ("2026-05-01 10:20:30", Moment::Time(at)),
-            ("2026-05-01T12:20:30+02:00", Moment::Time(at)),
-            ("2026-05-01 12:20:30.250+02:00", Moment::Time(at + 250)),
-            ("2026-05-01 12:20:30 +0200", Moment::Time(at)),
-            ("2026-05-01T10:20:30+0000", Moment::Time(at)),
-            ("@1777630830", Moment::Time(at)),
-            ("@1777630830.25", Moment::Time(at + 250)),
-            ("2026-05-01T10:20", Moment::Time(at - 30_000)),
-            ("2026-05-01", Moment::Time(at - 37_230_000)),
+            ("4711", PointInTime::Entry(4711)),
+            ("2026-05-01T10:20:30Z", PointInTime::Time(at)),
+            ("2026-05-01 10:20:30", PointInTime::Time(at)),
+            ("2026-05-01T12:20:30+02:00", PointInTime::Time(at)),
+            ("2026-05-01 12:20:30.250+02:00", PointInTime::Time(at + 250)),
+            ("2026-05-01 12:20:30 +0200", PointInTime::Time(at)),
+            ("2026-05-01T10:20:30+0000", PointInTime::Time(at)),
+            ("@1777630830", PointInTime::Time(at)),
+            ("@1777630830.25", PointInTime::Time(at + 250)),
+            ("2026-05-01T10:20", PointInTime::Time(at - 30_000)),
+            ("2026-05-01", PointInTime::Time(at - 37_230_000)),
         ] {
             assert_eq!(text.parse(), Ok(expected), "{text}");
         }
         for (text, ago) in
             [("-10m", 600_000), ("-1h30m", 5_400_000), ("-1w", 604_800_000), ("-0s", 0), ("now", 0)]
         {
-            assert_eq!(text.parse(), Ok(Moment::Ago(ago)), "{text}");
-            assert_eq!(Moment::Ago(ago).resolve(at), Ok(Moment::Time(at - ago)));
+            assert_eq!(text.parse(), Ok(PointInTime::Ago(ago)), "{text}");
+            assert_eq!(PointInTime::Ago(ago).resolve(at), Ok(PointInTime::Time(at - ago)));
         }
-        assert!(Moment::Time(at).resolve(at).is_ok() && Moment::Time(at).resolve(at - 1).is_err());
+        assert!(PointInTime::Time(at).resolve(at).is_ok() && PointInTime::Time(at).resolve(at - 1).is_err());
         for bad in [
             "",
             "-",
@@ -168,7 +168,7 @@ mod tests {
             "-99999999999999999999d",
             "1969-01-01",
         ] {
-            assert!(bad.parse::<Moment>().is_err(), "{bad}");
+            assert!(bad.parse::<PointInTime>().is_err(), "{bad}");
         }
         assert_eq!(rfc3339(at), "2026-05-01T10:20:30.000Z");
     }

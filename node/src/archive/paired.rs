@@ -1,7 +1,7 @@
 //! Formats the difference between two states as JSON: each changed row once, with its old and new values.
 
-use super::changes::Wanted;
-use super::diff::{Diff, MayGoOn, quoted};
+use super::changes::ChangeFilter;
+use super::diff::{CancelCheck, Diff, quoted};
 use crate::core::rows::{self, Change, Go, Pair, Row, Table, Value};
 use rusqlite::Connection;
 use serde_json::{Value as Json, json};
@@ -26,17 +26,17 @@ impl Diff {
     /// for each other object. Blocks.
     pub fn paired(
         &self,
-        wanted: &Wanted,
+        filter: &ChangeFilter,
         limit: usize,
-        may_go_on: MayGoOn<'_>,
+        check_cancelled: CancelCheck<'_>,
     ) -> Result<Vec<Json>, rows::RowsError> {
         let formatter = Connection::open_in_memory()?;
         let (mut all, mut written) = (Vec::<TableDiff>::new(), 0);
-        let others = self.changes(may_go_on, &mut |pair, change| {
-            if !wanted.has_table(pair) {
+        let others = self.changes(check_cancelled, &mut |pair, change| {
+            if !filter.has_table(pair) {
                 return Ok(Go::Enough);
             }
-            if change.is_some_and(|change| !wanted.has(pair, change)) {
+            if change.is_some_and(|change| !filter.has(pair, change)) {
                 return Ok(Go::On);
             }
             let name = |pair: &Pair| name(pair).to_owned();
@@ -53,7 +53,7 @@ impl Diff {
             Ok(Go::On)
         })?;
         let mut found: Vec<Json> = all.into_iter().map(TableDiff::finish).collect();
-        if wanted.tables.is_empty() {
+        if filter.tables.is_empty() {
             found.extend(others);
         }
         Ok(found)

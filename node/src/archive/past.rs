@@ -3,7 +3,7 @@
 
 use super::chain::{File, cover, header};
 use super::locate::{History, attempt};
-use super::moment::Moment;
+use super::moment::PointInTime;
 use super::reader::Journal;
 use super::store::Folder;
 use super::{ArchiveError, corrupt, journal, ltx};
@@ -34,7 +34,7 @@ const MAX_CONCURRENT_INDEXES: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PageAddress {
-    /// Its file in [`Past::files`], counted from 1; 0 if the page is all zeros.
+    /// Its file in [`HistoricalView::files`], counted from 1; 0 if the page is all zeros.
     file: u32,
     length: u32,
     offset: u64,
@@ -66,7 +66,7 @@ impl LocalPages {
 }
 
 #[derive(Debug)]
-pub struct Past {
+pub struct HistoricalView {
     folder: Folder,
     runtime: Handle,
     /// The last entry that changed it.
@@ -84,19 +84,19 @@ pub struct Past {
     /// The most recently fetched blocks, by file and block number.
     blocks: Mutex<VecDeque<((u32, u64), Bytes)>>,
     /// The same view over newer files, after compaction has removed some of these.
-    reloaded: Mutex<Option<Arc<Past>>>,
+    reloaded: Mutex<Option<Arc<HistoricalView>>>,
     /// Its file name in the VFS, once it is registered.
     pub(super) key: String,
 }
 
-impl Past {
+impl HistoricalView {
     /// Locates the pages of a state in the archive. The caller may apply later transactions.
-    pub async fn find(folder: &Folder, moment: Moment) -> Result<Past, ArchiveError> {
-        attempt(|| Past::find_once(folder, moment)).await
+    pub async fn find(folder: &Folder, point: PointInTime) -> Result<HistoricalView, ArchiveError> {
+        attempt(|| HistoricalView::find_once(folder, point)).await
     }
 
-    async fn find_once(folder: &Folder, moment: Moment) -> Result<Past, ArchiveError> {
-        let (_, chain) = History::look_up(folder, moment, true).await?;
+    async fn find_once(folder: &Folder, point: PointInTime) -> Result<HistoricalView, ArchiveError> {
+        let (_, chain) = History::look_up(folder, point, true).await?;
         let through = chain.through;
         let mut addresses: Vec<PageAddress> = Vec::new();
         let mut newest = None;
@@ -117,7 +117,7 @@ impl Past {
         // Without an LTX file, the first replayed transaction sets the page size.
         let (page_size, index, time, checksum) =
             newest.unwrap_or((PageSize::DEFAULT, 0, 0, DbChecksum::default()));
-        let mut past = Past {
+        let mut view = HistoricalView {
             folder: folder.clone(),
             runtime: Handle::current(),
             index,
@@ -133,12 +133,12 @@ impl Past {
             key: String::new(),
         };
         for journal in &chain.journals {
-            past.replay(journal, through).await?;
+            view.replay(journal, through).await?;
         }
-        if past.index == 0 {
+        if view.index == 0 {
             return Err(ArchiveError::Empty(folder.database.clone()));
         }
-        Ok(past)
+        Ok(view)
     }
 
     async fn replay(&mut self, file: &File, through: u64) -> Result<(), ArchiveError> {
@@ -192,9 +192,9 @@ impl Past {
     }
 
     /// Whether a page is known to be equal in both views, without fetching it.
-    fn shares_page(&self, other: &Past, page: PageNo) -> bool {
+    fn shares_page(&self, other: &HistoricalView, page: PageNo) -> bool {
         let at = page.0 as usize - 1;
-        let hash = |past: &Past| *past.local.as_ref()?.hashes.get(at)?;
+        let hash = |view: &HistoricalView| *view.local.as_ref()?.hashes.get(at)?;
         if hash(self).is_some_and(|own_hash| hash(other) == Some(own_hash)) {
             return true;
         }
@@ -202,9 +202,9 @@ impl Past {
             (None, None) => {}
             (a, b) => return a == b,
         }
-        let address = |past: &Past| {
-            let address = *past.addresses.get(at)?;
-            let file = past.files.get((address.file as usize).checked_sub(1)?)?;
+        let address = |view: &HistoricalView| {
+            let address = *view.addresses.get(at)?;
+            let file = view.files.get((address.file as usize).checked_sub(1)?)?;
             Some((file.level, file.min, file.max, address.offset))
         };
         address(self).is_some_and(|own| address(other) == Some(own))
@@ -212,8 +212,8 @@ impl Past {
 
     /// A superset of the pages that differ from an earlier view of the same database.
     pub(super) async fn changed_since(
-        self: &Arc<Past>,
-        earlier: &Arc<Past>,
+        self: &Arc<HistoricalView>,
+        earlier: &Arc<HistoricalView>,
     ) -> Result<Vec<u32>, ArchiveError> {
         let (new, old) = (self.clone(), earlier.clone());
         let differing = spawn_blocking(move || {
@@ -271,24 +271,24 @@ impl Past {
     }
 
     /// Looks the files up again, unless another thread has already replaced `before`.
-    fn reload(&self, before: Option<&Arc<Past>>) -> Result<Arc<Past>, ArchiveError> {
+    fn reload(&self, before: Option<&Arc<HistoricalView>>) -> Result<Arc<HistoricalView>, ArchiveError> {
         let mut reloaded = lock(&self.reloaded);
-        if let Some(past) =
-            reloaded.as_ref().filter(|past| before.is_none_or(|before| !Arc::ptr_eq(past, before)))
+        if let Some(view) =
+            reloaded.as_ref().filter(|view| before.is_none_or(|before| !Arc::ptr_eq(view, before)))
         {
-            return Ok(past.clone());
+            return Ok(view.clone());
         }
-        let find = Past::find(&self.folder, Moment::Entry(self.index));
-        let past = Arc::new(self.runtime.block_on(find)?);
-        if past.index != self.index {
+        let find = HistoricalView::find(&self.folder, PointInTime::Entry(self.index));
+        let view = Arc::new(self.runtime.block_on(find)?);
+        if view.index != self.index {
             let why = format!(
                 "{}: the archive no longer has the state at entry {}",
                 self.folder.database, self.index
             );
             return Err(ArchiveError::Gap(why));
         }
-        *reloaded = Some(past.clone());
-        Ok(past)
+        *reloaded = Some(view.clone());
+        Ok(view)
     }
 
     fn archived_page(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
@@ -377,25 +377,27 @@ mod tests {
     async fn a_state_stays_while_its_files_are_merged() {
         let mut fixture = Fixture::new();
         let mut index = 0;
-        let mut past = None;
+        let mut view = None;
         for _ in 0..3 {
             for _ in 0..=MERGE_FANOUT {
                 index += 10;
                 fixture.write(index, 40).await;
             }
             compact(&fixture.archive.of("app"), None).await.unwrap();
-            past = match past {
-                None => Some(Past::find(&fixture.archive.of("app"), Moment::Entry(300)).await.unwrap()),
+            view = match view {
+                None => Some(
+                    HistoricalView::find(&fixture.archive.of("app"), PointInTime::Entry(300)).await.unwrap(),
+                ),
                 found => found,
             };
         }
-        let past = past.unwrap();
+        let view = view.unwrap();
         let listed = fixture.archive.of("app").list().await.unwrap();
-        assert!(past.files.iter().any(|file| !listed.ltx.contains(file)), "{:?}", past.files);
+        assert!(view.files.iter().any(|file| !listed.ltx.contains(file)), "{:?}", view.files);
         let sum = tokio::task::spawn_blocking(move || {
-            (1..=past.pages())
+            (1..=view.pages())
                 .map(PageNo)
-                .fold(0, |sum, page| sum ^ page_hash(page, &past.page(page).unwrap()))
+                .fold(0, |sum, page| sum ^ page_hash(page, &view.page(page).unwrap()))
         });
         assert_eq!(DbChecksum(sum.await.unwrap()), fixture.states[&300]);
     }
@@ -411,7 +413,7 @@ mod tests {
             }
         }
         let folder = fixture.archive.of("app");
-        let find = |index| Past::find(&folder, Moment::Entry(index));
+        let find = |index| HistoricalView::find(&folder, PointInTime::Entry(index));
         let (old, new) = (Arc::new(find(20).await.unwrap()), Arc::new(find(50).await.unwrap()));
         let mut changed = new.changed_since(&old).await.unwrap();
         assert_eq!(changed, [31, 41, 51, pages]);

@@ -6,8 +6,8 @@ use super::last::{before_last, is_before_creation};
 use super::lineage::is_readable;
 use super::locate::History;
 use super::log::{add_recent, local_pages};
-use super::moment::Moment;
-use super::past::Past;
+use super::moment::PointInTime;
+use super::past::HistoricalView;
 use super::store::{Archive, Folder};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
 use crate::core::lock::lock;
@@ -29,14 +29,14 @@ const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 const MAX_CACHED_VIEWS: usize = 8;
 
 #[derive(Debug, Default)]
-pub(crate) struct Pasts {
+pub(crate) struct ViewResolver {
     /// The archive and its URL. It is opened on first use.
     archive: Mutex<Option<(String, Archive)>>,
     /// Recently requested views.
-    recent: Mutex<VecDeque<(String, Moment, Arc<Past>)>>,
+    recent: Mutex<VecDeque<(String, PointInTime, Arc<HistoricalView>)>>,
 }
 
-impl Pasts {
+impl ViewResolver {
     /// Opens the archive on a blocking thread, as a directory on a hung disk blocks.
     async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, ArchiveError> {
         let missing = || {
@@ -63,20 +63,21 @@ impl Pasts {
         &self,
         node: &Arc<Node>,
         database: &str,
-        moment: Moment,
+        point: PointInTime,
         max_wait: Duration,
-    ) -> Result<Arc<Past>, ArchiveError> {
+    ) -> Result<Arc<HistoricalView>, ArchiveError> {
         let folder = self.archive(node, max_wait).await?.of(database);
-        let moment = resolve(node, moment)?;
-        let known = |(name, at, _): &&(String, Moment, Arc<Past>)| name == database && *at == moment;
-        if let Some((_, _, past)) = lock(&self.recent).iter().find(known) {
-            return Ok(past.clone());
+        let point = resolve(node, point)?;
+        let known =
+            |(name, at, _): &&(String, PointInTime, Arc<HistoricalView>)| name == database && *at == point;
+        if let Some((_, _, view)) = lock(&self.recent).iter().find(known) {
+            return Ok(view.clone());
         }
         let deadline = Instant::now() + max_wait;
         await_readable(node, &folder.archive, deadline).await?;
-        let needed = needed(node, moment, deadline).await?;
-        let past = loop {
-            match find(node, &folder, moment, needed, deadline).await {
+        let needed = needed(node, point, deadline).await?;
+        let view = loop {
+            match find(node, &folder, point, needed, deadline).await {
                 // The database is older than the archive, and its snapshot is still being uploaded.
                 Err(ArchiveError::Empty(_) | ArchiveError::NotYetArchived(_))
                     if Instant::now() < deadline && node.registry().id_of(database).is_some() =>
@@ -84,20 +85,20 @@ impl Pasts {
                     sleep(POLL_INTERVAL).await;
                 }
                 found => {
-                    let mut past = found?;
-                    past.local = local_pages(&past, node).await;
-                    break past.share();
+                    let mut view = found?;
+                    view.local = local_pages(&view, node).await;
+                    break view.share();
                 }
             }
         };
-        if moment != Moment::Newest {
+        if point != PointInTime::Newest {
             let mut recent = lock(&self.recent);
             if recent.len() >= MAX_CACHED_VIEWS {
                 recent.pop_front();
             }
-            recent.push_back((database.to_owned(), moment, past.clone()));
+            recent.push_back((database.to_owned(), point, view.clone()));
         }
-        Ok(past)
+        Ok(view)
     }
 
     /// A database's transactions after `from` up to `to`; or at most the `last` ones up to `to`.
@@ -105,7 +106,7 @@ impl Pasts {
         &self,
         node: &Arc<Node>,
         database: &str,
-        (from, to): (Moment, Moment),
+        (from, to): (PointInTime, PointInTime),
         last: Option<usize>,
         max_wait: Duration,
     ) -> Result<Changes, ArchiveError> {
@@ -114,7 +115,7 @@ impl Pasts {
         await_readable(node, &folder.archive, deadline).await?;
         let from = resolve(node, from)?;
         let through = through(node, &folder, to, deadline).await?;
-        if let (Moment::Entry(index), None) = (from, last) {
+        if let (PointInTime::Entry(index), None) = (from, last) {
             // A reader that continues from there into the next epoch may keep rows that the cluster has lost.
             let cluster = node.settings().cluster().borrow().clone();
             if let Some(why) = cluster.lost(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN) {
@@ -122,7 +123,7 @@ impl Pasts {
             }
         }
         let from = match last {
-            Some(last) => Moment::Entry(Box::pin(before_last(&folder, last, through)).await?),
+            Some(last) => PointInTime::Entry(Box::pin(before_last(&folder, last, through)).await?),
             None => from,
         };
         let base = match is_before_creation(&folder, from).await? {
@@ -150,37 +151,37 @@ async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Re
 async fn through(
     node: &Arc<Node>,
     folder: &Folder,
-    to: Moment,
+    to: PointInTime,
     deadline: Instant,
 ) -> Result<u64, ArchiveError> {
     let to = resolve(node, to)?;
     let needed = needed(node, to, deadline).await?;
     await_archived(node, needed, deadline).await?;
     match to {
-        Moment::Time(_) => Ok(History::look_up(folder, to, true).await?.1.through),
+        PointInTime::Time(_) => Ok(History::look_up(folder, to, true).await?.1.through),
         _ => Ok(needed),
     }
 }
 
 /// Converts a relative time to an absolute one, and a time close to now to the newest state.
-fn resolve(node: &Node, moment: Moment) -> Result<Moment, ArchiveError> {
+fn resolve(node: &Node, point: PointInTime) -> Result<PointInTime, ArchiveError> {
     let now = node.machine().calendar().now();
-    match moment {
+    match point {
         // The clocks of clients and nodes may differ a little.
-        Moment::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(Moment::Newest),
-        Moment::Ago(millis) if millis <= NOW_TOLERANCE_MS => Ok(Moment::Newest),
+        PointInTime::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
+        PointInTime::Ago(millis) if millis <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
         other => other.resolve(now).map_err(ArchiveError::Missing),
     }
 }
 
 /// The last entry that a point in time may need.
-async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u64, ArchiveError> {
+async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Result<u64, ArchiveError> {
     let newest = async || {
         let index = confirmed::newest(node, read_index, deadline).await;
         index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))
     };
-    let index = match moment {
-        Moment::Entry(index) if index > node.taken() => {
+    let index = match point {
+        PointInTime::Entry(index) if index > node.taken() => {
             let newest = newest().await?;
             if index > newest {
                 let time = if index >= UNIX_TIME_THRESHOLD {
@@ -194,12 +195,12 @@ async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u
             }
             index
         }
-        Moment::Entry(index) => index,
-        Moment::Time(time) => match node.machine().calendar().last_by(time) {
+        PointInTime::Entry(index) => index,
+        PointInTime::Time(time) => match node.machine().calendar().last_by(time) {
             Some(index) => index,
             None => newest().await?,
         },
-        Moment::Newest | Moment::Ago(_) => newest().await?,
+        PointInTime::Newest | PointInTime::Ago(_) => newest().await?,
     };
     let _ = timeout_at(deadline, node.wait_taken(index)).await;
     Ok(index)
@@ -209,18 +210,18 @@ async fn needed(node: &Arc<Node>, moment: Moment, deadline: Instant) -> Result<u
 async fn find(
     node: &Arc<Node>,
     folder: &Folder,
-    moment: Moment,
+    point: PointInTime,
     needed: u64,
     deadline: Instant,
-) -> Result<Past, ArchiveError> {
+) -> Result<HistoricalView, ArchiveError> {
     // Only the archive has the times of entries.
-    let is_by_time = matches!(moment, Moment::Time(_));
+    let is_by_time = matches!(point, PointInTime::Time(_));
     if !is_by_time && !node.archive().has(needed) {
         let recorded = node.archive().status().map_or(0, |status| status.recorded);
-        match Past::find(folder, Moment::Entry(needed)).await {
-            Ok(mut past) => {
-                if add_recent(&mut past, node, recorded, needed).await? {
-                    return Ok(past);
+        match HistoricalView::find(folder, PointInTime::Entry(needed)).await {
+            Ok(mut view) => {
+                if add_recent(&mut view, node, recorded, needed).await? {
+                    return Ok(view);
                 }
             }
             // The archive may be starting again after a gap.
@@ -229,7 +230,7 @@ async fn find(
         }
     }
     await_archived(node, needed, deadline).await?;
-    Past::find(folder, moment).await
+    HistoricalView::find(folder, point).await
 }
 
 /// Asks the leader to upload everything up to an entry at once, and waits for that.

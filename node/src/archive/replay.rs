@@ -1,8 +1,8 @@
 //! Replays a database's transactions in order, on top of a historical view.
 
-use super::diff::AwaitedPast;
-use super::images::Images;
-use super::written::{NextPages, Pool, Written};
+use super::diff::CancellableView;
+use super::images::SpillFile;
+use super::written::{NextPages, PageOverlay, Pool};
 use crate::core::rows::{Pages, RowsError};
 use bytes::Bytes;
 use quire_vfs::format::PageSize;
@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex};
 
 /// A database before the next transaction.
 pub(super) struct Replay<'a> {
-    base: Option<AwaitedPast<'a>>,
+    base: Option<CancellableView<'a>>,
     /// Pages up to this one come from `base`, unless they were written since; higher ones were truncated away.
     base_pages: u32,
     page_size: PageSize,
-    written: Written,
+    written: PageOverlay,
 }
 
 /// The pages of a replay; with `next`, as they are after that transaction.
@@ -28,11 +28,11 @@ pub(super) struct ReplayedState<'r, 'a> {
 
 impl<'a> Replay<'a> {
     /// Starts from a view, or from an empty database.
-    pub(super) fn new(base: Option<AwaitedPast<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
-        let pool = Arc::new(Mutex::new(Pool::new(Images::new(directory)?, 0)));
+    pub(super) fn new(base: Option<CancellableView<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
+        let pool = Arc::new(Mutex::new(Pool::new(SpillFile::new(directory)?, 0)));
         let base_pages = base.as_ref().map_or(0, Pages::count);
-        let page_size = base.as_ref().map_or(PageSize::DEFAULT, |base| base.past.page_size());
-        Ok(Replay { base, base_pages, page_size, written: Written::new(pool, base_pages) })
+        let page_size = base.as_ref().map_or(PageSize::DEFAULT, |base| base.view.page_size());
+        Ok(Replay { base, base_pages, page_size, written: PageOverlay::new(pool, base_pages) })
     }
 
     /// Resets to an empty database after a drop. A new incarnation may follow.

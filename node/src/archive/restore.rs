@@ -6,7 +6,7 @@
 
 use super::chain::{Chain, File};
 use super::locate::History;
-use super::moment::{Moment, now};
+use super::moment::{PointInTime, now};
 use super::reader::{Journal, LtxPages};
 use super::store::Folder;
 use super::{ArchiveError, journal, ltx};
@@ -194,14 +194,14 @@ impl Target {
 /// Restores a database at a point in time to a file, which must not exist. Does blocking I/O.
 pub async fn restore(
     folder: &Folder,
-    moment: Moment,
+    point: PointInTime,
     file: &Path,
     progress: &dyn RestoreProgress,
 ) -> Result<Restored, ArchiveError> {
     let file =
         &std::path::absolute(file).map_err(|error| ArchiveError::Io { path: file.to_owned(), error })?;
-    let moment = moment.resolve(now()).map_err(ArchiveError::Missing)?;
-    let (mut history, mut chain) = History::look_up(folder, moment, false).await?;
+    let point = point.resolve(now()).map_err(ArchiveError::Missing)?;
+    let (mut history, mut chain) = History::look_up(folder, point, false).await?;
     let (mut attempts, mut before) = (0, None);
     loop {
         let mut target = Target::open(folder, file, chain.through)?;
@@ -220,14 +220,16 @@ pub async fn restore(
                 let durable = target.durable.map(|durable| durable.index);
                 attempts = if durable == before { attempts + 1 } else { 0 };
                 before = durable;
-                let through = Moment::Entry(chain.through);
+                let through = PointInTime::Entry(chain.through);
                 (history, chain) = History::look_up(folder, through, true).await?;
             }
             // The snapshot is corrupt, but earlier files may restore the same state.
             Err(why @ ArchiveError::Corrupt { .. }) if target.state.is_none() => {
                 let Some(base) = chain.files.first().copied() else { return Err(why) };
                 history.files.ltx.retain(|file| *file != base);
-                let Ok(other) = history.find(Moment::Entry(chain.through)).await else { return Err(why) };
+                let Ok(other) = history.find(PointInTime::Entry(chain.through)).await else {
+                    return Err(why);
+                };
                 chain = other;
             }
             done => return done,

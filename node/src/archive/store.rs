@@ -6,9 +6,10 @@ use super::directory::{Directory, DirectoryUpload};
 use super::download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
 use super::journal::JournalEncoder;
 use super::listing::{Listing, is_transient};
+use super::moment::rfc3339;
 use super::outbox::{StoreUpload, UploadClient};
 use super::unfinished::{OpenUpload, OpenUploads};
-use super::{ArchiveError, MANIFEST, corrupt, moment};
+use super::{ArchiveError, MANIFEST, corrupt};
 use crate::config::shared::{URL_HELP, archive_url};
 use crate::core::settings::Epoch;
 use crate::core::uncertain::UncertainPeriod;
@@ -462,7 +463,7 @@ impl Folder {
                 time,
             )),
             Backend::Store(uploads) => {
-                let time = AttributeValue::from(moment::rfc3339(time));
+                let time = AttributeValue::from(rfc3339(time));
                 let attributes = Attributes::from_iter([(self.archive.dialect.timestamp_attribute(), time)]);
                 Upload::Store(uploads.send(path, attributes, file.size))
             }

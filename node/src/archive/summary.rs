@@ -3,7 +3,7 @@
 use super::ArchiveError;
 use super::chain::{ArchiveFiles, File, cover, header, records};
 use super::locate::{ArchivedState, History, attempt, next_state};
-use super::moment::{Moment, now};
+use super::moment::{PointInTime, now};
 use super::store::{Archive, Folder};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl Archive {
     pub(super) async fn existing(&self) -> Result<Vec<String>, ArchiveError> {
         let mut found = Vec::new();
         for name in self.expected().await? {
-            if existed(&self.of(&name), Moment::Newest).await? {
+            if existed(&self.of(&name), PointInTime::Newest).await? {
                 found.push(name);
             }
         }
@@ -84,14 +84,14 @@ impl Archive {
 
 /// Whether a database with this name existed at a point in time. Except for the newest state, this includes one
 /// that was dropped by then.
-pub async fn existed(folder: &Folder, moment: Moment) -> Result<bool, ArchiveError> {
-    if moment == Moment::Newest {
+pub async fn existed(folder: &Folder, point: PointInTime) -> Result<bool, ArchiveError> {
+    if point == PointInTime::Newest {
         // Read the manifest first: newer files may record the database's creation or its drop.
         let manifest = folder.archive.manifest().await?.unwrap_or_default();
         let last = folder.list().await?.last_file().filter(|file| file.max > manifest.index);
         return Ok(last.map_or(manifest.last_of(&folder.database) > 0, |file| !file.is_tombstone()));
     }
-    match History::look_up(folder, moment, false).await {
+    match History::look_up(folder, point, false).await {
         Err(ArchiveError::Missing(_) | ArchiveError::Empty(_)) => Ok(false),
         // The restore reports the details.
         Ok(_) | Err(ArchiveError::Gap(_) | ArchiveError::NotYetArchived(_)) => Ok(true),
@@ -101,11 +101,11 @@ pub async fn existed(folder: &Folder, moment: Moment) -> Result<bool, ArchiveErr
 
 /// How long to wait for a recent point in time to be archived. `None` if no node is uploading, or the entry is too
 /// far ahead.
-pub async fn wait_timeout(archive: &Archive, moment: Moment) -> Result<Option<Duration>, ArchiveError> {
+pub async fn wait_timeout(archive: &Archive, point: PointInTime) -> Result<Option<Duration>, ArchiveError> {
     let Some(manifest) = archive.manifest().await? else { return Ok(None) };
     let has_writer = manifest.lease_end() > now();
-    let is_near =
-        has_writer && !matches!(moment, Moment::Entry(index) if index > manifest.index + MAX_ENTRIES_AHEAD);
+    let is_near = has_writer
+        && !matches!(point, PointInTime::Entry(index) if index > manifest.index + MAX_ENTRIES_AHEAD);
     Ok(is_near.then(|| MAX_UPLOAD_DELAY + Duration::from_millis(2 * manifest.interval)))
 }
 

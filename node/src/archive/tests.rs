@@ -1,7 +1,7 @@
 //! A test archive: one in-memory database, written as the uploader does, with the checksums of all its states.
 
 use super::chain::{File, JOURNAL, SNAPSHOT};
-use super::moment::Moment;
+use super::moment::PointInTime;
 use super::restore::{RestoreProgress, restore};
 use super::store::{Archive, ArchiveManifest, Archived, VERSION};
 use super::{journal, ltx};
@@ -138,16 +138,16 @@ impl Fixture {
         self.archive.write_manifest(&manifest, false).await.unwrap();
     }
 
-    pub(super) async fn restored(&self, moment: Moment) -> Result<(u64, DbChecksum), String> {
+    pub(super) async fn restored(&self, point: PointInTime) -> Result<(u64, DbChecksum), String> {
         let dir = tempfile::tempdir().unwrap();
-        let done = restore(&self.archive.of("app"), moment, &dir.path().join("a.db"), &NoProgress).await;
+        let done = restore(&self.archive.of("app"), point, &dir.path().join("a.db"), &NoProgress).await;
         done.map(|done| (done.index, done.checksum)).map_err(|error| error.to_string())
     }
 
     /// Asserts that restoring `entry` yields the state of `index`.
     pub(super) async fn has_entry(&self, index: u64, entry: u64) {
         assert_eq!(
-            self.restored(Moment::Entry(entry)).await,
+            self.restored(PointInTime::Entry(entry)).await,
             Ok((index, self.states[&index])),
             "entry {entry}"
         );
@@ -159,7 +159,7 @@ impl Fixture {
         self.has_entry(index, until - 1).await;
         for time in [time(index), time(until) - 1] {
             assert_eq!(
-                self.restored(Moment::Time(time)).await,
+                self.restored(PointInTime::Time(time)).await,
                 Ok((index, self.states[&index])),
                 "time {time}"
             );
@@ -168,9 +168,9 @@ impl Fixture {
 
     /// Asserts that restoring this entry or its time fails with this text.
     pub(super) async fn lacks(&self, index: u64, why: &str) {
-        for moment in [Moment::Entry(index), Moment::Time(time(index))] {
-            let message = self.restored(moment).await.unwrap_err();
-            assert!(message.contains(why), "{moment}: {message}");
+        for point in [PointInTime::Entry(index), PointInTime::Time(time(index))] {
+            let message = self.restored(point).await.unwrap_err();
+            assert!(message.contains(why), "{point}: {message}");
         }
     }
 }

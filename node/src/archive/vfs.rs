@@ -1,7 +1,7 @@
 //! Opens historical views as read-only databases in this process's SQLite, through a VFS built on `sqlite-vfs`. A
 //! view's file name is its key: `NAME@INDEX.NUMBER`.
 
-use super::past::Past;
+use super::past::HistoricalView;
 use crate::core::lock::lock;
 use crate::db::sql::uri_path;
 use rusqlite::{Connection, OpenFlags};
@@ -18,7 +18,7 @@ use tracing::error;
 const VFS_NAME: &std::ffi::CStr = c"quire-past";
 
 /// The open views, by key.
-static OPEN_VIEWS: LazyLock<Mutex<HashMap<String, Weak<Past>>>> = LazyLock::new(Mutex::default);
+static OPEN_VIEWS: LazyLock<Mutex<HashMap<String, Weak<HistoricalView>>>> = LazyLock::new(Mutex::default);
 /// If registration fails, SQLite later reports that there is no such VFS.
 static REGISTERED: LazyLock<()> = LazyLock::new(|| {
     if let Err(error) = sqlite_vfs::register(VFS_NAME.to_str().unwrap_or_default(), ViewVfs, false) {
@@ -26,18 +26,18 @@ static REGISTERED: LazyLock<()> = LazyLock::new(|| {
     }
 });
 
-impl Past {
+impl HistoricalView {
     /// Registers the view with the VFS, until its last reference is dropped.
-    pub(super) fn share(mut self) -> Arc<Past> {
+    pub(super) fn share(mut self) -> Arc<HistoricalView> {
         static KEYS: AtomicU64 = AtomicU64::new(0);
         self.key = format!("{}@{}.{}", self.database(), self.index, KEYS.fetch_add(1, Relaxed));
-        let past = Arc::new(self);
-        lock(&OPEN_VIEWS).insert(past.key.clone(), Arc::downgrade(&past));
-        past
+        let view = Arc::new(self);
+        lock(&OPEN_VIEWS).insert(view.key.clone(), Arc::downgrade(&view));
+        view
     }
 
     /// Opens the view in SQLite. This and all reads block, so don't call it on an async thread.
-    pub fn connect(self: &Arc<Past>) -> Result<Connection, rusqlite::Error> {
+    pub fn connect(self: &Arc<HistoricalView>) -> Result<Connection, rusqlite::Error> {
         LazyLock::force(&REGISTERED);
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         Connection::open_with_flags_and_vfs(&self.key, flags, VFS_NAME)
@@ -52,14 +52,17 @@ impl Past {
     }
 
     /// Opens the view, and attaches another one as the schema `was`.
-    pub fn connect_with(self: &Arc<Past>, other: &Past) -> Result<Connection, rusqlite::Error> {
+    pub fn connect_with(
+        self: &Arc<HistoricalView>,
+        other: &HistoricalView,
+    ) -> Result<Connection, rusqlite::Error> {
         let connection = self.connect()?;
         connection.execute("ATTACH ?1 AS was", [&other.key])?;
         Ok(connection)
     }
 }
 
-impl Drop for Past {
+impl Drop for HistoricalView {
     fn drop(&mut self) {
         lock(&OPEN_VIEWS).remove(&self.key);
     }
@@ -69,7 +72,7 @@ struct ViewVfs;
 
 /// A file that SQLite has open.
 enum OpenFile {
-    View(Arc<Past>, LockKind),
+    View(Arc<HistoricalView>, LockKind),
     /// Temporary files, for sorting.
     Temporary(std::fs::File),
 }
@@ -84,8 +87,8 @@ impl Vfs for ViewVfs {
     fn open(&self, name: &str, options: OpenOptions) -> Result<OpenFile, io::Error> {
         match options.kind {
             OpenKind::MainDb => {
-                let past = lock(&OPEN_VIEWS).get(name).and_then(Weak::upgrade);
-                past.map(|past| OpenFile::View(past, LockKind::None))
+                let view = lock(&OPEN_VIEWS).get(name).and_then(Weak::upgrade);
+                view.map(|view| OpenFile::View(view, LockKind::None))
                     .ok_or_else(|| io::ErrorKind::NotFound.into())
             }
             OpenKind::TempDb | OpenKind::TempJournal | OpenKind::TransientDb | OpenKind::SubJournal => {
@@ -125,14 +128,14 @@ impl DatabaseHandle for OpenFile {
 
     fn size(&self) -> Result<u64, io::Error> {
         match self {
-            OpenFile::View(past, _) => Ok(past.size()),
+            OpenFile::View(view, _) => Ok(view.size()),
             OpenFile::Temporary(file) => Ok(file.metadata()?.len()),
         }
     }
 
     fn read_exact_at(&mut self, out: &mut [u8], offset: u64) -> Result<(), io::Error> {
         match self {
-            OpenFile::View(past, _) => past.read(out, offset),
+            OpenFile::View(view, _) => view.read(out, offset),
             OpenFile::Temporary(file) => file.read_exact_at(out, offset),
         }
     }

@@ -1,7 +1,7 @@
 //! An overlay of the pages that transactions have written since a base state. They are kept in memory up to a
 //! limit, and spilled to a temporary file beyond it.
 
-use super::images::Images;
+use super::images::SpillFile;
 use crate::core::lock::lock;
 use crate::core::rows::RowsError;
 use bytes::Bytes;
@@ -11,19 +11,19 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 /// Bytes that a [`Pool`] may hold in memory.
-pub(crate) const HELD: usize = 16 << 20;
+pub(crate) const MAX_MEMORY_BYTES: usize = 16 << 20;
 /// The page map shrinks once its capacity exceeds its length by this factor.
 const SHRINK_FACTOR: usize = 16;
 
 /// The pool that all databases with one page size share.
-pub(crate) type Shared = Arc<Mutex<Pool>>;
+pub(crate) type SharedPool = Arc<Mutex<Pool>>;
 
 /// Memory and a spill file for pages of one size.
 #[derive(Debug)]
 pub(crate) struct Pool {
     /// Bytes that may still be held in memory.
     free_bytes: usize,
-    images: Images,
+    images: SpillFile,
     /// The number of pages in the file.
     spilled: usize,
 }
@@ -37,8 +37,8 @@ enum Image {
 
 /// The pages written since the base state.
 #[derive(Debug)]
-pub(crate) struct Written {
-    pool: Shared,
+pub(crate) struct PageOverlay {
+    pool: SharedPool,
     count: u32,
     /// Each with the index of the transaction that wrote it last.
     pages: HashMap<u32, (u64, Image)>,
@@ -53,7 +53,7 @@ pub(crate) struct NextPages {
 
 impl Pool {
     /// Keeps up to `held` bytes in memory, and spills the rest to `images`.
-    pub(crate) fn new(images: Images, held: usize) -> Pool {
+    pub(crate) fn new(images: SpillFile, held: usize) -> Pool {
         Pool { free_bytes: held, images, spilled: 0 }
     }
 
@@ -83,10 +83,10 @@ impl Pool {
     }
 }
 
-impl Written {
+impl PageOverlay {
     /// An empty overlay on a base state with `count` pages.
-    pub(crate) fn new(pool: Shared, count: u32) -> Written {
-        Written { pool, count, pages: HashMap::new() }
+    pub(crate) fn new(pool: SharedPool, count: u32) -> PageOverlay {
+        PageOverlay { pool, count, pages: HashMap::new() }
     }
 
     /// Adds a transaction, or a part of one, to `next`.
@@ -149,7 +149,7 @@ impl Written {
     }
 }
 
-impl Drop for Written {
+impl Drop for PageOverlay {
     fn drop(&mut self) {
         lock(&self.pool).forget(self.pages.drain().map(|(_, (_, old))| old));
     }
@@ -169,11 +169,12 @@ mod tests {
     #[test]
     fn discarded_pages_free_their_disk_space() {
         let dir = tempfile::tempdir().unwrap();
-        let mut pool = Pool::new(Images::new(dir.path()).unwrap(), HELD);
+        let mut pool = Pool::new(SpillFile::new(dir.path()).unwrap(), MAX_MEMORY_BYTES);
         let image = vec![7; 1 << 16];
-        let images: Vec<_> = (0..2 * HELD / image.len()).map(|_| pool.add(&image).unwrap()).collect();
-        assert_eq!((pool.free_bytes, pool.images.size()), (0, HELD as u64));
+        let images: Vec<_> =
+            (0..2 * MAX_MEMORY_BYTES / image.len()).map(|_| pool.add(&image).unwrap()).collect();
+        assert_eq!((pool.free_bytes, pool.images.size()), (0, MAX_MEMORY_BYTES as u64));
         pool.forget(images);
-        assert_eq!((pool.free_bytes, pool.images.size()), (HELD, 0));
+        assert_eq!((pool.free_bytes, pool.images.size()), (MAX_MEMORY_BYTES, 0));
     }
 }

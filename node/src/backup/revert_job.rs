@@ -4,8 +4,8 @@
 use super::load::{LoadError, PATIENCE, not_written, sqlite};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
-use crate::archive::changes::{Changes, Event, Wanted};
-use crate::archive::past::Past;
+use crate::archive::changes::{ChangeFilter, Changes, Event};
+use crate::archive::past::HistoricalView;
 use crate::gate::own::WriteTarget;
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::Connection;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub struct RevertJob {
     /// The past states, with their schema names.
-    pub states: Vec<(&'static str, Arc<Past>)>,
+    pub states: Vec<(&'static str, Arc<HistoricalView>)>,
     pub policy: Policy,
     /// Rolls back instead of committing.
     pub is_preview: bool,
@@ -56,7 +56,7 @@ impl RevertJob {
 
 /// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
 pub fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
-    let wanted = Wanted { tables: history.tables(), ..Wanted::default() };
+    let wanted = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
     let may_go_on = || stop.why().map_or(Ok(()), |why| Err(why.to_owned()));
     let read = changes.read(&wanted, staging, &may_go_on, &mut |_, event| {
         match event {

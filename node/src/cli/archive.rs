@@ -7,7 +7,7 @@ use super::progress;
 use super::run::paths::replicated;
 use crate::archive::ArchiveError;
 use crate::archive::locate::ArchivedState;
-use crate::archive::moment::{Moment, now, rfc3339};
+use crate::archive::moment::{PointInTime, now, rfc3339};
 use crate::archive::restore::{RestoreProgress, Restored, restore as restore_to};
 use crate::archive::store::Archive;
 use crate::archive::summary::{existed, summary, wait_timeout};
@@ -40,7 +40,7 @@ impl RestoreProgress for ProgressBar {
 pub(super) struct Site {
     pub(super) runtime: Runtime,
     pub(super) archive: Archive,
-    pub(super) moment: Moment,
+    pub(super) moment: PointInTime,
 }
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
@@ -51,7 +51,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     let archive = Archive::open(url, false)?;
     let moment = match &args.at {
         Some(text) => text.parse().map_err(anyhow::Error::msg).context("--at")?,
-        None => Moment::Newest,
+        None => PointInTime::Newest,
     };
     let moment = moment.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
     let site = Site { runtime, archive, moment };
@@ -109,12 +109,12 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: Moment::Newest };
-    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, Moment::Newest));
+    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: PointInTime::Newest };
+    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, PointInTime::Newest));
     let mut faults = Vec::new();
     for &(name, last, checksum) in states {
         let directory = tempfile::Builder::new().prefix("quire-verify-").tempdir()?;
-        site.moment = Moment::Entry(last);
+        site.moment = PointInTime::Entry(last);
         match site.one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: found, .. }) => {
@@ -172,11 +172,11 @@ pub(super) fn all_of(failed: &[&str]) -> anyhow::Result<ExitCode> {
 
 /// Asks the cluster to upload new transactions now, if the archive is its own, as it may do so only once an
 /// hour. Without a cluster, the archive stays as it is.
-fn hurry(node: &ClientArgs, url: &str, database: &str, moment: Moment) {
+fn hurry(node: &ClientArgs, url: &str, database: &str, moment: PointInTime) {
     let is_recent = match moment {
-        Moment::Newest => true,
-        Moment::Time(time) => time + RECENT > now(),
-        Moment::Entry(_) | Moment::Ago(_) => false,
+        PointInTime::Newest => true,
+        PointInTime::Time(time) => time + RECENT > now(),
+        PointInTime::Entry(_) | PointInTime::Ago(_) => false,
     };
     let Ok(client) = Client::with(node) else { return };
     let is_its_own = || client.get("/status?key=store.archive").is_ok_and(|archive| archive["url"] == *url);

@@ -9,7 +9,7 @@ use super::client::Client;
 use super::litter::Litter;
 use super::restore::{StableFile, load, report};
 use crate::archive::ArchiveError;
-use crate::archive::past::Past;
+use crate::archive::past::HistoricalView;
 use crate::config::args::RestoreArgs;
 use crate::db::export::{JournalMode, set_journal};
 use anyhow::{Context as _, ensure};
@@ -72,7 +72,7 @@ impl Site {
     /// Whether a database of the cluster has the wanted state. Of both, only the first page is read.
     fn is_there(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
         let find = async {
-            let past = Arc::new(Past::find(&self.archive.of(name), self.moment).await?);
+            let past = Arc::new(HistoricalView::find(&self.archive.of(name), self.moment).await?);
             let of = past.clone();
             let first = spawn_blocking(move || of.image(PageNo(1))).await.map_err(std::io::Error::other);
             Ok::<_, anyhow::Error>((past, first??))

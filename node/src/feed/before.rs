@@ -1,7 +1,7 @@
 //! Reads the pages of a database before and after the next transaction: from the log entries since the
 //! durable one, or else from the database file.
 
-use crate::archive::written::{NextPages, Shared, Written};
+use crate::archive::written::{NextPages, PageOverlay, SharedPool};
 use crate::core::rows::{Pages, RowsError};
 use crate::db::database::Database;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ const RECENT: usize = 128;
 pub(crate) struct Before {
     /// The last entry of the database file, when that was last checked.
     durable: u64,
-    written: Written,
+    written: PageOverlay,
     /// Some pages of the database file.
     recent: RefCell<HashMap<u32, Bytes>>,
 }
@@ -33,8 +33,8 @@ pub(crate) struct FeedState<'a> {
 
 impl Before {
     /// A database as its file has it: with so many pages, up to this entry.
-    pub(crate) fn new(images: Shared, durable: u64, count: u32) -> Before {
-        Before { durable, written: Written::new(images, count), recent: RefCell::default() }
+    pub(crate) fn new(images: SharedPool, durable: u64, count: u32) -> Before {
+        Before { durable, written: PageOverlay::new(images, count), recent: RefCell::default() }
     }
 
     /// Takes a transaction, or a part of it.

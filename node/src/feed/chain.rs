@@ -5,7 +5,7 @@ use super::event::Events;
 use super::keep::{FeedWriter, Feeds, Kept};
 use crate::archive::cursor::{Cursor, Effect};
 use crate::archive::log;
-use crate::archive::written::{NextPages, Shared};
+use crate::archive::written::{NextPages, SharedPool};
 use crate::core::command::TransactionHead;
 use crate::db::changed::Changed;
 use crate::db::database::Database;
@@ -39,7 +39,12 @@ pub(super) struct FeedBase {
 
 impl FeedBase {
     /// Begins with the state of the database file.
-    pub(super) fn new(database: &Database, kept: Arc<Kept>, feeds: &Arc<Feeds>, images: Shared) -> FeedBase {
+    pub(super) fn new(
+        database: &Database,
+        kept: Arc<Kept>,
+        feeds: &Arc<Feeds>,
+        images: SharedPool,
+    ) -> FeedBase {
         let (stored, end) = (database.stored(), kept.end());
         FeedBase {
             cursor: Cursor::new(stored.position.index),

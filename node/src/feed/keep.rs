@@ -5,7 +5,7 @@
 mod kept;
 mod writer;
 
-use crate::archive::images::Images;
+use crate::archive::images::SpillFile;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::registry::Registry;
@@ -248,9 +248,9 @@ impl Feeds {
         lock(&self.all).kept.values().any(|kept| kept.readers.load(Ordering::Relaxed) > 0)
     }
 
-    pub(super) fn images(&self) -> io::Result<Images> {
+    pub(super) fn images(&self) -> io::Result<SpillFile> {
         create_dir_all(&self.directory)?;
-        Images::new(&self.directory)
+        SpillFile::new(&self.directory)
     }
 
     /// Removes the feeds of all other databases.

@@ -6,7 +6,7 @@
 
 use super::chain::FeedBase;
 use super::keep::{Feeds, MISSING};
-use crate::archive::written::{HELD, Pool, Shared};
+use crate::archive::written::{MAX_MEMORY_BYTES, Pool, SharedPool};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
 use crate::db::fed::Fed;
@@ -84,7 +84,7 @@ struct Reader {
     chains: BTreeMap<DbId, FeedBase>,
     /// Databases that have no feed now.
     without: BTreeSet<DbId>,
-    images: BTreeMap<PageSize, Shared>,
+    images: BTreeMap<PageSize, SharedPool>,
     synced: Instant,
     /// The length of the current pause, and its end.
     pause: Duration,
@@ -290,7 +290,7 @@ impl Reader {
                 Some(images) => images.clone(),
                 None => {
                     let images = self.feeds.images().map_err(|error| error.to_string())?;
-                    let images = Arc::new(Mutex::new(Pool::new(images, HELD)));
+                    let images = Arc::new(Mutex::new(Pool::new(images, MAX_MEMORY_BYTES)));
                     self.images.insert(database.page_size, images.clone());
                     images
                 }

@@ -1,8 +1,8 @@
 //! Serves an app that reads a past state of a database (`at=` in its URI).
 
 use super::session::{Session, SessionError};
-use crate::archive::past::Past;
-use crate::archive::pasts::Pasts;
+use crate::archive::past::HistoricalView;
+use crate::archive::pasts::ViewResolver;
 use quire_vfs::format::PageNo;
 use quire_vfs::gate::proto::{PastState, Refusal, RefusalCode, Request, Response};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Session {
     /// Finds the state, and sends its pages until the app closes the connection.
     pub(super) async fn past(
         &mut self,
-        pasts: &Pasts,
+        pasts: &ViewResolver,
         name: &str,
         at: &str,
         wait: Duration,
@@ -49,11 +49,11 @@ impl Session {
 
     async fn find_past(
         &self,
-        pasts: &Pasts,
+        pasts: &ViewResolver,
         name: &str,
         at: &str,
         wait: Duration,
-    ) -> Result<Arc<Past>, Refusal> {
+    ) -> Result<Arc<HistoricalView>, Refusal> {
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
         crate::core::name::check(name).map_err(|why| invalid(why.to_string()))?;
         let moment = at.parse().map_err(invalid)?;
@@ -64,7 +64,7 @@ impl Session {
     }
 }
 
-async fn read(past: Arc<Past>, page: PageNo) -> Result<Response, Refusal> {
+async fn read(past: Arc<HistoricalView>, page: PageNo) -> Result<Response, Refusal> {
     if page.0 == 0 || page.0 > past.pages() {
         return Err(Refusal::new(RefusalCode::Invalid, format!("the database had no page {page} then")));
     }

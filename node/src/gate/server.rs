@@ -1,7 +1,7 @@
 //! The socket. Its mode is 0600 by default: only the node's own user may connect; with a group, 0660.
 
 use super::{session, wire};
-use crate::archive::pasts::Pasts;
+use crate::archive::pasts::ViewResolver;
 use crate::node::Node;
 use crate::node::access::{Access, AccessError};
 use crate::node::limits;
@@ -41,7 +41,7 @@ pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
 /// Serves connections until the node stops.
 pub async fn serve(listener: UnixListener, node: Arc<Node>) {
     let places = Arc::new(Semaphore::new(MAX_SESSIONS));
-    let pasts = Arc::new(Pasts::default());
+    let pasts = Arc::new(ViewResolver::default());
     let mut is_short = false;
     loop {
         let stream = match listener.accept().await {

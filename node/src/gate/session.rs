@@ -3,7 +3,7 @@
 
 use super::parts::{Unfinished, leave_out};
 use super::reads;
-use crate::archive::pasts::Pasts;
+use crate::archive::pasts::ViewResolver;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::claims::{self, Claim};
 use crate::cluster::leases::{self, ProposalFate};
@@ -176,7 +176,7 @@ pub(crate) async fn run(
     ),
     (id, pid): (SessionId, Option<u32>),
     node: Arc<Node>,
-    pasts: Arc<Pasts>,
+    pasts: Arc<ViewResolver>,
 ) -> Result<(), SessionError> {
     let mut session = Session::new(id, node, stream, out);
     let first = timeout(HELLO_DEADLINE, session.inbox.next()).await.map_err(|_| SessionError::Slow)?;

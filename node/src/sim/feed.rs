@@ -10,8 +10,8 @@
 use super::follower::{Follower, database_of};
 use super::world::World;
 use crate::archive::cursor::Effect;
-use crate::archive::images::Images;
-use crate::archive::written::{HELD, NextPages, Pool, Shared};
+use crate::archive::images::SpillFile;
+use crate::archive::written::{MAX_MEMORY_BYTES, NextPages, Pool, SharedPool};
 use crate::core::command::{Command, DbId};
 use crate::core::rows::Pages as _;
 use crate::db::database::Database;
@@ -43,7 +43,7 @@ struct Feed {
     followers: BTreeMap<DbId, Follower>,
     /// With the entry up to which the file had all when it began.
     chains: BTreeMap<DbId, (u64, Before)>,
-    images: Shared,
+    images: SharedPool,
 }
 
 impl World {
@@ -70,7 +70,7 @@ impl World {
 
 /// Reads for as long as the node lives.
 pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBuf) {
-    let images = Arc::new(Mutex::new(Pool::new(Images::new(&dir).unwrap(), HELD)));
+    let images = Arc::new(Mutex::new(Pool::new(SpillFile::new(&dir).unwrap(), MAX_MEMORY_BYTES)));
     let (followers, chains) = (BTreeMap::new(), BTreeMap::new());
     let next = node.machine().durable().map_or(0, |at| at.index + 1);
     let mut feed = Feed { world: world.clone(), id, next, followers, chains, images };

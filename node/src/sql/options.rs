@@ -2,7 +2,7 @@
 
 use super::params::Params;
 use super::request::Output;
-use crate::archive::moment::Moment;
+use crate::archive::moment::PointInTime;
 use std::time::Duration;
 
 /// Default time limit of a request.
@@ -57,9 +57,9 @@ pub struct Options {
     pub split: bool,
     pub database: String,
     /// Read the state at this moment.
-    pub at: Option<Moment>,
+    pub at: Option<PointInTime>,
     /// With `at`: attach the state at this moment as the schema `was`.
-    pub against: Option<Moment>,
+    pub against: Option<PointInTime>,
 }
 
 impl Options {

@@ -16,7 +16,7 @@ use super::nesting::Nesting;
 use super::quick::Quick;
 use super::request::{Kind, Request};
 use super::run::{self, Bounded, Runner, Sink};
-use crate::archive::past::Past;
+use crate::archive::past::HistoricalView;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::db::memory;
@@ -82,7 +82,7 @@ struct Ready {
 pub(super) enum Source {
     Database(Arc<Database>),
     /// A past state, and another one to compare with.
-    Past(Arc<Past>, Option<Arc<Past>>),
+    Past(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
 }
 
 impl Source {

@@ -23,8 +23,8 @@ use super::threads::HttpThreads;
 use super::words::needs_a_connection;
 use super::writer::{Job, Start, WriteError, Writer, WriterSettings};
 use crate::archive::ArchiveError;
-use crate::archive::moment::Moment;
-use crate::archive::pasts::Pasts;
+use crate::archive::moment::PointInTime;
+use crate::archive::pasts::ViewResolver;
 use crate::core::command::DbId;
 use crate::core::consensus::replaced;
 use crate::core::lock::lock;
@@ -172,7 +172,7 @@ pub struct Service {
     /// Transactions over several requests.
     pub transactions: Arc<Transactions>,
     /// Past states, as far as the node has an archive.
-    pub pasts: Pasts,
+    pub pasts: ViewResolver,
     crew: Arc<Crew>,
     /// Where requests run.
     pub threads: HttpThreads,
@@ -198,7 +198,7 @@ impl Service {
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
-            pasts: Pasts::default(),
+            pasts: ViewResolver::default(),
             crew: Arc::new(Crew::new(runtime.clone())),
             threads,
         });
@@ -564,7 +564,7 @@ impl Service {
         }
     }
 
-    async fn read_past(&self, asked: Serving<'_>, moment: Moment) -> Reply {
+    async fn read_past(&self, asked: Serving<'_>, moment: PointInTime) -> Reply {
         const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
         let Serving { node, call, options, .. } = asked;
         if call.kind == Kind::Execute {

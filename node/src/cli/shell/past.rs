@@ -1,7 +1,7 @@
 //! The past state that a shell reads. It stays the same for the whole session: "ten minutes ago" counts from
 //! the start of the shell.
 
-use crate::archive::moment::Moment;
+use crate::archive::moment::PointInTime;
 use std::time::Instant;
 
 #[derive(Debug)]
@@ -18,7 +18,7 @@ impl ShellMoment {
     /// From the value of `--at`.
     pub(super) fn new(given: &str) -> anyhow::Result<ShellMoment> {
         let moment = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
-        let ago = if let Moment::Ago(millis) = moment { Some(millis / 1000) } else { None };
+        let ago = if let PointInTime::Ago(millis) = moment { Some(millis / 1000) } else { None };
         Ok(ShellMoment { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
     }
 
