@@ -1,8 +1,13 @@
 //! From node/src/archive.
 
-#[path = "../../node/src/archive/journal.rs"]
+#[path = "../../node/src/archive/format/journal.rs"]
 pub mod journal;
-#[path = "../../node/src/archive/ltx.rs"]
+#[path = "../../node/src/archive/format/ltx.rs"]
 pub mod ltx;
-#[path = "../../node/src/archive/moment.rs"]
-pub mod moment;
+#[path = "../../node/src/archive/history/point_in_time.rs"]
+pub mod point_in_time;
+
+/// The path by which the node's files import it.
+pub mod history {
+    pub use super::point_in_time;
+}

@@ -32,7 +32,7 @@ mod supervisor;
 mod transfer;
 
 pub use crate::api::PERMISSIONS;
-pub use crate::archive::moment::{now, rfc3339};
+pub use crate::archive::history::point_in_time::{now, rfc3339};
 pub use crate::backup::dump::dump;
 pub use crate::config::args::{Cli, ClientArgs};
 pub use crate::core::allocator::Allocator;

@@ -20,8 +20,9 @@ use crate::api;
 use crate::api::auth::Auth;
 use crate::api::door::Door;
 use crate::api::server::Tls;
+use crate::archive::ArchiveError;
 use crate::archive::store::{Archive, abort_unfinished};
-use crate::archive::{ArchiveError, bootstrap, ending, task as archive_task};
+use crate::archive::uploader::{bootstrap, shutdown, task as archive_task};
 use crate::cluster::{announce, clocks, join, membership, names, parting, settings};
 use crate::config::Config;
 use crate::db::context::Context;
@@ -375,7 +376,7 @@ pub async fn stop(node: &Arc<Node>) {
     // Apps could open their databases until now; from now on they wait for the next start.
     let _ = std::fs::remove_file(node.socket_path());
     parting::lend_vote(node).await;
-    let last = ending::last_node(node, until).await;
+    let last = shutdown::last_node(node, until).await;
     if let Some(last) = &last {
         last.catch_up().await;
     }

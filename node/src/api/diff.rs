@@ -10,9 +10,9 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::archive::diff::Diff;
-use crate::archive::moment::rfc3339;
-use crate::archive::past::HistoricalView;
+use crate::archive::history::diff::Diff;
+use crate::archive::history::point_in_time::rfc3339;
+use crate::archive::history::view::HistoricalView;
 use crate::backup::stop::Stop;
 use axum::extract::State;
 use serde_json::json;

@@ -3,9 +3,9 @@
 
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
-use crate::archive::changes::{ChangeFilter, Changes, Event};
-use crate::archive::diff::CancelCheck;
-use crate::archive::moment::PointInTime;
+use crate::archive::history::changes::{ChangeFilter, Changes, Event};
+use crate::archive::history::diff::CancelCheck;
+use crate::archive::history::point_in_time::PointInTime;
 use crate::core::command::DbId;
 use crate::feed::event::{Events, TakeRecord};
 use crate::feed::member::Member;

@@ -15,8 +15,8 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body, revert_job};
-use crate::archive::moment::rfc3339;
-use crate::archive::past::HistoricalView;
+use crate::archive::history::point_in_time::rfc3339;
+use crate::archive::history::view::HistoricalView;
 use crate::backup::load;
 use crate::backup::revert::{self, PAST, Policy, Reverted};
 use crate::backup::revert_job::RevertJob;

@@ -6,7 +6,7 @@
 use super::common::{ARCHIVE, Api};
 use super::refused::Refused;
 use super::upload::LoadPermit;
-use crate::archive::moment::PointInTime;
+use crate::archive::history::point_in_time::PointInTime;
 use crate::backup::revert::{Policy, RevertError};
 use crate::backup::revert_job::{RevertJob, read_history};
 use crate::backup::stop::Stop;

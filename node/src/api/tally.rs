@@ -7,8 +7,8 @@
 //! A table with another SQL also has `"schema"`: `created`, `altered` or `dropped`. With the last transaction of a database comes
 //! `"dropped":true`.
 
-use crate::archive::changes::{At, Event};
-use crate::archive::paired::name;
+use crate::archive::history::changes::{At, Event};
+use crate::archive::history::paired::name;
 use crate::core::rows::Pair;
 use serde::Serialize;
 use serde_json::json;

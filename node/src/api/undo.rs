@@ -10,8 +10,8 @@
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
 use super::{Params, body, revert_job};
-use crate::archive::diff::Diff;
-use crate::archive::paired::key_text;
+use crate::archive::history::diff::Diff;
+use crate::archive::history::paired::key_text;
 use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use crate::cluster::catalog;

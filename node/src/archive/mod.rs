@@ -12,68 +12,19 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `store`, `client`, `listing` | the object store, and the names in it |
-//! | `outbox`, `patience`, `unfinished`, `directory` | files on their way there, however long that takes; in a directory |
-//! | `download` | files on their way from there |
-//! | `ltx`, `journal`, `reader` | the two kinds of files |
-//! | `cursor` | follows a database's commits through the log |
-//! | `task`, `monitor` | run on every node: choose between uploading and reading, and compare the archive with the log |
-//! | `feeder`, `upload` | have the leader upload what is new |
-//! | `lineage` | proves that the archive has this cluster's history |
-//! | `bootstrap` | starts a new cluster from the archive |
-//! | `ending` | has the last node to stop upload what is left |
-//! | `chain`, `locate` | which files lead to a state, and which state a moment means |
-//! | `summary`, `survey` | what could be restored, and whether what was uploaded is still there |
-//! | `compact`, `merge`, `expire` | merge files, and remove what is too old |
-//! | `restore` | writes a state to a file, and proves it |
-//! | `past`, `vfs` | a state in the archive, which SQLite can read |
-//! | `log` | what is read of this node's log beside that |
-//! | `pasts` | finds the state that a request means |
-//! | `diff`, `paired` | what differs between two states |
-//! | `changes`, `replay`, `written`, `images` | the rows that each transaction has changed |
-//! | `last` | where the last transactions begin |
+//! | `format` | LTX files, journals, and how they chain |
+//! | `store` | the object store or directory, the manifest, and file names |
+//! | `compaction` | merges files, and removes expired ones |
+//! | `history` | restore, historical views, diffs and row changes |
+//! | `uploader` | everything that needs a running node; the other modules don't import it |
 
-pub(crate) mod bootstrap;
-pub mod chain;
-pub mod changes;
-mod client;
-mod compact;
-pub(crate) mod cursor;
-pub mod diff;
-mod directory;
-mod download;
-pub(crate) mod ending;
-mod expire;
-mod feeder;
-pub(crate) mod images;
-pub mod journal;
-mod last;
-mod lineage;
-mod listing;
-pub mod locate;
-pub(crate) mod log;
-pub mod ltx;
-mod merge;
-pub mod moment;
-mod monitor;
-mod outbox;
-pub mod paired;
-pub mod past;
-pub(crate) mod pasts;
-mod patience;
-mod reader;
-mod replay;
-pub mod restore;
+mod compaction;
+pub mod format;
+pub mod history;
 pub mod store;
-pub mod summary;
-mod survey;
-pub(crate) mod task;
 #[cfg(test)]
 mod tests;
-mod unfinished;
-mod upload;
-mod vfs;
-pub(crate) mod written;
+pub(crate) mod uploader;
 
 use std::path::PathBuf;
 use tokio::task::JoinError;

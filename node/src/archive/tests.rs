@@ -1,10 +1,10 @@
 //! A test archive: one in-memory database, written as the uploader does, with the checksums of all its states.
 
-use super::chain::{File, JOURNAL, SNAPSHOT};
-use super::moment::PointInTime;
-use super::restore::{RestoreProgress, restore};
+use super::format::chain::{File, JOURNAL, SNAPSHOT};
+use super::format::{journal, ltx};
+use super::history::point_in_time::PointInTime;
+use super::history::restore::{RestoreProgress, restore};
 use super::store::{Archive, ArchiveManifest, Archived, VERSION};
-use super::{journal, ltx};
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
 use quire_vfs::format::{PageNo, PageSize};

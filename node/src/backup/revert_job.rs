@@ -4,8 +4,8 @@
 use super::load::{LoadError, PATIENCE, not_written, sqlite};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
-use crate::archive::changes::{ChangeFilter, Changes, Event};
-use crate::archive::past::HistoricalView;
+use crate::archive::history::changes::{ChangeFilter, Changes, Event};
+use crate::archive::history::view::HistoricalView;
 use crate::gate::own::WriteTarget;
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::Connection;

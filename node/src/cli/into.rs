@@ -9,7 +9,7 @@ use super::client::Client;
 use super::litter::Litter;
 use super::restore::{StableFile, load, report};
 use crate::archive::ArchiveError;
-use crate::archive::past::HistoricalView;
+use crate::archive::history::view::HistoricalView;
 use crate::config::args::RestoreArgs;
 use crate::db::export::{JournalMode, set_journal};
 use anyhow::{Context as _, ensure};

@@ -1,7 +1,7 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, remember};
-use super::run::manager;
+use super::run::systemd;
 use crate::api::auth::Auth;
 use crate::api::server::Tls;
 use crate::config::args::NodeArgs;
@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Tells the supervisor that has started this program how the node is, by the protocol of systemd (`sd_notify(3)`).
 fn tell_supervisor(state: &[u8]) {
-    if let Err(error) = manager::notify(state) {
+    if let Err(error) = systemd::notify(state) {
         warn!("can't tell NOTIFY_SOCKET that the node is up: {error}");
     }
 }
@@ -100,7 +100,7 @@ fn return_large_blocks() {
 
 pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     end_with_parent(STOP)?;
-    manager::close_sockets();
+    systemd::close_sockets();
     // `quire run` starts it as /proc/self/exe, and `ps` and `top` would call it `exe`. Nothing depends on the name.
     let _ = std::fs::write("/proc/self/comm", "quire");
     #[cfg(target_env = "gnu")]

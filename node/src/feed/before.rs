@@ -1,7 +1,7 @@
 //! Reads the pages of a database before and after the next transaction: from the log entries since the
 //! durable one, or else from the database file.
 
-use crate::archive::written::{NextPages, PageOverlay, SharedPool};
+use crate::archive::history::overlay::{NextPages, PageOverlay, SharedPool};
 use crate::core::rows::{Pages, RowsError};
 use crate::db::database::Database;
 use bytes::Bytes;

@@ -3,9 +3,9 @@
 use super::before::{Before, FeedState};
 use super::event::Events;
 use super::keep::{FeedWriter, Feeds, Kept};
-use crate::archive::cursor::{Cursor, Effect};
-use crate::archive::log;
-use crate::archive::written::{NextPages, SharedPool};
+use crate::archive::history::cursor::{Cursor, Effect};
+use crate::archive::history::overlay::{NextPages, SharedPool};
+use crate::archive::uploader::log;
 use crate::core::command::TransactionHead;
 use crate::db::changed::Changed;
 use crate::db::database::Database;

@@ -1,7 +1,7 @@
 //! Formats changes as JSON, in the form of rqlite's change data capture, and collects them in records.
 
 use super::segment::FeedRecord;
-use crate::archive::paired::name;
+use crate::archive::history::paired::name;
 use crate::core::rows::{Change, Pair, Row, Table};
 use crate::db::schema::value_ref;
 use crate::sql::json::{Json, infinity};

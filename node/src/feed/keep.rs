@@ -5,7 +5,7 @@
 mod kept;
 mod writer;
 
-use crate::archive::images::SpillFile;
+use crate::archive::history::spill::SpillFile;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::registry::Registry;

@@ -6,7 +6,7 @@
 
 use super::chain::FeedBase;
 use super::keep::{Feeds, MISSING};
-use crate::archive::written::{MAX_MEMORY_BYTES, Pool, SharedPool};
+use crate::archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
 use crate::db::fed::Fed;

@@ -1,8 +1,8 @@
 //! Serves an app that reads a past state of a database (`at=` in its URI).
 
 use super::session::{Session, SessionError};
-use crate::archive::past::HistoricalView;
-use crate::archive::pasts::ViewResolver;
+use crate::archive::history::view::HistoricalView;
+use crate::archive::uploader::resolver::ViewResolver;
 use quire_vfs::format::PageNo;
 use quire_vfs::gate::proto::{PastState, Refusal, RefusalCode, Request, Response};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The socket. Its mode is 0600 by default: only the node's own user may connect; with a group, 0660.
 
 use super::{session, wire};
-use crate::archive::pasts::ViewResolver;
+use crate::archive::uploader::resolver::ViewResolver;
 use crate::node::Node;
 use crate::node::access::{Access, AccessError};
 use crate::node::limits;

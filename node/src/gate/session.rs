@@ -3,7 +3,7 @@
 
 use super::parts::{Unfinished, leave_out};
 use super::reads;
-use crate::archive::pasts::ViewResolver;
+use crate::archive::uploader::resolver::ViewResolver;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::claims::{self, Claim};
 use crate::cluster::leases::{self, ProposalFate};

@@ -9,9 +9,9 @@
 
 use super::follower::{Follower, database_of};
 use super::world::World;
-use crate::archive::cursor::Effect;
-use crate::archive::images::SpillFile;
-use crate::archive::written::{MAX_MEMORY_BYTES, NextPages, Pool, SharedPool};
+use crate::archive::history::cursor::Effect;
+use crate::archive::history::overlay::{MAX_MEMORY_BYTES, NextPages, Pool, SharedPool};
+use crate::archive::history::spill::SpillFile;
 use crate::core::command::{Command, DbId};
 use crate::core::rows::Pages as _;
 use crate::db::database::Database;

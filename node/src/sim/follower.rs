@@ -2,7 +2,7 @@
 //! node. A follower must find exactly the transactions of the model, or else report a gap.
 
 use super::world::World;
-use crate::archive::cursor::{Cursor, Effect};
+use crate::archive::history::cursor::{Cursor, Effect};
 use crate::core::command::{Command, DbId};
 use crate::node::Node;
 use quire_raft::LogPosition;

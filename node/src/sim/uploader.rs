@@ -6,7 +6,7 @@ use super::Visit;
 use super::follower::{Follower, database_of};
 use super::raft::Role;
 use super::world::{World, note};
-use crate::archive::cursor::Effect;
+use crate::archive::history::cursor::Effect;
 use crate::core::command::{Command, DbId};
 use crate::node::Node;
 use quire_raft::{LogPosition, Payload};

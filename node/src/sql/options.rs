@@ -2,7 +2,7 @@
 
 use super::params::Params;
 use super::request::Output;
-use crate::archive::moment::PointInTime;
+use crate::archive::history::point_in_time::PointInTime;
 use std::time::Duration;
 
 /// Default time limit of a request.

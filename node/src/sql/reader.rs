@@ -16,7 +16,7 @@ use super::nesting::Nesting;
 use super::quick::Quick;
 use super::request::{Kind, Request};
 use super::run::{self, Bounded, Runner, Sink};
-use crate::archive::past::HistoricalView;
+use crate::archive::history::view::HistoricalView;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::db::memory;

@@ -5,7 +5,7 @@
 
 use super::lines::{LineHead, TakeLine};
 use super::nodes::{FeedError, FeedNodes, answered};
-use crate::archive::moment;
+use crate::archive::history::point_in_time;
 use crate::cli::client::Client;
 use crate::core::rows::{self, Comparison, Go, Pages, Pair, Parents, Side, Table};
 use crate::db::schema::tables;
@@ -53,7 +53,7 @@ pub(super) fn read(
     take: TakeLine<'_>,
 ) -> anyhow::Result<u64> {
     let copy = nodes.ask(|client| copy(client, name))??;
-    let mut lines = Lines { index: copy.index, time: moment::now(), line: None, take };
+    let mut lines = Lines { index: copy.index, time: point_in_time::now(), line: None, take };
     let read = copy.hand_over(name, wanted, &mut lines);
     read.with_context(|| format!("the rows of {name} can't be read"))?;
     lines.end()?;

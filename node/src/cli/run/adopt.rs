@@ -23,8 +23,8 @@
 //! copies one there, the next start imports it.
 
 use super::super::invite::quoted;
-use super::look;
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
+use super::procfs;
 use super::source::{
     ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, page_size, set_journal,
 };
@@ -375,7 +375,7 @@ impl Databases {
         let importing = beside(file, IMPORT_SUFFIX);
         let empty = self.open_for(source, file, name, stop)?;
         // An attempt that was killed after step 1 has left a hard link to the same file.
-        if importing.metadata().is_ok_and(|found| look::is_same(&found, &source.file)) {
+        if importing.metadata().is_ok_and(|found| procfs::is_same(&found, &source.file)) {
             remove_if_there(&importing)?;
         }
         let claimed = target.claim(may_share)?;
@@ -444,13 +444,13 @@ impl Databases {
                 Ok(_) => return Ok(found),
                 Err(error) if error.sqlite_error().map(|error| error.extended_code) == Some(UNCONFIRMED) => {
                     if !std::mem::replace(&mut is_reported, true) {
-                        note!("{}", super::keeper::NO_MAJORITY);
+                        note!("{}", super::node_process::NO_MAJORITY);
                     }
                 }
                 Err(error) => return Err(error.into()),
             }
             if let Some(why) = stop.why() {
-                bail!("{}; {why}", super::keeper::NO_MAJORITY);
+                bail!("{}; {why}", super::node_process::NO_MAJORITY);
             }
         }
     }

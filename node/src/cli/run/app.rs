@@ -2,12 +2,12 @@
 
 use super::banner::Banner;
 use super::claim::ClaimRequest;
-use super::course::{RunState, exit_code};
-use super::keeper::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::launcher::Launcher;
-use super::left::Orphans;
+use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
+use super::orphans::Orphans;
 use super::report::{self, Summaries};
 use super::signals::{Signals, is_from_terminal};
+use super::state::{RunState, exit_code};
 use super::unreplicated::FileMonitor;
 use crate::config::Config;
 use crate::config::args::RunArgs;

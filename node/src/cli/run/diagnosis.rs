@@ -5,7 +5,7 @@
 //! the app's processes are inspected then. The extension leaves a mark in its process for each database that it
 //! opens.
 
-use super::look;
+use super::procfs;
 use crate::db::side_file::side_path;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
@@ -114,7 +114,7 @@ impl Diagnosis {
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
         let lacks_extension = |pid: u32| {
-            let open = look::databases(pid, &expectation.databases);
+            let open = procfs::databases(pid, &expectation.databases);
             // Read after the descriptors, as the mark is made before they are opened. An exiting process has no
             // mappings.
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
@@ -122,11 +122,11 @@ impl Diagnosis {
             let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
             Some(format!(
                 "{} has opened {} without the extension, so its",
-                look::process(pid),
+                procfs::process(pid),
                 found.display()
             ))
         };
-        if let Some(found) = look::with_descendants(app).into_iter().find_map(lacks_extension) {
+        if let Some(found) = procfs::with_descendants(app).into_iter().find_map(lacks_extension) {
             self.report(&found);
         }
     }

@@ -222,7 +222,7 @@ impl AppDirectory {
         }
         let catalog = self.catalog(None)?;
         while !catalog.catch_up() {
-            note!("{}", super::keeper::NO_MAJORITY);
+            note!("{}", super::node_process::NO_MAJORITY);
             if let Some(why) = stop.why() {
                 bail!(why);
             }

@@ -31,24 +31,24 @@ mod banner;
 mod catalog;
 mod channel;
 mod claim;
-mod course;
 mod diagnosis;
 mod directory;
 mod forward;
 mod hooks;
 mod ignore;
-mod keeper;
 mod launcher;
-mod left;
-mod look;
-pub(super) mod manager;
+mod link_monitor;
+mod node_process;
+mod orphans;
 pub(super) mod paths;
+mod procfs;
 mod report;
 mod signals;
 mod single;
 mod source;
+mod state;
+pub(super) mod systemd;
 mod unreplicated;
-mod watch;
 
 use super::node::{PARENT, end_with_parent};
 use crate::backup::stop::Stop;
@@ -60,10 +60,10 @@ use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
 use directory::AppDirectory;
 use hooks::WriteMode;
-use keeper::NodeProcess;
 use launcher::Launcher;
-use manager::Relay;
+use link_monitor::LinkMonitor;
 use nix::sys::signal::Signal;
+use node_process::NodeProcess;
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use signals::Signals;
 use std::ffi::OsString;
@@ -72,9 +72,9 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
+use systemd::Relay;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
-use watch::LinkMonitor;
 
 /// How long the import of a database may take.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -103,7 +103,7 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     end_with_parent(if is_single || is_supervised { Signal::SIGKILL } else { Signal::SIGTERM })?;
     let (program, arguments) = app.split_first().context("no app is named")?;
     let mut app = Command::new(program);
-    manager::readdress(&mut app);
+    systemd::readdress(&mut app);
     if is_supervised {
         app.env(supervisor::SUPERVISED, "1");
     }
@@ -142,7 +142,7 @@ async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> a
     };
     if node.pid().is_some()
         && let Ok(databases) = config.data_dir.join("db").canonicalize()
-        && let Some((process, database)) = look::foreign_process(&databases)
+        && let Some((process, database)) = procfs::foreign_process(&databases)
     {
         note!(
             "the node ends, and {process}, which this command hasn't started, has {} open: it can read, and write only while a node \
@@ -181,7 +181,7 @@ async fn prepare(
     node: &mut NodeProcess,
 ) -> anyhow::Result<Option<Arc<AppDirectory>>> {
     node.start(args.undo).await?;
-    let flags = keeper::node_flags();
+    let flags = node_process::node_flags();
     if node.pid().is_none() && !flags.is_empty() {
         note!(
             "a node already runs in {}, so these flags have no effect: {}. `quire config` shows and changes the \

@@ -9,10 +9,10 @@
 use super::app::{App, AppExit, HANDOVER_DELAY, Restarts};
 use super::claim::ClaimRequest;
 use super::forward::{AppLocation, Forwarder};
-use super::keeper::NodeProcess;
-use super::manager;
+use super::node_process::NodeProcess;
 use super::report::Summaries;
 use super::signals::Signals;
+use super::systemd;
 use crate::config::Config;
 use crate::config::args::RunArgs;
 use anyhow::Context as _;
@@ -143,7 +143,7 @@ impl Single<'_> {
                         if let Some(node) = node.filter(|_| reported != node) {
                             note!("{} runs on node {node}; standing by", self.name);
                             // Otherwise a service manager would time out a service that stands by.
-                            let _ = manager::notify(b"READY=1\nSTATUS=standing by");
+                            let _ = systemd::notify(b"READY=1\nSTATUS=standing by");
                             reported = Some(node);
                         }
                     }

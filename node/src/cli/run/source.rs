@@ -1,6 +1,6 @@
 //! An app's database file while it is imported, and the queries that an import needs.
 
-use super::look;
+use super::procfs;
 use crate::core::files::beside;
 use crate::core::header::Locked;
 use anyhow::{Context as _, anyhow, bail};
@@ -67,7 +67,7 @@ pub(super) fn are_same(one: &Connection, other: &Connection) -> bool {
 }
 
 pub(super) fn check_unused(file: &Metadata, except: Option<&Metadata>) -> anyhow::Result<()> {
-    match &look::users(file, except)[..] {
+    match &procfs::users(file, except)[..] {
         [] => Ok(()),
         [first, rest @ ..] => {
             let others = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
@@ -100,7 +100,7 @@ impl ImportSource {
         let (file, journal) = (source.file.clone(), source.journal.clone());
         drop(source);
         let is_source = |candidate: &PathBuf| {
-            candidate.symlink_metadata().is_ok_and(|found| look::is_same(&found, &file))
+            candidate.symlink_metadata().is_ok_and(|found| procfs::is_same(&found, &file))
         };
         let now = [path.to_owned(), beside(path, ORIGINAL_SUFFIX)].into_iter().find(is_source);
         let restored =

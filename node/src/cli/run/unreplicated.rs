@@ -6,8 +6,8 @@
 
 use super::adopt::is_own_file;
 use super::ignore::Ignored;
-use super::look::{children, with_descendants};
 use super::paths::locate;
+use super::procfs::{children, with_descendants};
 use crate::config::args::RunArgs;
 use crate::core::apps::{RunReport, Unreplicated, printable};
 use crate::core::files::beside;

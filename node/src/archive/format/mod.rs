@@ -1,0 +1,5 @@
+//! The archive's two file formats, and the rule by which their files chain into a state.
+
+pub mod chain;
+pub mod journal;
+pub mod ltx;

@@ -1,0 +1,332 @@
+//! Keeps a node running on a data directory while the app runs.
+//!
+//! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and
+//! stops it gracefully after the app. Several `quire run` share a node: the one that started it holds
+//! `DIR/run.lock`, and when that one exits, the next one to get the lock starts a new node. The other apps keep
+//! running meanwhile, as in any restart.
+//!
+//! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for it.
+
+use super::systemd;
+use crate::config::Config;
+use crate::config::args::{Cli, NodeArgs};
+use crate::node::access::Access;
+use crate::start;
+use anyhow::{Context as _, anyhow, bail};
+use clap::parser::ValueSource;
+use clap::{Args as _, CommandFactory as _};
+use nix::fcntl::Flock;
+use nix::sys::signal::kill;
+use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
+use quire_vfs::gate::address::SocketPath;
+use quire_vfs::shim::vfs::SOCKET;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::net::UnixDatagram;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// How often a node that another process started is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the app's start waits for a leader, once the node is up.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before the command reports what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The backoff before a node or an app is restarted. It doubles each time.
+pub(super) const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(200);
+pub(super) const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
+/// How long a node may take to stop, which must cover its checkpoints and syncing its log.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Advice for the user.
+pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. Start this command, or \
+                                      `quire node`, on the other machines, too";
+/// Log filter of the node: its warnings and errors. The node itself reports why Raft has stopped.
+const LOG_FILTER: &str = "warn,openraft=off";
+
+/// Who runs the node.
+enum Node {
+    /// This command runs it, and reads its state from this socket.
+    Child(Box<Child>, UnixDatagram),
+    /// It has exited, and will be restarted at this time.
+    Exited(Instant),
+    /// Another `quire run` has started it.
+    Shared,
+    /// It runs as a service, or another user has to start it.
+    Foreign,
+}
+
+fn name_of(user: Uid) -> String {
+    User::from_uid(user).ok().flatten().map_or_else(|| user.to_string(), |user| user.name)
+}
+
+/// The owner of a data directory, if it is another user. A node that root started would leave files that the
+/// owner can't open.
+fn other_owner(directory: &Path) -> Option<String> {
+    let owner = Uid::from_raw(directory.metadata().ok()?.uid());
+    let is_own = match geteuid().is_root() {
+        true => Access::check_user(directory).is_ok(),
+        false => owner == geteuid() || owner.is_root() && Access::is_group_volume(directory),
+    };
+    (!is_own).then(|| name_of(owner))
+}
+
+/// How this user can get access to the node's databases.
+fn access_advice(directory: &Path) -> String {
+    let group = directory.join("db").metadata().ok().filter(|found| found.mode() & 0o070 == 0o070);
+    let group = group.and_then(|found| Group::from_gid(Gid::from_raw(found.gid())).ok().flatten());
+    match group {
+        Some(group) => format!(
+            "the members of the group {0} may. Run `sudo usermod --append --groups {0} {1}`, and log in again",
+            group.name,
+            name_of(geteuid())
+        ),
+        None => "run this as the node's user, or start the node with --socket-group".into(),
+    }
+}
+
+pub(super) struct NodeProcess {
+    dir: PathBuf,
+    run_lock: Option<Flock<File>>,
+    node: Node,
+    restarts: bool,
+    backoff: Duration,
+    /// How long the node may take to stop.
+    stop_timeout: Duration,
+}
+
+impl NodeProcess {
+    pub(super) fn new(config: &Config, restarts: bool) -> NodeProcess {
+        let dir = config.data_dir.clone();
+        let stop_timeout = STOP_TIMEOUT + config.archive_stop;
+        NodeProcess {
+            dir,
+            run_lock: None,
+            node: Node::Foreign,
+            restarts,
+            backoff: MIN_RESTART_BACKOFF,
+            stop_timeout,
+        }
+    }
+
+    /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader`, it stops
+    /// waiting for a leader after a timeout, as apps can read without one.
+    pub(super) async fn start(&mut self, needs_leader: bool) -> anyhow::Result<()> {
+        if let Some(owner) = other_owner(&self.dir) {
+            return self.wait_for(&owner).await;
+        }
+        if self.is_up() {
+            self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
+            return Ok(());
+        }
+        Access::make(&self.dir)?;
+        let began = Instant::now();
+        while !self.try_lock()? {
+            // Another process has just started the node.
+            if self.is_up() {
+                self.node = Node::Shared;
+                return Ok(());
+            }
+            if began.elapsed() > LEADER_TIMEOUT {
+                bail!("{}: another quire run has it, and its node does not answer", self.dir.display());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.spawn()?;
+        let Err(why) = self.wait_serving(needs_leader).await else { return Ok(()) };
+        // A service of this user may hold the directory; if it is restarting, it will be up soon.
+        while matches!(start::lock(&self.dir.join("lock")), Err(start::NodeError::Locked(_)))
+            && began.elapsed() < LEADER_TIMEOUT
+        {
+            if self.is_up() {
+                note!("the node that runs in {} serves the app", self.dir.display());
+                self.node = Node::Foreign;
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(why)
+    }
+
+    /// Waits for the node of another user, which may be starting.
+    async fn wait_for(&mut self, owner: &str) -> anyhow::Result<()> {
+        let (dir, began) = (self.dir.display().to_string(), Instant::now());
+        let mut hint = Some(WAIT_NOTICE_DELAY);
+        while let Err(error) = self.connect() {
+            if error.kind() == io::ErrorKind::PermissionDenied {
+                bail!(
+                    "this user may not open the databases of the node in {dir}: {}. Or have a node of your own, with \
+                     another --data-dir",
+                    access_advice(&self.dir)
+                );
+            }
+            if began.elapsed() > LEADER_TIMEOUT && !self.restarts {
+                bail!(
+                    "no node runs in {dir}, and it is for {owner} to start one there: start its service (`sudo systemctl \
+                     start quire`), or have a node of your own, with another --data-dir"
+                );
+            }
+            if hint.take_if(|hint| began.elapsed() > *hint).is_some() {
+                note!("waiting for the node in {dir}, which {owner} has to start");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.node = Node::Foreign;
+        Ok(())
+    }
+
+    fn connect(&self) -> io::Result<()> {
+        let socket = SocketPath::new(&self.dir.join("db").join(SOCKET))?;
+        UnixStream::connect(socket.as_path()).map(drop)
+    }
+
+    /// Whether a node accepts connections from apps.
+    fn is_up(&self) -> bool {
+        self.connect().is_ok()
+    }
+
+    /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
+    fn try_lock(&mut self) -> anyhow::Result<bool> {
+        if self.run_lock.is_none() {
+            self.run_lock = match start::lock(&self.dir.join("run.lock")) {
+                Ok(lock) => Some(lock),
+                Err(start::NodeError::Locked(_)) => None,
+                Err(error) => return Err(error.into()),
+            };
+        }
+        Ok(self.run_lock.is_some())
+    }
+
+    /// Starts the node. The node reports its state by systemd's protocol.
+    fn spawn(&mut self) -> anyhow::Result<()> {
+        let (name, states) = systemd::listen("node")?;
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("quire").arg("node").envs(settings()).env("NOTIFY_SOCKET", format!("@{name}"));
+        command.env(super::super::node::PARENT, std::process::id().to_string());
+        // In a group of its own, so that Ctrl-C at the terminal doesn't end it before the app.
+        command.stdin(Stdio::null()).process_group(0);
+        let child = command.spawn().context("can't start a node")?;
+        self.node = Node::Child(Box::new(child), UnixDatagram::from_std(states)?);
+        Ok(())
+    }
+
+    async fn wait_serving(&mut self, needs_leader: bool) -> anyhow::Result<()> {
+        let Node::Child(child, states) = &mut self.node else { return Ok(()) };
+        let mut deadline = None;
+        let mut hint = Some(Instant::now() + WAIT_NOTICE_DELAY);
+        let mut state = [0; 2048];
+        loop {
+            tokio::select! {
+                received = states.recv(&mut state) => match &state[..received?] {
+                    b"READY=1" if needs_leader => {}
+                    b"READY=1" => deadline = Some(Instant::now() + LEADER_TIMEOUT),
+                    super::super::node::HAS_LEADER => return Ok(()),
+                    other => if let Some(line) = other.strip_prefix(super::super::node::STATUS.as_bytes()) {
+                        hint = None;
+                        note!("{}", String::from_utf8_lossy(line));
+                    },
+                },
+                status = child.wait() => bail!("the node has ended ({}); its last line says why", status?),
+                () = sleep_until(hint.unwrap_or_else(Instant::now)), if hint.is_some() => {
+                    hint = None;
+                    note!("{NO_MAJORITY}");
+                }
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    note!("there is no leader yet; the app can read, and its writes have to wait");
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Keeps the node running, and returns the error that ends that. Cancel safe.
+    pub(super) async fn keep_running(&mut self) -> anyhow::Error {
+        loop {
+            match &mut self.node {
+                Node::Foreign => std::future::pending().await,
+                Node::Child(child, _) => {
+                    let status = match child.wait().await {
+                        Ok(status) => status,
+                        Err(error) => return error.into(),
+                    };
+                    self.node = Node::Exited(Instant::now() + self.backoff);
+                    if !self.restarts {
+                        return anyhow!("the node has ended ({status})");
+                    }
+                    note!("the node has ended ({status}), and is started again");
+                    self.backoff = (2 * self.backoff).min(MAX_RESTART_BACKOFF);
+                }
+                Node::Exited(at) => {
+                    sleep_until(*at).await;
+                    if let Err(error) = self.spawn() {
+                        return error;
+                    }
+                }
+                Node::Shared => {
+                    sleep(POLL_INTERVAL).await;
+                    match self.try_lock() {
+                        Err(error) => return error,
+                        // The node of an ended `quire run` may still be stopping.
+                        Ok(true) if !self.is_up() => self.node = Node::Exited(Instant::now()),
+                        Ok(_) => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// The node's process, if it is this command's.
+    pub(super) fn pid(&self) -> Option<u32> {
+        match &self.node {
+            Node::Child(child, _) => child.id(),
+            Node::Exited(_) | Node::Shared | Node::Foreign => None,
+        }
+    }
+
+    pub(super) async fn stop(mut self) {
+        let Node::Child(child, _) = &mut self.node else { return };
+        let Some(pid) = child.id() else { return };
+        let _ = kill(Pid::from_raw(pid as i32), super::super::node::STOP);
+        let stop_timeout = self.stop_timeout;
+        if timeout(stop_timeout, child.wait()).await.is_err() {
+            note!(
+                "the node takes longer than {stop_timeout:?} to stop, and is killed; the next start reads its log"
+            );
+            let _ = child.kill().await;
+        }
+    }
+}
+
+/// The node's flags on the command line, except for its directory.
+pub(super) fn node_flags() -> Vec<String> {
+    let matches = Cli::command().get_matches();
+    let Some((_, given)) = matches.subcommand() else { return Vec::new() };
+    let node = NodeArgs::augment_args(clap::Command::new("node"));
+    let is_given =
+        |arg: &&clap::Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let flags = node.get_arguments().filter(is_given).filter_map(clap::Arg::get_long);
+    flags.filter(|flag| !["data-dir", "config"].contains(flag)).map(|flag| format!("--{flag}")).collect()
+}
+
+/// The node's settings as environment variables, since all users can read the flags of a process.
+fn settings() -> Vec<(OsString, OsString)> {
+    let matches = Cli::command().get_matches();
+    let Some((_, given)) = matches.subcommand() else { return Vec::new() };
+    let node = NodeArgs::augment_args(clap::Command::new("node"));
+    let value = |arg: &clap::Arg| {
+        let values: Vec<&OsStr> = given.get_raw(arg.get_id().as_str())?.collect();
+        Some((arg.get_env()?.to_owned(), values.join(OsStr::new(","))))
+    };
+    let mut all: Vec<_> = node.get_arguments().filter_map(value).collect();
+    if given.value_source("log") == Some(ValueSource::DefaultValue) {
+        all.push(("QUIRE_LOG".into(), LOG_FILTER.into()));
+    } else if let Some(filter) = given.get_raw("log").and_then(|mut values| values.next()) {
+        all.push(("QUIRE_LOG".into(), filter.to_owned()));
+    }
+    all
+}

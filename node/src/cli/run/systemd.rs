@@ -1,0 +1,182 @@
+//! Passes the service manager's protocols (systemd's) through from `quire run` to the app.
+//!
+//! | variable | what it is for | what the app gets |
+//! |---|---|---|
+//! | `LISTEN_PID`, `WATCHDOG_PID` | the process that the sockets, or the watchdog, are for | its own process id (`sd_listen_fds(3)`) |
+//! | `NOTIFY_SOCKET` | where a service reports that it is ready | a socket of this command, which relays the notifications |
+//!
+//! By default, a service manager accepts notifications only from a service's main process, which is this command.
+//! So it relays them as its own, with their file descriptors. `MAINPID` is removed: this command must remain the
+//! one that is signalled, to stop the node gracefully.
+
+use super::super::node::PARENT;
+use super::procfs::with_descendants;
+use anyhow::Context as _;
+use nix::cmsg_space;
+use nix::errno::Errno;
+use nix::sys::socket::sockopt::PassCred;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, UnixCredentials, recvmsg, sendmsg, setsockopt,
+};
+use nix::unistd::{close, geteuid};
+use std::ffi::{OsStr, OsString};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram as StdDatagram};
+use std::process::Command;
+use tokio::io::Interest;
+use tokio::net::UnixDatagram;
+
+/// The variable that names the notification socket.
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+/// Variables with the process id of the receiver.
+const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
+/// The first descriptor that a service manager passes (`SD_LISTEN_FDS_START`).
+const FIRST_FD: RawFd = 3;
+/// The longest message that systemd takes (`NOTIFY_BUFFER_MAX`), and the most files that Linux passes with one (`SCM_MAX_FD`).
+const MAX_MESSAGE: usize = 4096;
+const MAX_FILES: usize = 253;
+
+/// Whether a service manager has passed sockets or a watchdog to the `quire run` that started this process.
+fn is_for_parent(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|pid| Some(pid) == std::env::var_os(PARENT))
+}
+
+/// Replaces the parent's process id with that of this process, which becomes the app.
+pub(super) fn readdress(app: &mut Command) {
+    let own = std::process::id().to_string();
+    for variable in PID_VARIABLES.iter().filter(|variable| is_for_parent(variable)) {
+        app.env(variable, &own);
+    }
+    // This variable identifies the parent by the id of its pidfd.
+    app.env_remove("LISTEN_PIDFDID");
+}
+
+/// Closes the app's sockets in a node that `quire run` has started. Otherwise connections would wait in them
+/// for as long as the node runs. To be called before the process opens anything.
+pub(in crate::cli) fn close_sockets() {
+    let number = std::env::var("LISTEN_FDS").ok().and_then(|number| number.parse::<u16>().ok());
+    if let Some(number) = number.filter(|_| is_for_parent("LISTEN_PID")) {
+        (FIRST_FD..FIRST_FD + RawFd::from(number)).for_each(|file| {
+            let _ = close(file);
+        });
+    }
+}
+
+/// Notifies the service manager, if there is one (`sd_notify(3)`).
+pub(in crate::cli) fn notify(state: &[u8]) -> io::Result<()> {
+    match std::env::var_os(NOTIFY_SOCKET) {
+        Some(to) => send(&StdDatagram::unbound()?, &address(&to)?, state, &[]),
+        None => Ok(()),
+    }
+}
+
+/// Binds a socket for a child's notifications, and returns its name without the `@`. The name is random, as
+/// containers may share a network namespace and have equal process ids.
+pub(super) fn listen(process: &str) -> io::Result<(String, StdDatagram)> {
+    let own = std::process::id();
+    let name = format!("quire-{process}-{own}-{:x}", RandomState::new().hash_one(own));
+    let socket = StdDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+    socket.set_nonblocking(true)?;
+    Ok((name, socket))
+}
+
+fn address(socket: &OsStr) -> nix::Result<UnixAddr> {
+    match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => UnixAddr::new_abstract(name),
+        None => UnixAddr::new(socket),
+    }
+}
+
+fn send(socket: &StdDatagram, to: &UnixAddr, state: &[u8], files: &[RawFd]) -> io::Result<()> {
+    let rights = [ControlMessage::ScmRights(files)];
+    let rights = &rights[..usize::from(!files.is_empty())];
+    sendmsg(socket.as_raw_fd(), &[IoSlice::new(state)], rights, MsgFlags::MSG_NOSIGNAL, Some(to))?;
+    Ok(())
+}
+
+/// Relays the app's notifications to the service manager.
+pub(super) struct Relay {
+    name: String,
+    from: UnixDatagram,
+    socket: StdDatagram,
+    to: UnixAddr,
+}
+
+impl Relay {
+    /// A socket to the service manager, if there is one.
+    pub(super) fn new() -> anyhow::Result<Option<Relay>> {
+        // Virtual machines use other kinds of addresses.
+        let is_local = |to: &OsString| matches!(to.as_bytes().first(), Some(b'/' | b'@'));
+        let Some(to) = std::env::var_os(NOTIFY_SOCKET).filter(is_local) else { return Ok(None) };
+        let relay = || -> io::Result<Relay> {
+            let to = address(&to)?;
+            let (name, from) = listen("app")?;
+            setsockopt(&from, PassCred, &true)?;
+            Ok(Relay { name, from: UnixDatagram::from_std(from)?, socket: StdDatagram::unbound()?, to })
+        };
+        relay().map(Some).with_context(|| format!("{NOTIFY_SOCKET}={}", to.display()))
+    }
+
+    /// The app's variable.
+    pub(super) fn variable(&self) -> (&'static str, OsString) {
+        (NOTIFY_SOCKET, format!("@{}", self.name).into())
+    }
+
+    /// Relays notifications until it is dropped.
+    pub(super) async fn run(self) {
+        loop {
+            // A message that can't be received or sent is lost, as it would be without the relay.
+            let _ = self.from.async_io(Interest::READABLE, || self.relay_one()).await;
+        }
+    }
+
+    fn relay_one(&self) -> io::Result<()> {
+        let mut message = [0; MAX_MESSAGE];
+        let mut control = cmsg_space!([RawFd; MAX_FILES], UnixCredentials);
+        let mut parts = [IoSliceMut::new(&mut message)];
+        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
+        let received = recvmsg::<()>(self.from.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+        let (mut files, mut sender) = (Vec::new(), None);
+        for part in received.cmsgs()? {
+            match part {
+                ControlMessageOwned::ScmRights(some) => files.extend(some),
+                ControlMessageOwned::ScmCredentials(one) => sender = Some(one),
+                _ => {}
+            }
+        }
+        let len = received.bytes;
+        let state = without_main_process(&message[..len]);
+        let sent = match sender {
+            // Anybody on this machine may write to the socket.
+            Some(sender) if is_of_app(&sender) && !state.is_empty() => {
+                send(&self.socket, &self.to, &state, &files)
+            }
+            _ => Ok(()),
+        };
+        files.into_iter().for_each(|file| {
+            let _ = close(file);
+        });
+        // `WouldBlock` from the send must not look like "no message yet".
+        sent.map_err(
+            |error| if error.kind() == io::ErrorKind::WouldBlock { Errno::ENOBUFS.into() } else { error },
+        )
+    }
+}
+
+/// Whether a message is from the app: from a process of the same user, who could do worse, or from one that the app has started.
+fn is_of_app(sender: &UnixCredentials) -> bool {
+    let is_trusted = [0, geteuid().as_raw()].contains(&sender.uid());
+    is_trusted
+        || with_descendants(&[std::process::id()])
+            .iter()
+            .any(|&pid| i64::from(pid) == i64::from(sender.pid()))
+}
+
+fn without_main_process(state: &[u8]) -> Vec<u8> {
+    let lines = state.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"MAINPID"));
+    lines.collect::<Vec<_>>().join(&b'\n')
+}
