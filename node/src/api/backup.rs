@@ -13,8 +13,8 @@ use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
 use crate::archive::ArchiveError;
-use crate::archive::moment::{Moment, rfc3339};
-use crate::archive::past::Past;
+use crate::archive::history::point_in_time::{PointInTime, rfc3339};
+use crate::archive::history::view::HistoricalView;
 use crate::backup::dump;
 use crate::backup::load;
 use crate::backup::stop::Stop;
@@ -94,7 +94,7 @@ struct BackupOptions {
     vacuum: bool,
     compress: bool,
     grace: Duration,
-    at: Option<Moment>,
+    at: Option<PointInTime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl BackupOptions {
 #[derive(Clone)]
 enum Origin {
     Current(Arc<Database>),
-    Historical(Arc<Past>),
+    Historical(Arc<HistoricalView>),
 }
 
 impl Origin {
@@ -173,7 +173,7 @@ impl Origin {
 /// The source of the body.
 enum Source {
     View(Arc<Database>, Box<View>),
-    Past(Arc<Past>),
+    Past(Arc<HistoricalView>),
     /// A compacted copy, and its size.
     Vacuumed(TempDir, File, u64),
     /// A connection in a read transaction.
@@ -358,7 +358,7 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Resul
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_past(past: &Past, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
+fn write_past(past: &HistoricalView, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
     let mut sum = 0;
     for page in (1..=past.pages()).map(PageNo) {
         let mut image = past.image(page).map_err(BackupError::Archive)?.to_vec();

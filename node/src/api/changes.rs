@@ -21,7 +21,8 @@ use super::sink::{self, BodySink};
 use super::tally::Tally;
 use super::{Params, live};
 use crate::archive::changes::{At, Changes, ChangesError, Event, Wanted};
-use crate::archive::moment::Moment;
+use crate::archive::history::changes::{At, ChangeFilter, Changes, Event};
+use crate::archive::history::point_in_time::PointInTime;
 use crate::backup::stop::Stop;
 use crate::feed::event;
 use crate::feed::values::ValueFormat;
@@ -64,10 +65,10 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     let last = last.transpose()?;
     let moments = match last {
         Some(_) if params.get("from").is_some() => return Err("give either from or last".into()),
-        Some(_) => (Moment::Newest, common::moment(params, "to")?),
+        Some(_) => (PointInTime::Newest, common::moment(params, "to")?),
         None => common::moments(params)?,
     };
-    if let Moment::Entry(from) = moments.0 {
+    if let PointInTime::Entry(from) = moments.0 {
         super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
     }
     let form = Form {
@@ -102,7 +103,7 @@ struct Form {
     allows_missing: bool,
 }
 
-fn send(changes: &Changes, wanted: &Wanted, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
+fn send(changes: &Changes, wanted: &ChangeFilter, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
     let may_go_on = || match stop.reason() {
         Some(why) => Err(why.to_owned()),

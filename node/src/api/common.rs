@@ -13,9 +13,9 @@ use super::auth::Auth;
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::archive::ArchiveError;
-use crate::archive::changes::Wanted;
-use crate::archive::moment::Moment;
-use crate::archive::past::Past;
+use crate::archive::history::changes::ChangeFilter;
+use crate::archive::history::point_in_time::PointInTime;
+use crate::archive::history::view::HistoricalView;
 use crate::feed::keep::Feeds;
 use crate::node::Node;
 use crate::sql::service::Service;
@@ -60,7 +60,11 @@ impl Api {
         Api { node, sql, feeds, auth, staging, backups, loads }
     }
 
-    pub(super) async fn past(&self, database: &str, moment: Moment) -> Result<Arc<Past>, ArchiveError> {
+    pub(super) async fn past(
+        &self,
+        database: &str,
+        moment: PointInTime,
+    ) -> Result<Arc<HistoricalView>, ArchiveError> {
         self.sql.pasts.get(&self.node, database, moment, ARCHIVE_TIMEOUT).await
     }
 
@@ -91,17 +95,17 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
 }
 
 /// The two points in time of a request: `from`, and `to`, which is now by default.
-pub(super) fn moments(params: &Params) -> Result<(Moment, Moment), Refused> {
+pub(super) fn moments(params: &Params) -> Result<(PointInTime, PointInTime), Refused> {
     Ok((moment(params, "from")?, moment(params, "to")?))
 }
 
-pub(super) fn moment(params: &Params, key: &str) -> Result<Moment, Refused> {
+pub(super) fn moment(params: &Params, key: &str) -> Result<PointInTime, Refused> {
     let default = if key == "to" { "now" } else { "" };
     params.get(key).unwrap_or(default).parse().map_err(|why| format!("{key}: {why}").into())
 }
 
-pub(super) fn wanted(params: &Params) -> Wanted {
-    Wanted { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
+pub(super) fn wanted(params: &Params) -> ChangeFilter {
+    ChangeFilter { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
 }
 
 pub(super) fn database_name(params: &Params) -> Result<String, Refused> {

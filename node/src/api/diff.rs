@@ -11,9 +11,9 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::archive::diff::Diff;
-use crate::archive::moment::rfc3339;
-use crate::archive::past::Past;
+use crate::archive::history::diff::Diff;
+use crate::archive::history::point_in_time::rfc3339;
+use crate::archive::history::view::HistoricalView;
 use crate::backup::stop::Stop;
 use axum::extract::State;
 use serde_json::json;
@@ -38,7 +38,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let wanted = params.flag("paired").then(|| common::wanted(&params));
     let mut response = json!({});
     if wanted.is_some() {
-        let describe = |past: &Past| json!({ "index": past.index, "time": rfc3339(past.time) });
+        let describe = |past: &HistoricalView| json!({ "index": past.index, "time": rfc3339(past.time) });
         response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
     }
     let compared = spawn_blocking(move || {

@@ -4,8 +4,9 @@
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use crate::archive::changes::{Changes, ChangesError, Event, Wanted};
-use crate::archive::diff::MayGoOn;
-use crate::archive::moment::Moment;
+use crate::archive::history::changes::{ChangeFilter, Changes, Event};
+use crate::archive::history::diff::CancelCheck;
+use crate::archive::history::point_in_time::PointInTime;
 use crate::core::command::DbId;
 use crate::feed::member::Member;
 use crate::feed::records::{Events, TakeRecord};
@@ -46,7 +47,7 @@ impl ArchivedChanges {
         }
         let text = |why: &dyn std::fmt::Display| format!("; {why}");
         let permit = api.compare_permit().map_err(|Refused(_, why)| text(&why))?;
-        let moments = (Moment::Entry(from), Moment::Entry(to));
+        let moments = (PointInTime::Entry(from), PointInTime::Entry(to));
         let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await;
         let changes = changes.map_err(|why| text(&why))?;
         Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
@@ -56,7 +57,7 @@ impl ArchivedChanges {
     pub(super) fn read(
         &self,
         tables: Vec<String>,
-        may_go_on: MayGoOn<'_>,
+        may_go_on: CancelCheck<'_>,
         take: TakeRecord<'_>,
     ) -> io::Result<()> {
         let mut events: Option<Events> = None;

@@ -6,11 +6,11 @@ use super::litter::Litter;
 use super::run::paths::replicated;
 use super::{database, progress, time};
 use crate::archive::ArchiveError;
-use crate::archive::locate::ArchivedState;
-use crate::archive::moment::{Moment, now, rfc3339};
-use crate::archive::restore::{RestoreProgress, Restored, restore as restore_to};
+use crate::archive::history::locate::ArchivedState;
+use crate::archive::history::point_in_time::{PointInTime, now, rfc3339};
+use crate::archive::history::restore::{RestoreProgress, Restored, restore as restore_to};
+use crate::archive::history::summary::{existed, summary, wait_timeout};
 use crate::archive::store::Archive;
-use crate::archive::summary::{existed, patience, summary};
 use crate::config::args::{ClientArgs, RestoreArgs};
 use crate::config::shared::archive_url;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -41,7 +41,7 @@ impl RestoreProgress for ProgressBar {
 pub(super) struct Site {
     pub(super) runtime: Runtime,
     pub(super) archive: Archive,
-    pub(super) moment: Moment,
+    pub(super) moment: PointInTime,
 }
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
@@ -52,7 +52,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     let archive = Archive::open(url, false)?;
     let moment = match time::resolve_optional("--at", args.at.as_deref())? {
         Some(text) => text.parse().map_err(anyhow::Error::msg).context("--at")?,
-        None => Moment::Newest,
+        None => PointInTime::Newest,
     };
     let moment = moment.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
     let site = Site { runtime, archive, moment };
@@ -118,12 +118,12 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: Moment::Newest };
-    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, Moment::Newest));
+    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: PointInTime::Newest };
+    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, PointInTime::Newest));
     let mut faults = Vec::new();
     for &(name, last, checksum) in states {
         let directory = tempfile::Builder::new().prefix("quire-verify-").tempdir()?;
-        site.moment = Moment::Entry(last);
+        site.moment = PointInTime::Entry(last);
         match site.one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: found, .. }) => {
@@ -193,11 +193,11 @@ pub(super) fn all_of(failed: &[&str]) -> anyhow::Result<ExitCode> {
 
 /// Asks the cluster to upload new transactions now, if the archive is its own, as it may do so only once an
 /// hour. Without a cluster, the archive stays as it is.
-fn hurry(node: &ClientArgs, url: &str, database: &str, moment: Moment) {
+fn hurry(node: &ClientArgs, url: &str, database: &str, moment: PointInTime) {
     let is_recent = match moment {
-        Moment::Newest => true,
-        Moment::Time(time) => time + RECENT > now(),
-        Moment::Entry(_) | Moment::Ago(_) => false,
+        PointInTime::Newest => true,
+        PointInTime::Time(time) => time + RECENT > now(),
+        PointInTime::Entry(_) | PointInTime::Ago(_) => false,
     };
     let Ok(client) = Client::with(node) else { return };
     let is_its_own = || client.get("/status?key=store.archive").is_ok_and(|archive| archive["url"] == *url);
@@ -249,9 +249,9 @@ impl Site {
         let restored = loop {
             match runtime.block_on(restore_to(&archive.of(name), *moment, file, &bar)) {
                 // A running node regularly updates the archive's record.
-                Err(ArchiveError::Late(why))
+                Err(ArchiveError::NotYetArchived(why))
                     if runtime
-                        .block_on(patience(archive, *moment))?
+                        .block_on(wait_timeout(archive, *moment))?
                         .is_some_and(|most| began.elapsed() < most) =>
                 {
                     bar.set_message(why);

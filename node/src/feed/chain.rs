@@ -3,9 +3,9 @@
 use super::before::{Before, FeedState};
 use super::keep::{FeedWriter, Feeds, Kept};
 use super::records::Events;
-use crate::archive::cursor::{Cursor, Effect};
-use crate::archive::log;
-use crate::archive::written::{NextPages, Shared};
+use crate::archive::history::cursor::{Cursor, Effect};
+use crate::archive::history::overlay::{NextPages, SharedPool};
+use crate::archive::uploader::log;
 use crate::core::command::TransactionHead;
 use crate::db::changed::Changed;
 use crate::db::database::Database;
@@ -38,7 +38,12 @@ pub(super) struct FeedBase {
 
 impl FeedBase {
     /// Begins with the state of the database file.
-    pub(super) fn new(database: &Database, kept: Arc<Kept>, feeds: &Arc<Feeds>, images: Shared) -> FeedBase {
+    pub(super) fn new(
+        database: &Database,
+        kept: Arc<Kept>,
+        feeds: &Arc<Feeds>,
+        images: SharedPool,
+    ) -> FeedBase {
         let (stored, end) = (database.stored(), kept.end());
         FeedBase {
             cursor: Cursor::new(stored.position.index),

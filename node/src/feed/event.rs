@@ -2,7 +2,7 @@
 //! goes through [`values::ValueFormat::render`] before a reader gets it.
 
 use super::values;
-use crate::archive::paired::name;
+use crate::archive::history::paired::name;
 use crate::core::rows::{Change, Pair, Row, Table};
 use crate::sql::json::Json;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::params::{ParamError, Params};
 use super::request::Output;
-use crate::archive::moment::Moment;
+use crate::archive::history::point_in_time::PointInTime;
 use std::time::Duration;
 
 /// Default timeout of a request.
@@ -57,9 +57,9 @@ pub struct Options {
     pub split: bool,
     pub database: String,
     /// Read the state at this point in time.
-    pub at: Option<Moment>,
+    pub at: Option<PointInTime>,
     /// With `at`: attach the state at this point in time as the schema `was`.
-    pub against: Option<Moment>,
+    pub against: Option<PointInTime>,
 }
 
 impl Default for Options {

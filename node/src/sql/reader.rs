@@ -17,7 +17,7 @@ use super::nesting::Nesting;
 use super::reader_pool::ReaderPool;
 use super::request::{Kind, Request};
 use super::run::{self, BoundedSink, Runner, Sink, SinkError};
-use crate::archive::past::Past;
+use crate::archive::history::view::HistoricalView;
 use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::db::memory;
@@ -83,7 +83,7 @@ struct PooledConnection {
 pub(super) enum Source {
     Database(Arc<Database>),
     /// A past state, and another one to compare with.
-    Past(Arc<Past>, Option<Arc<Past>>),
+    Past(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
     /// Stands in for `main` until its first write.
     Empty,
 }

@@ -25,8 +25,8 @@ use super::threads::HttpThreads;
 use super::words::needs_own_connection;
 use super::writer::{Job, StartClaim, WriteError, Writer, WriterSettings};
 use crate::archive::ArchiveError;
-use crate::archive::moment::Moment;
-use crate::archive::pasts::Pasts;
+use crate::archive::history::point_in_time::PointInTime;
+use crate::archive::uploader::resolver::ViewResolver;
 use crate::core::command::DbId;
 use crate::core::consensus::replaced;
 use crate::core::lock::lock;
@@ -217,7 +217,7 @@ pub struct Service {
     /// Transactions over several requests.
     pub transactions: Arc<Transactions>,
     /// Historical views, if the node has an archive.
-    pub pasts: Pasts,
+    pub pasts: ViewResolver,
     reader_pool: Arc<ReaderPool>,
     /// Where requests run.
     pub threads: HttpThreads,
@@ -243,7 +243,7 @@ impl Service {
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
-            pasts: Pasts::default(),
+            pasts: ViewResolver::default(),
             reader_pool: Arc::new(ReaderPool::new(runtime.clone())),
             threads,
         });
@@ -646,7 +646,7 @@ impl Service {
         run_read(&readers, context).await
     }
 
-    async fn read_historical(&self, context: RequestContext<'_>, moment: Moment) -> Reply {
+    async fn read_historical(&self, context: RequestContext<'_>, moment: PointInTime) -> Reply {
         const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
         let RequestContext { node, request, options, .. } = context;
         if request.kind == Kind::Execute {

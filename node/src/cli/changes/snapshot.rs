@@ -5,7 +5,7 @@
 
 use super::lines::{LineHead, TakeLine};
 use super::nodes::{FeedError, FeedNodes, answered};
-use crate::archive::moment;
+use crate::archive::history::point_in_time;
 use crate::cli::client::Client;
 use crate::config::args::ChangesArgs;
 use crate::core::rows::{self, Comparison, Go, Pages, Pair, Parents, Side, Table};
@@ -52,7 +52,7 @@ pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>
     let (name, wanted) = (&args.name, &args.tables);
     let values = ValueFormat { exact: args.exact, blob_array: args.exact };
     let copy = nodes.ask(|client| copy(client, name))??;
-    let mut lines = Lines { index: copy.index, time: moment::now(), line: None, values, take };
+    let mut lines = Lines { index: copy.index, time: point_in_time::now(), line: None, values, take };
     let read = copy.hand_over(name, wanted, &mut lines);
     read.with_context(|| format!("the rows of {name} can't be read"))?;
     lines.end()?;

@@ -1,0 +1,188 @@
+//! Object store clients. Credentials, endpoints and options come from the environment, under the names that each
+//! store's own tools or `object_store` use: `AWS_ACCESS_KEY_ID`, `AZURE_STORAGE_ACCOUNT_KEY`, `AWS_TIMEOUT`,
+//! `GOOGLE_PROXY_URL` and so on.
+
+use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::multipart::MultipartStore;
+use object_store::{
+    Attribute, ClientConfigKey, ClientOptions, CredentialProvider, Error, ObjectStore, ObjectStoreScheme,
+    Result, RetryConfig,
+};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A read that receives nothing for this long is retried.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits of the client's own retries after transient errors. They must be short, as it signs a request only once.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(70);
+const MAX_RETRIES: usize = 5;
+
+/// How Litestream names level folders and stores a file's timestamp in each kind of store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Dialect {
+    /// The timestamp is the file's modification time.
+    File,
+    S3,
+    Google,
+    Azure,
+}
+
+impl Dialect {
+    /// The metadata attribute that holds a file's timestamp.
+    pub(super) fn timestamp_attribute(self) -> Attribute {
+        let key = if self == Dialect::Azure { "litestreamtimestamp" } else { "litestream-timestamp" };
+        Attribute::Metadata(key.into())
+    }
+}
+
+/// A store that supports both single and multipart uploads.
+pub(super) trait Uploads: ObjectStore + MultipartStore {}
+
+impl<S: ObjectStore + MultipartStore> Uploads for S {}
+
+/// The clients for reading from a store and for writing to it.
+pub(super) struct StoreClient {
+    pub(super) store: Arc<dyn ObjectStore>,
+    /// Has no request timeout, as a part may be large and the network slow.
+    pub(super) uploads: Arc<dyn Uploads>,
+    pub(super) dialect: Dialect,
+}
+
+impl StoreClient {
+    /// The client of a remote store; `None` for a directory.
+    pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Option<StoreClient>> {
+        let retry =
+            RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+        let client = match scheme {
+            ObjectStoreScheme::AmazonS3 => {
+                // Files are deleted one by one, as not all stores support bulk deletes.
+                let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
+                let builder = builder.with_disable_bulk_delete(true);
+                StoreClient::new(Dialect::S3, |options| {
+                    let builder = builder.clone().with_client_options(from_env("AWS_", options));
+                    let credentials = CredentialsWithAdvice(builder.clone().build()?.credentials().clone());
+                    builder.with_credentials(Arc::new(credentials)).build()
+                })
+            }
+            ObjectStoreScheme::GoogleCloudStorage => {
+                let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
+                StoreClient::new(Dialect::Google, |options| {
+                    builder.clone().with_client_options(from_env("GOOGLE_", options)).build()
+                })
+            }
+            ObjectStoreScheme::MicrosoftAzure => {
+                let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry);
+                StoreClient::new(Dialect::Azure, |options| {
+                    builder.clone().with_client_options(from_env("AZURE_", options)).build()
+                })
+            }
+            _ => return Ok(None),
+        };
+        client.map(Some)
+    }
+
+    pub(super) fn new<S: Uploads>(
+        dialect: Dialect,
+        build: impl Fn(ClientOptions) -> Result<S>,
+    ) -> Result<StoreClient> {
+        // Self-hosted stores often use HTTP.
+        let plain = ClientOptions::new().with_timeout_disabled().with_allow_http(true);
+        let store = Arc::new(build(plain.clone().with_read_timeout(READ_TIMEOUT))?);
+        Ok(StoreClient { store, uploads: Arc::new(build(plain)?), dialect })
+    }
+
+    #[cfg(test)]
+    pub(super) fn in_memory() -> StoreClient {
+        let store = Arc::new(object_store::memory::InMemory::new());
+        StoreClient { store: store.clone(), uploads: store, dialect: Dialect::S3 }
+    }
+}
+
+/// Overrides client options with those in the environment.
+fn from_env(prefix: &str, options: ClientOptions) -> ClientOptions {
+    let found = std::env::vars_os().filter_map(|(name, value)| {
+        let key = name.to_str()?.strip_prefix(prefix)?.to_ascii_lowercase().parse().ok()?;
+        Some((key, value.into_string().ok().filter(|value| !value.is_empty())?))
+    });
+    found.fold(options, |options, (key, value)| options.with_config(key, with_unit(key, value)))
+}
+
+/// A duration without a unit is in seconds.
+fn with_unit(key: ClientConfigKey, value: String) -> String {
+    let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
+    match key {
+        ClientConfigKey::Timeout | ClientConfigKey::ConnectTimeout | ClientConfigKey::ReadTimeout
+            if is_number =>
+        {
+            value + "s"
+        }
+        _ => value,
+    }
+}
+
+/// Adds advice to the error for missing credentials.
+#[derive(Debug)]
+struct CredentialsWithAdvice(AwsCredentialProvider);
+
+impl CredentialProvider for CredentialsWithAdvice {
+    type Credential = AwsCredential;
+
+    fn get_credential<'a, 'b>(
+        &'a self,
+    ) -> Pin<Box<dyn Future<Output = Result<Arc<AwsCredential>>> + Send + 'b>>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        Box::pin(async {
+            self.0.get_credential().await.map_err(|error| Error::Unauthenticated {
+                path: "the store".into(),
+                source: format!(
+                    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role; AWS_PROFILE and the files in ~/.aws \
+                     aren't read ({error})"
+                )
+                .into(),
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug)]
+    struct NoCredentials;
+
+    impl CredentialProvider for NoCredentials {
+        type Credential = AwsCredential;
+
+        fn get_credential<'a, 'b>(
+            &'a self,
+        ) -> Pin<Box<dyn Future<Output = Result<Arc<AwsCredential>>> + Send + 'b>>
+        where
+            'a: 'b,
+            Self: 'b,
+        {
+            Box::pin(async { Err(Error::NotSupported { source: "no role".into() }) })
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_credentials_are_explained() {
+        let why =
+            CredentialsWithAdvice(Arc::new(NoCredentials)).get_credential().await.unwrap_err().to_string();
+        assert!(why.contains("AWS_PROFILE") && why.contains("AWS_ACCESS_KEY_ID") && why.contains("no role"));
+    }
+
+    #[test]
+    fn a_time_without_a_unit_is_in_seconds() {
+        let of = |key, value: &str| with_unit(key, value.to_owned());
+        assert_eq!(of(ClientConfigKey::Timeout, "60"), "60s");
+        assert_eq!(of(ClientConfigKey::ReadTimeout, "2 minutes"), "2 minutes");
+        assert_eq!(of(ClientConfigKey::PoolMaxIdlePerHost, "60"), "60");
+    }
+}
