@@ -9,8 +9,8 @@ use crate::core::command::{Command, DbId, Described, TransactionHead, date, date
 use crate::core::head_table::HeadTable;
 use crate::core::lease::{Lease, Sign};
 use crate::core::settings::{ClusterSettings, Epoch, SettingChange};
-use crate::db::incoming::{Incoming, Staging, Target, incoming_path};
-use crate::db::side_file::{Durable, Record, SideFile, Stamp, side_path};
+use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
+use crate::db::storage::side_file::{Durable, Record, SideFile, Stamp, side_path};
 use crate::feed::{keep, segment};
 use crate::node::identity::Identity;
 use crate::node::manifest::{Dropped, Manifest};
@@ -136,8 +136,10 @@ fn golden_side_file() {
     let db = dir.path().join("a.db");
     let hashes = PageHashes::from_hashes(PageSize::DEFAULT, vec![1, 2, 3]);
     let old = Stamp { size: 12_288, changed: 1 << 60, counter: 7, ..Stamp::default() };
-    let mark =
-        Some(crate::db::stamp::FileMark::Changed { base: Some(78), proposed: Some(hashes.checksum()) });
+    let mark = Some(crate::db::storage::stamp::FileMark::Changed {
+        base: Some(78),
+        proposed: Some(hashes.checksum()),
+    });
     let stamp = Stamp { modified: 1 << 59, inode: 11, gate: 1 << 58, mark, ..old };
     let durable = |index| {
         let position = LogPosition { index, ..AT };

@@ -157,7 +157,7 @@ def stall(args):
     figures = {"on": [], "off": []}
     for round_number in range(args.rounds):
         for mode, mib in [("on", "16"), ("off", "16384")]:
-            flags = ["--checkpoint-mib", mib, "--log", "info,openraft=error,quire_node::db::checkpoint=debug"]
+            flags = ["--checkpoint-mib", mib, "--log", "info,openraft=error,quire_node::db::database::checkpoint=debug"]
             with Cluster(args.dir, 3, flags) as cluster:
                 node = cluster.leader()
                 app = node.open("app")

@@ -7,7 +7,7 @@ use crate::cluster::{self, PeerRequest, PeerResponse, read_index, report};
 use crate::core::apps::{self, AppStatus, NodeApps};
 use crate::core::clock;
 use crate::core::leadership::NO_QUORUM;
-use crate::db::head::UNVERIFIED;
+use crate::db::database::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;

@@ -9,7 +9,7 @@ use super::store::Folder;
 use super::{ArchiveError, damaged, journal, ltx};
 use crate::core::lock::lock;
 use crate::db::database::Database;
-use crate::db::export::{JournalMode, set_journal};
+use crate::db::storage::export::{JournalMode, set_journal};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, StreamExt as _};

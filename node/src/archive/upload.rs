@@ -4,7 +4,7 @@ use super::chain::{File, JOURNAL, SNAPSHOT};
 use super::store::{Archive, Folder};
 use super::{ArchiveError, journal, log, ltx};
 use crate::db::database::Database;
-use crate::db::view::View;
+use crate::db::database::view::View;
 use crate::node::Node;
 use bytes::Bytes;
 use quire_vfs::format::PageNo;

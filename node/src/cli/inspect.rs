@@ -2,8 +2,8 @@
 
 use crate::config::args::Inspect;
 use crate::core::command;
-use crate::db::side_file::SideFile;
-use crate::db::stamp::FileMark;
+use crate::db::storage::side_file::SideFile;
+use crate::db::storage::stamp::FileMark;
 use anyhow::{Context as _, bail};
 use quire_raft::inspect as raft;
 use quire_vfs::format::database::MAGIC;

@@ -11,7 +11,7 @@ use super::restore::{StableFile, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::past::Past;
 use crate::config::args::RestoreArgs;
-use crate::db::export::{JournalMode, set_journal};
+use crate::db::storage::export::{JournalMode, set_journal};
 use anyhow::{Context as _, ensure};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::page_hash;

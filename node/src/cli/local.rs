@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::extension::{self, NAME};
 use super::libc;
-use crate::db::found::IS_COMPARED;
+use crate::db::repair::offline::IS_COMPARED;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

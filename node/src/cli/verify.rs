@@ -2,7 +2,7 @@
 
 use super::client::{Client, list, text};
 use crate::config::args::VerifyArgs;
-use crate::db::found::IS_COMPARED;
+use crate::db::repair::offline::IS_COMPARED;
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -1,5 +1,5 @@
 //! Asks the leader for what this node's writers need: leases, proposals, and the outcome of a proposal; over Raft's
-//! request streams. The database's lessor answers ([`crate::db::lessor`]). The bytes: `message.rs`.
+//! request streams. The database's lessor answers ([`crate::db::write::lessor`]). The bytes: `message.rs`.
 //!
 //! - **Acquire** is answered when the lease is granted, or the wait is over. The node repeats it, over elections, for
 //!   as long as the session waits, and returns a lease that comes too late.
@@ -9,10 +9,10 @@
 //!   barrier: what isn't in the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
 //!   none, as the lessor sees the commit itself.
-//! - The next lease may come with the answer to a Propose ([`crate::db::gate::ahead`]). If that answer is lost, the
+//! - The next lease may come with the answer to a Propose ([`crate::db::write::prefetch`]). If that answer is lost, the
 //!   lease ends as if its Release was.
 //! - **Look** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
-//!   ([`crate::db::alive`]). An earlier version refuses it, which counts as no sign of life.
+//!   ([`crate::db::write::liveness`]). An earlier version refuses it, which counts as no sign of life.
 //!
 //! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
 //! for leases at once what was committed (`Raft::hurry`).
@@ -27,8 +27,9 @@ use crate::core::consensus::replaced;
 use crate::core::lease::{Lease, SessionId, Sign, Who};
 use crate::db::context::Leases;
 use crate::db::database::Database;
-use crate::db::gate::{Asked, Route, ahead};
-use crate::db::lessor::Bid;
+use crate::db::write::admission::{Asked, Route};
+use crate::db::write::lessor::Bid;
+use crate::db::write::prefetch;
 use crate::node::Node;
 use bytes::Bytes;
 pub(crate) use message::is_one;
@@ -242,7 +243,7 @@ pub async fn propose(
     if route.lessor == node.id() {
         return propose_here(node, database, id, command).await;
     }
-    let patience = ahead::patience(node.is_far(|id| id == route.lessor));
+    let patience = prefetch::patience(node.is_far(|id| id == route.lessor));
     let writer = writer.filter(|(_, pause)| *pause < patience);
     let ahead = writer.map(|(session, _)| (session, database.ask_ahead(session, patience)));
     let (fate, lease) = propose_there(node, database, route, ahead, command).await;

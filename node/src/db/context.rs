@@ -1,9 +1,5 @@
 //! What all databases of a node share.
 
-use super::backlog::Backlog;
-use super::database::Database;
-use super::fed::Fed;
-use super::repairs::Repairs;
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
@@ -11,6 +7,10 @@ use crate::core::heads::Heads;
 use crate::core::leadership::Leadership;
 use crate::core::lease::{LeaseTimeouts, SessionId, Who};
 use crate::core::lock::lock;
+use crate::db::database::Database;
+use crate::db::database::backlog::Backlog;
+use crate::db::repair::stats::Repairs;
+use crate::db::storage::feed_watermark::Fed;
 use quire_raft::{Commands, NodeId};
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};

@@ -9,7 +9,7 @@ use crate::archive::images::Images;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::registry::Registry;
-use crate::db::side_file::Durable;
+use crate::db::storage::side_file::Durable;
 use crate::node::limits;
 pub(crate) use kept::{End, Kept, Over, next};
 pub(super) use kept::{FeedLookup, Segment};
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
     use crate::db::context::Context;
     use crate::db::registry::Keep;
-    use crate::db::side_file::Stamp;
+    use crate::db::storage::side_file::Stamp;
     use crate::feed::segment::FeedRecord;
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A restarted node needs the same data, so it always exists, and checkpoints wait until the feed has read it
-//! ([`crate::db::fed`]). But databases have priority: if the feed lacks something or is too slow, it removes
+//! ([`crate::db::storage::feed_watermark`]). But databases have priority: if the feed lacks something or is too slow, it removes
 //! its changes of that database, and begins again with the state by then. Readers that ask for older changes
 //! get an error.
 //!

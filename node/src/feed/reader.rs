@@ -1,5 +1,5 @@
 //! Reads this node's log for all feeds, some milliseconds after the commits, which never wait for it.
-//! Checkpoints do ([`crate::db::fed`]).
+//! Checkpoints do ([`crate::db::storage::feed_watermark`]).
 //!
 //! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
 //! that feed ends, and after a pause all begin again.
@@ -9,7 +9,7 @@ use super::keep::{Feeds, MISSING};
 use crate::archive::written::{HELD, Pool, Shared};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
-use crate::db::fed::Fed;
+use crate::db::storage::feed_watermark::Fed;
 use crate::node::Node;
 use quire_raft::{Committed, Payload};
 use quire_vfs::fault;

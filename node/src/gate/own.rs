@@ -6,9 +6,9 @@
 use super::reads;
 use super::session::{Session, SessionError};
 use crate::cluster::catalog;
-use crate::db::alive::AppProcess;
 use crate::db::database::Database;
 use crate::db::own_writer::GateLog;
+use crate::db::write::liveness::AppProcess;
 use crate::db::{DbError, sql};
 use crate::node::Node;
 use bytes::{Buf as _, Bytes, BytesMut};

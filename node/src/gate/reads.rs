@@ -3,7 +3,7 @@
 use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
-use crate::db::head::UNVERIFIED;
+use crate::db::database::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed::{self, Confirmed};
 use crate::node::leader;

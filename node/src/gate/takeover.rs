@@ -1,4 +1,4 @@
-//! Takes over changes that were made to a database file while no node ran (`crate::db::found`): as one new
+//! Takes over changes that were made to a database file while no node ran (`crate::db::repair::offline`): as one new
 //! transaction, on all nodes, if they were provably made on top of the last commit. Otherwise the node sets the
 //! changed file aside, and repairs its copy.
 //!
@@ -9,10 +9,10 @@ use super::session::{Session, SessionError};
 use crate::cluster;
 use crate::core::command::DbId;
 use crate::db::DbError;
-use crate::db::alive::AppProcess;
 use crate::db::database::Database;
-use crate::db::found::FileChange;
-use crate::db::found::kept::KeptFile;
+use crate::db::repair::offline::FileChange;
+use crate::db::repair::offline::kept::KeptFile;
+use crate::db::write::liveness::AppProcess;
 use crate::node::Node;
 use crate::node::confirmed::Confirmation;
 use bytes::BytesMut;

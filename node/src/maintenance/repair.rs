@@ -1,6 +1,6 @@
 //! Repairs databases, and scrubs them to find damage in pages that nobody reads. A database that was fenced on this
 //! node gets its state from another one. A database whose files were deleted or replaced gets new ones
-//! (`db/renewal.rs`).
+//! (`db/repair/rebuild.rs`).
 //!
 //! A repair reads the whole database as it is here, asks the leader (or else any other member) for the pages
 //! that differ, and installs them as one transaction. Entries that arrive meanwhile wait, up to a bound.
@@ -9,10 +9,10 @@ use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::install::InstallError;
+use crate::db::database::install::InstallError;
+use crate::db::database::scrub::{self, PIECE_BYTES};
 use crate::db::registry::Scrubbable;
-use crate::db::scrub::{self, PIECE_BYTES};
-use crate::db::side_file::ScrubMark;
+use crate::db::storage::side_file::ScrubMark;
 use crate::node::Node;
 use crate::transfer::{self, Purpose, TransferError};
 use quire_raft::ServerState;

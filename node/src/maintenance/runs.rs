@@ -6,7 +6,7 @@ use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::core::holds;
 use crate::core::run::Run;
-use crate::db::lessor::RunWriter;
+use crate::db::write::lessor::RunWriter;
 use crate::node::Node;
 use std::collections::BTreeMap;
 use std::sync::Arc;

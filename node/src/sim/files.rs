@@ -35,7 +35,8 @@ impl Files {
         let size = PageSize::new(PAGE).unwrap();
         // SAFETY: the functions are those of the SQLite that is linked into this program.
         let holder = unsafe { Holder::open(&sql::api(), &path) }.ok()?;
-        let wal = OpenOptions::new().read(true).write(true).open(crate::db::applier::wal_path(&path)).ok()?;
+        let wal =
+            OpenOptions::new().read(true).write(true).open(crate::db::storage::wal::wal_path(&path)).ok()?;
         let lock = GateLock::open(&path, false).ok()?;
         let inode = std::fs::metadata(&path).ok()?.ino();
         world.attach(inode, true);

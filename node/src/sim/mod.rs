@@ -252,7 +252,7 @@ pub(crate) fn wall_clock() -> Option<u64> {
     Some(micros + clock::since(start).as_micros() as u64)
 }
 
-/// What a run should come by, at least in some seeds: the states of a database that recovers (`db/recovering.rs`), the ways
+/// What a run should come by, at least in some seeds: the states of a database that recovers (`db/database/recovering.rs`), the ways
 /// out of them, and writers that lose their lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Visit {

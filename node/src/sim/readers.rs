@@ -6,7 +6,7 @@ use super::files::Files;
 use super::pairs::State;
 use super::world::{World, note};
 use crate::cluster::outcome::{self, Absent, TxnOutcome as Found};
-use crate::db::side_file::SideFile;
+use crate::db::storage::side_file::SideFile;
 use quire_vfs::gate::proto::{ReadGoal, Request, Response};
 use std::sync::Arc;
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use super::service::{ELECTION, NO_LEADER, Reply, Serving};
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
 use crate::db::database::Database;
-use crate::db::head::UNVERIFIED;
+use crate::db::database::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;

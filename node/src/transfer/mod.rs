@@ -1,8 +1,8 @@
 //! Transfers a database's state from one node to another: the receiver sends the hashes of the pages that it has, the
 //! source sends the pages that differ. The frames: `frames.rs`.
 //!
-//! The source sends from a view ([`crate::db::view`]), so that its writers and readers continue. The receiver
-//! stages the pages ([`crate::db::incoming`]). After an interruption it asks again, with the hashes of all
+//! The source sends from a view ([`crate::db::database::view`]), so that its writers and readers continue. The receiver
+//! stages the pages ([`crate::db::storage::incoming`]). After an interruption it asks again, with the hashes of all
 //! that it has by then.
 //!
 //! The receiver holds the offered state to its own head ([`crate::core::head`]), so that a stale source damages no
@@ -18,8 +18,8 @@ pub use serve::serve;
 use crate::core::consensus::Consensus;
 use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::head::UNVERIFIED;
-use crate::db::install::InstallError;
+use crate::db::database::head::UNVERIFIED;
+use crate::db::database::install::InstallError;
 use quire_raft::{NodeId, RequestError};
 use receive::receive;
 use std::sync::Arc;

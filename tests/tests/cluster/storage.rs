@@ -102,7 +102,7 @@ impl Reader {
 /// `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
 #[test]
 fn a_checkpoint_on_request_waits_for_a_read_to_end() {
-    let test = TestCluster::start(1, &["--log info,quire_node::db::checkpoint=debug"]);
+    let test = TestCluster::start(1, &["--log info,quire_node::db::database::checkpoint=debug"]);
     let (writer, reader) = (open(&test, 1), open(&test, 1));
     create(&writer);
     let begin_reading = || {

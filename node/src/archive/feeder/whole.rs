@@ -8,7 +8,7 @@ use crate::archive::upload::upload_all;
 use crate::archive::{ArchiveError, compact};
 use crate::core::command::DbId;
 use crate::db::database::Database;
-use crate::db::view::View;
+use crate::db::database::view::View;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;

@@ -1,12 +1,12 @@
 //! Says why an app without a supervisor can't write: it opens a database with a SQLite that lacks the extension.
 //!
 //! Such a SQLite is refused by the node's locks, or by the guard of a database that is yet to be created
-//! ([`crate::db::creation::guard`]), and neither can tell anybody. So the kernel reports when a database is
+//! ([`crate::db::storage::creation::guard`]), and neither can tell anybody. So the kernel reports when a database is
 //! opened, and the app's processes are inspected then. The extension leaves a mark in its process for each
 //! database that it opens.
 
 use super::look;
-use crate::db::side_file::side_path;
+use crate::db::storage::side_file::side_path;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
 use std::collections::BTreeSet;

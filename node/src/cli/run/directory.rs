@@ -23,7 +23,7 @@ use crate::core::files::{beside, remove_if_there};
 use crate::core::header::has_sqlite_header;
 use crate::core::lock::lock;
 use crate::core::name;
-use crate::db::side_file::side_path;
+use crate::db::storage::side_file::side_path;
 use crate::supervisor::ManagedDirectory;
 use anyhow::{Context as _, bail, ensure};
 use std::io;

@@ -5,7 +5,7 @@
 use super::super::invite::quoted;
 use super::look::users;
 use super::paths::{AppPath, follow};
-use crate::db::side_file::side_path;
+use crate::db::storage::side_file::side_path;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::spawn_blocking;

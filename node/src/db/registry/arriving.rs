@@ -5,15 +5,15 @@
 //! older one with its name, which replaces it ([`Registry::create`]). Or the next snapshot doesn't name it
 //! any more.
 
-use super::super::creation::{create_files, has_files};
-use super::super::database::{Database, Progress, database_path};
-use super::super::dropping;
 use super::slots::{Open, Slot, Slots};
 use super::{Registry, clock};
 use crate::core::blocking;
 use crate::core::command::{DbId, Described};
 use crate::core::lock::lock;
 use crate::db::DbError;
+use crate::db::database::{Database, Progress, database_path};
+use crate::db::registry::tombstone;
+use crate::db::storage::creation::{create_files, has_files};
 use quire_raft::LogPosition;
 use std::collections::BTreeSet;
 use std::io;
@@ -155,7 +155,7 @@ impl Registry {
     pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
         database.mark_dropped();
         // No manifest names it.
-        dropping::bury(database.path(), database.id)?.remove();
+        tombstone::bury(database.path(), database.id)?.remove();
         Ok(())
     }
 }

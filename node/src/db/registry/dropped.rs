@@ -8,10 +8,6 @@
 //! entry that drops it. So a restart finds the files, and reads the entries again that drop it and create the
 //! next one.
 
-use super::super::closed::Closed;
-use super::super::creation::create_files;
-use super::super::database::database_path;
-use super::super::dropping;
 use super::arriving::LOOK;
 use super::slots::{Moving, Open, Slot, Slots, Step};
 use super::{RETRY, Registry};
@@ -19,6 +15,10 @@ use crate::core::blocking;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::DbError;
+use crate::db::database::database_path;
+use crate::db::registry::closed::Closed;
+use crate::db::registry::tombstone;
+use crate::db::storage::creation::create_files;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl Registry {
         slots.needs.forget(id);
         drop(slots);
         if has_files {
-            lock(&self.tombstones).push(dropping::bury(&database_path(&self.directory, &name), id)?);
+            lock(&self.tombstones).push(tombstone::bury(&database_path(&self.directory, &name), id)?);
         }
         Ok(Some(name))
     }
@@ -86,9 +86,9 @@ impl Registry {
     /// next one if it was dropped, too, by then.
     fn replace(self: &Arc<Self>, id: DbId, name: &str) -> Result<Option<DbId>, DbError> {
         let path = database_path(&self.directory, name);
-        let tombstone = match dropping::find(&path, id)? {
+        let tombstone = match tombstone::find(&path, id)? {
             Some(tombstone) => tombstone,
-            None => dropping::bury(&path, id)?,
+            None => tombstone::bury(&path, id)?,
         };
         {
             let mut tombstones = lock(&self.tombstones);
@@ -165,11 +165,11 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::side_file::SideFile;
     use super::super::Keep;
     use super::*;
     use crate::core::command::Command;
     use crate::db::context::Context;
+    use crate::db::storage::side_file::SideFile;
     use crate::node::machine::Machine;
     use quire_raft::{Committed, Payload, StateMachine};
     use std::path::Path;

@@ -6,7 +6,7 @@ use super::slots::{Slot, Slots};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::database::Database;
-use crate::db::side_file::ScrubMark;
+use crate::db::storage::side_file::ScrubMark;
 use std::sync::Arc;
 
 /// A database, as the scrub sees it.

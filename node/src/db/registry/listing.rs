@@ -1,15 +1,15 @@
 //! Lists all databases, open or not.
 
-use super::super::closed::Closed;
-use super::super::database::{Database, DatabaseStatus, Verification};
-use super::super::found::kept;
-use super::super::head::UNVERIFIED;
-use super::super::side_file::Durable;
 use super::Registry;
 use super::slots::{Open, Slot};
 use crate::core::command::{DbId, Described};
 use crate::core::heads::Fate;
 use crate::core::lock::lock;
+use crate::db::database::head::UNVERIFIED;
+use crate::db::database::{Database, DatabaseStatus, Verification};
+use crate::db::registry::closed::Closed;
+use crate::db::repair::offline::kept;
+use crate::db::storage::side_file::Durable;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::TxnId;
 use std::collections::BTreeMap;

@@ -12,13 +12,13 @@
 //!
 //! Dropped and arriving databases are not this node's: they can't be found by name or id.
 
-use super::super::closed::Closed;
-use super::super::database::Database;
 use super::arriving::Arrival;
 use super::listing::Needs;
 use super::waiting::Waiting;
 use crate::core::clock;
 use crate::core::command::DbId;
+use crate::db::database::Database;
+use crate::db::registry::closed::Closed;
 use quire_vfs::format::PageSize;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

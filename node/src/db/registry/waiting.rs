@@ -3,9 +3,9 @@
 //! once it is open, it is fenced, and gets its state from another node. If all together exceed theirs, the
 //! database with the most bytes loses its entries.
 
-use super::super::entry::Entry;
 use super::slots::Slots;
 use crate::core::command::DbId;
+use crate::db::apply::entry::Entry;
 use std::collections::VecDeque;
 use std::mem::size_of;
 
@@ -65,11 +65,11 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::closed::Closed;
-    use super::super::super::entry::Logged;
     use super::super::slots::{Moving, Slot, Step};
     use super::*;
     use crate::core::command::{Described, TransactionHead};
+    use crate::db::apply::entry::Logged;
+    use crate::db::registry::closed::Closed;
     use bytes::Bytes;
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;

@@ -3,7 +3,7 @@
 //!
 //! 1. Databases that it doesn't name are dropped. Those that it names, and that this node doesn't have yet, are *arriving*
 //!    from then on, as `/status` and `/readyz` say (`db/registry/arriving.rs`).
-//! 2. One after the other gets its state, and installs it as a repair does it ([`crate::db::install`]). For one that arrives,
+//! 2. One after the other gets its state, and installs it as a repair does it ([`crate::db::database::install`]). For one that arrives,
 //!    files are created first. So a node that gets thousands of databases has no more of them open than any other.
 //! 3. With its state, a database is this node's: apps may open it, and entries are handed to it. Not before: they would find
 //!    it empty.
@@ -25,10 +25,10 @@ use crate::core::head_table::HeadTable;
 use crate::core::lock::lock;
 use crate::core::settings::{ClusterSettings, Epoch};
 use crate::db::DbError;
-use crate::db::creation::RestoredFile;
+use crate::db::database::install::InstallError;
+use crate::db::database::lag;
 use crate::db::database::{Database, database_path};
-use crate::db::install::InstallError;
-use crate::db::lag;
+use crate::db::storage::creation::RestoredFile;
 use crate::node::manifest::Manifest;
 use crate::transfer::{self, TransferError};
 use bytes::Bytes;

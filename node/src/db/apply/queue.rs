@@ -1,0 +1,84 @@
+//! Queues the work of a database's worker in log order, and keeps the entries of a fenced database for its repair.
+
+use crate::db::database::Work;
+use std::collections::VecDeque;
+
+/// Bytes of entries that wait for a repair, at most.
+const MAX_HELD: usize = 64 << 20;
+
+#[derive(Debug, Default)]
+pub struct Queue {
+    work: VecDeque<Work>,
+    /// Bytes that the entries in it keep in memory.
+    bytes: usize,
+    /// During a repair: entries after this one wait for it.
+    pub hold: Option<u64>,
+}
+
+impl Queue {
+    pub fn is_empty(&self) -> bool {
+        self.work.is_empty()
+    }
+
+    pub fn len(&self) -> usize {
+        self.work.len()
+    }
+
+    /// Bytes that the entries in it keep in memory.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Work> {
+        self.work.iter()
+    }
+
+    pub fn push(&mut self, work: Work) {
+        self.bytes += work.held_bytes();
+        self.work.push_back(work);
+    }
+
+    /// Adds work at the front.
+    pub fn push_first(&mut self, work: Work) {
+        self.bytes += work.held_bytes();
+        self.work.push_front(work);
+    }
+
+    /// Notes a discarded entry.
+    pub fn skip(&mut self, index: u64) {
+        match self.work.back_mut() {
+            Some(Work::Skipped(last)) => *last = index.max(*last),
+            _ => self.push(Work::Skipped(index)),
+        }
+    }
+
+    /// Whether there is work that can be done now.
+    pub fn is_ready(&self, is_fenced: bool) -> bool {
+        let hold = self.hold.filter(|_| is_fenced);
+        let next = self.work.front().and_then(Work::entry);
+        !self.work.is_empty() && hold.zip(next).is_none_or(|(hold, next)| next <= hold)
+    }
+
+    /// The next work, if it can be done now.
+    pub fn pop(&mut self, is_fenced: bool) -> Option<Work> {
+        let work = if self.is_ready(is_fenced) { self.work.pop_front() } else { None }?;
+        self.bytes = self.bytes.saturating_sub(work.held_bytes());
+        Some(work)
+    }
+
+    /// Discards all entries, and returns the last one.
+    pub fn discard_entries(&mut self) -> Option<u64> {
+        let last = self.work.iter().filter_map(Work::entry).max();
+        self.work.retain(|work| work.entry().is_none());
+        self.bytes = 0;
+        last
+    }
+
+    /// Prepares for an entry of this many bytes. If too many wait for a repair, they are skipped instead, and
+    /// the next attempt at a repair requests a newer state.
+    pub fn make_room(&mut self, index: u64, bytes: usize) {
+        if self.hold.is_some_and(|hold| index > hold) && self.bytes + bytes > MAX_HELD {
+            self.hold = None;
+        }
+    }
+}

@@ -1,0 +1,462 @@
+//! The databases of this node, by id and by name, and their directory. `slots` has the state of each one.
+//!
+//! A database is closed when only the registry refers to it, its file has everything that was committed, and it has not
+//! been used for a while or too many others are open. Databases in use stay open, and so do some that were used last,
+//! however long ago: a node with few databases never closes any.
+
+mod arriving;
+pub(super) mod closed;
+mod dropped;
+mod eviction;
+mod for_scrub;
+mod listing;
+mod repair;
+mod slots;
+mod tombstone;
+mod waiting;
+
+pub use for_scrub::Scrubbable;
+
+use crate::core::boot::Boot;
+use crate::core::clock;
+use crate::core::command::{DbId, Described};
+use crate::core::files::sync_dir;
+use crate::core::heads::Heads;
+use crate::core::lock::lock;
+use crate::db::DbError;
+use crate::db::apply::entry::Entry;
+use crate::db::apply::parts;
+use crate::db::context::Context;
+use crate::db::database::{Database, database_path};
+use crate::db::registry::closed::Closed;
+use crate::db::storage::creation::{create_files, empty, has_files};
+use crate::db::storage::side_file::{Durable, ScrubMark};
+use quire_raft::LogPosition;
+use quire_vfs::format::PageSize;
+use quire_vfs::shim::vfs::MARKER;
+use slots::{Moving, Open, Slot, Slots, Step};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+use tombstone::Tombstone;
+use tracing::{info, warn};
+use waiting::Waiting;
+
+/// Threads that open databases.
+const OPENERS: usize = 4;
+/// Pause before another attempt to open a database for which entries wait.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Limits on unused databases that stay open.
+#[derive(Clone, Copy, Debug)]
+pub struct Keep {
+    /// Their number.
+    pub most: usize,
+    /// How long they stay open. The most recently used ones, a quarter of `most`, stay open for ever.
+    pub idle: Duration,
+}
+
+impl Keep {
+    /// Reduces the limits to what fits into this number of descriptors, of which a quarter is for these
+    /// databases.
+    pub fn within(self, descriptors: u64) -> Keep {
+        const EACH: u64 = 6;
+        let most = usize::try_from(descriptors / 4 / EACH).unwrap_or(usize::MAX);
+        Keep { most: self.most.min(most).max(1), ..self }
+    }
+
+    /// How many stay open however long they are idle.
+    fn always(&self) -> usize {
+        self.most.div_ceil(4)
+    }
+}
+
+/// All databases of the node.
+#[derive(Debug)]
+pub struct Registry {
+    directory: PathBuf,
+    context: Arc<Context>,
+    keep: Keep,
+    /// The initial value.
+    began: Instant,
+    slots: Mutex<Slots>,
+    /// Notified when a thread has finished with the files of a dropped or arriving database.
+    moved: Condvar,
+    /// Tombstones of dropped databases that the stored manifest may name.
+    tombstones: Mutex<Vec<Tombstone>>,
+}
+
+impl Registry {
+    /// An empty registry over `DIR/db`, which is created and marked.
+    pub fn new(directory: &Path, context: Arc<Context>, keep: Keep) -> Result<Registry, DbError> {
+        std::fs::create_dir_all(directory).map_err(DbError::io(directory, "creating it"))?;
+        let marker = directory.join(MARKER);
+        let text =
+            "The databases in this directory belong to a Quire node. Open them through the quire VFS.\n";
+        if !marker.exists() {
+            std::fs::write(&marker, text).map_err(DbError::io(&marker, "writing it"))?;
+            sync_dir(&marker).map_err(DbError::io(&marker, "syncing its directory"))?;
+        }
+        parts::sweep(directory)?;
+        let _ = context.boot.set(Boot::of(directory));
+        let (directory, slots) = (directory.to_owned(), Mutex::default());
+        let (moved, tombstones) = (Condvar::new(), Mutex::default());
+        let began = clock::now();
+        Ok(Registry { directory, context, keep, began, slots, moved, tombstones })
+    }
+
+    pub fn node_id(&self) -> u64 {
+        self.context.node_id
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Device and inode of the directory, by which an app shows that it sees the same files.
+    pub fn directory_identity(&self) -> std::io::Result<(u64, u64)> {
+        std::fs::metadata(&self.directory).map(|m| (m.dev(), m.ino()))
+    }
+
+    pub fn contains(&self, id: DbId) -> bool {
+        lock(&self.slots).has(id)
+    }
+
+    pub fn id_of(&self, name: &str) -> Option<DbId> {
+        lock(&self.slots).names.get(name).copied()
+    }
+
+    pub fn get(&self, id: DbId) -> Option<Arc<Database>> {
+        match lock(&self.slots).get(id)? {
+            Slot::Open(open) => Some(open.database.clone()),
+            _ => None,
+        }
+    }
+
+    /// The open databases, by id.
+    pub fn open_ones(&self) -> Vec<Arc<Database>> {
+        lock(&self.slots).open_ones()
+    }
+
+    pub fn name_of(&self, id: DbId) -> Option<String> {
+        lock(&self.slots).get(id)?.facts().map(|(name, _)| name.to_owned())
+    }
+
+    pub fn page_size_of(&self, id: DbId) -> Option<PageSize> {
+        lock(&self.slots).get(id)?.facts().map(|(_, page_size)| page_size)
+    }
+
+    pub fn ids(&self) -> BTreeSet<DbId> {
+        lock(&self.slots).names.values().copied().collect()
+    }
+}
+
+impl Registry {
+    /// Returns a database, and opens it if necessary. `None` if it doesn't exist; an error if it can't be
+    /// opened now.
+    pub async fn open(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, String> {
+        loop {
+            let mut news = {
+                let mut slots = lock(&self.slots);
+                slots.is_used(id);
+                if let Some(database) = slots.take(id) {
+                    return Ok(Some(database));
+                }
+                self.want(&mut slots, id);
+                let Some(moving) = slots.moving(id) else { return Ok(None) };
+                moving.news.subscribe()
+            };
+            // An error only says that the wait has ended.
+            if news.changed().await.is_ok()
+                && let Some(why) = news.borrow().clone()
+            {
+                return Err(why);
+            }
+        }
+    }
+
+    /// As [`Registry::open`], by name.
+    pub async fn find(self: &Arc<Self>, name: &str) -> Result<Option<Arc<Database>>, String> {
+        match self.id_of(name) {
+            Some(id) => self.open(id).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Decides an entry, which follows `before` in the log, and hands it to its database, if that exists.
+    /// Doesn't wait for files.
+    pub fn hand(
+        self: &Arc<Self>,
+        id: DbId,
+        before: Option<LogPosition>,
+        decide: impl FnOnce(&mut Heads) -> Entry,
+    ) {
+        // With the lock, so that a database that is just being opened gets the entry before the head after it.
+        let mut slots = lock(&self.slots);
+        let (entry, head) = {
+            let mut heads = self.context.heads();
+            (decide(&mut heads), heads.current(id))
+        };
+        if let Some(last) = entry.changes_at().filter(|_| slots.has(id)) {
+            let before = before.filter(|_| slots.is_durable(id));
+            slots.needs.handed(id, before, last);
+        }
+        if let Some(database) = slots.take(id) {
+            slots.is_used(id);
+            drop(slots);
+            return database.take(entry, head);
+        }
+        let can_stay_closed = |closed: &mut Closed| closed.trouble.is_none() && closed.matches(head);
+        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.knows(&entry)) {
+            return;
+        }
+        slots.is_used(id);
+        self.want(&mut slots, id);
+        slots.keep(id, entry);
+    }
+
+    /// Hands a verification to all databases.
+    pub fn verify(self: &Arc<Self>, index: u64, files: bool, scrub: bool) {
+        for id in self.ids() {
+            self.hand(id, None, |_| Entry::Verify { index, files, scrub });
+        }
+    }
+
+    /// Notes that the next entry is the first of this term.
+    pub fn take_term(&self, term: u64) {
+        self.open_ones().iter().for_each(|database| database.take_term(term));
+    }
+
+    /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
+    pub fn sync_head(self: &Arc<Self>, id: DbId) {
+        let mut slots = lock(&self.slots);
+        let head = self.context.heads().current(id);
+        match slots.get(id) {
+            Some(Slot::Open(open)) => open.database.sync_head(),
+            Some(Slot::Closed(closed)) if !closed.matches(head) => self.want(&mut slots, id),
+            _ => {}
+        }
+    }
+
+    /// Starts to open a database, if it is closed.
+    fn want(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+        if slots.closed(id).is_some()
+            && let Some(Slot::Closed(closed)) = slots.remove(id)
+        {
+            slots.put(id, Slot::Moving(Moving::new(closed, Step::Queued)));
+            self.queue(slots, id);
+        }
+    }
+
+    /// Queues a moving database for a thread that opens it.
+    fn queue(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+        let Some(moving) = slots.moving(id) else { return };
+        moving.step = Step::Queued;
+        slots.queue.push_back(id);
+        if slots.openers < OPENERS {
+            slots.openers += 1;
+            let registry = self.clone();
+            self.context.run_blocking(move || registry.open_queued());
+        }
+    }
+
+    /// Opens the queued databases, until there are no more.
+    fn open_queued(self: Arc<Self>) {
+        loop {
+            let takes_a_place = {
+                let mut slots = lock(&self.slots);
+                let Some(next) = slots.queue.front() else {
+                    slots.openers -= 1;
+                    return;
+                };
+                slots.for_scrub != Some(*next)
+            };
+            if takes_a_place {
+                // Opening may take long. Meanwhile, the database can be dropped like a closed one.
+                self.make_room();
+            }
+            let (id, database) = {
+                let mut slots = lock(&self.slots);
+                let Some(id) = slots.queue.pop_front() else { continue };
+                let Some(moving) = slots.moving(id) else { continue };
+                moving.step = Step::Busy;
+                (id, moving.closed.database.clone())
+            };
+            match self.open_files(&database) {
+                Ok(database) => self.is_open(id, Arc::new(database), true),
+                Err(error) => self.has_not_opened(id, &error),
+            }
+        }
+    }
+
+    /// Takes a database that a thread has opened, or couldn't close.
+    fn is_open(self: &Arc<Self>, id: DbId, database: Arc<Database>, is_new: bool) {
+        let mut slots = lock(&self.slots);
+        let Some(moving) = slots.end_of(id) else {
+            drop(slots);
+            drop(database);
+            return self.finish_drop(id);
+        };
+        if is_new {
+            database.resume(moving.closed);
+        }
+        let Waiting { entries, has_lost, .. } = moving.waiting;
+        entries.into_iter().for_each(|entry| database.take(entry, None));
+        if has_lost {
+            database.fence(
+                &mut database.state(),
+                "it could not be opened for so long that not all entries were kept for it",
+            );
+        } else if database.fenced().is_some() {
+            database.ask_repair();
+        }
+        database.sync_head();
+        database.request_file_check();
+        let used = if slots.for_scrub == Some(id) { self.began } else { clock::now() };
+        slots.put(id, Slot::Open(Open { database, used }));
+    }
+
+    fn has_not_opened(self: &Arc<Self>, id: DbId, error: &DbError) {
+        let why = format!("it can't be opened: {error}");
+        let mut slots = lock(&self.slots);
+        let Some(moving) = slots.moving(id) else {
+            drop(slots);
+            return self.finish_drop(id);
+        };
+        if moving.closed.trouble.as_ref() != Some(&why) {
+            warn!(database = moving.closed.database.name, "{why}");
+        }
+        moving.closed.trouble = Some(why.clone());
+        moving.news.send_replace(Some(why));
+        if !moving.is_durable() {
+            moving.step = Step::Resting;
+            let registry = self.clone();
+            self.context.spawn(async move {
+                tokio::time::sleep(RETRY).await;
+                let mut slots = lock(&registry.slots);
+                if slots.moving(id).is_some_and(|moving| moving.step == Step::Resting) {
+                    registry.queue(&mut slots, id);
+                }
+            });
+        } else if let Some(moving) = slots.end_of(id) {
+            slots.put(id, Slot::Closed(moving.closed));
+        }
+    }
+}
+
+impl Registry {
+    /// Registers a database at the start. Opens it, unless it was closed properly, nobody has changed it, and
+    /// enough are open. If it can't be opened, that is tried again later.
+    pub fn start(&self, database: &Described) {
+        let path = database_path(&self.directory, &database.name);
+        // Opening the files reports their faults.
+        let closed = Closed::find(&path, database).ok().flatten();
+        match closed.filter(|_| lock(&self.slots).open().nth(self.keep.always() - 1).is_some()) {
+            Some(closed) => self.insert_closed(closed),
+            None => match self.open_files(database) {
+                Ok(open) => {
+                    let open = Arc::new(open);
+                    lock(&self.slots)
+                        .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
+                    open.request_file_check();
+                    if open.fenced().is_some() {
+                        open.ask_repair();
+                    }
+                }
+                Err(error) => {
+                    let why = format!("it can't be opened: {error}");
+                    self.insert_unopened(database, why);
+                }
+            },
+        }
+    }
+
+    fn insert_closed(&self, closed: Closed) {
+        lock(&self.slots).put(closed.database.id, Slot::Closed(closed));
+    }
+
+    /// Whether a database that a manifest names was dropped after that.
+    pub fn was_dropped(&self, id: DbId, name: &str) -> Result<bool, DbError> {
+        let tombstone = tombstone::find(&database_path(&self.directory, name), id)?;
+        let found = tombstone.is_some();
+        lock(&self.tombstones).extend(tombstone);
+        Ok(found)
+    }
+
+    /// Removes tombstones after a manifest was stored that names only these databases.
+    pub fn manifest_names(&self, named: &BTreeSet<DbId>) {
+        lock(&self.tombstones).retain(|tombstone| {
+            let stays = named.contains(&tombstone.id);
+            if !stays {
+                tombstone.remove();
+            }
+            stays
+        });
+    }
+
+    /// At the start: removes tombstones of databases that the manifest doesn't name.
+    pub fn sweep(&self, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+        tombstone::sweep(&self.directory, named)
+    }
+
+    /// Applies the entry at `position`, which creates a database, as a closed one. Its files may exist
+    /// already, from a snapshot or because the log is read again. False if an older database has the name.
+    pub fn create(
+        self: &Arc<Self>,
+        position: LogPosition,
+        name: &str,
+        page_size: PageSize,
+    ) -> Result<bool, DbError> {
+        let exists = self.register(position, name, page_size)?;
+        if exists {
+            let (.., Durable { checksum, .. }) = empty(position, page_size);
+            self.context.heads().create(position, checksum);
+            self.sync_head(DbId(position.index));
+        }
+        Ok(exists)
+    }
+
+    fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
+        let id = DbId(position.index);
+        let mut slots = self.wait_arrived(|arrival| arrival.database.name == name);
+        slots.admit(id);
+        if slots.has(id) {
+            return Ok(true);
+        }
+        if slots.names.contains_key(name) {
+            return Ok(false);
+        }
+        let step = if slots.is_being_dropped(name) { Step::Blocked } else { Step::Creating };
+        let database = Described { id, name: name.to_owned(), page_size };
+        let closed = Closed::to_come(position, database.clone());
+        slots.put(id, Slot::Moving(Moving::new(closed, step)));
+        let other = slots.take_arrived(name);
+        drop(slots);
+        other.iter().try_for_each(|other| self.discard(other))?;
+        if step == Step::Creating {
+            let path = database_path(&self.directory, name);
+            if has_files(&path, id, page_size)? {
+                self.start(&database);
+            } else {
+                let durable = create_files(&path, position, page_size)?;
+                self.insert_closed(Closed::new(database, durable, ScrubMark::default()));
+            }
+        }
+        info!(database = name, %id, %page_size, "created");
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_descriptors_are_not_all_for_databases_that_nobody_uses() {
+        let keep = Keep { most: 256, idle: Duration::from_secs(300) };
+        let most = |descriptors| keep.within(descriptors).most;
+        assert_eq!((most(65_536), most(6144), most(1024), most(10)), (256, 256, 42, 1));
+    }
+}
