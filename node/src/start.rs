@@ -420,7 +420,7 @@ async fn follow_leadership(node: Arc<Node>) {
             if state == ServerState::Leader {
                 node.claims.begin(term, members == 1);
             }
-            node.registry().open_ones().iter().for_each(|database| database.expire());
+            node.registry().open_ones().iter().for_each(|database| database.poll_writers());
         }
     }
 }

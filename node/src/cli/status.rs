@@ -6,7 +6,7 @@ use super::client::{Client, list, text};
 use crate::config::args::ClientArgs;
 use crate::core::apps::{AppState, AppStatus};
 use crate::core::clock;
-use crate::db::write::liveness::LongWriter;
+use crate::db::write::LongWriter;
 use serde::Deserialize as _;
 use serde_json::Value;
 use std::collections::BTreeMap;

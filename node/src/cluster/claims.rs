@@ -98,7 +98,7 @@ pub(super) async fn serve(
 /// may still commit; apps can repeat the others.
 async fn end_leases(node: &Arc<Node>, other: NodeId) {
     for database in node.registry().open_ones() {
-        if let Some(sent) = database.end_lease(other) {
+        if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
             let _ = timeout(SENDING, sent).await;
         }
     }

@@ -1,5 +1,5 @@
 //! Asks the leader for what this node's writers need: leases, proposals, and the outcome of a proposal; over Raft's
-//! request streams. The database's lessor answers ([`crate::db::write::lessor`]). The bytes: `message.rs`.
+//! request streams. The database's lessor answers ([`crate::db::write`]). The bytes: `message.rs`.
 //!
 //! - **Acquire** is answered when the lease is granted, or the wait is over. The node repeats it, over elections, for
 //!   as long as the session waits, and returns a lease that comes too late.
@@ -12,7 +12,7 @@
 //! - The next lease may come with the answer to a Propose ([`crate::db::write::prefetch`]). If that answer is lost, the
 //!   lease ends as if its Release was.
 //! - **Look** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
-//!   ([`crate::db::write::liveness`]). An earlier version refuses it, which counts as no sign of life.
+//!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as no sign of life.
 //!
 //! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
 //! for leases at once what was committed (`Raft::hurry`).
@@ -27,9 +27,7 @@ use crate::core::consensus::replaced;
 use crate::core::lease::{Lease, SessionId, Sign, Who};
 use crate::db::context::Leases;
 use crate::db::database::Database;
-use crate::db::write::admission::{Asked, Route};
-use crate::db::write::lessor::Bid;
-use crate::db::write::prefetch;
+use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
 use crate::node::Node;
 use bytes::Bytes;
 pub(crate) use message::is_one;
@@ -102,12 +100,14 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
             }
             node.consensus().hurry(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
-            let mut lease = database.lease(Who { node: from, session }, (ticket, attempts), life, deadline);
+            let mut lease = database.write_path(|path| {
+                path.acquire_remote(Who { node: from, session }, (ticket, attempts), life, deadline)
+            });
             let answer = loop {
                 match tokio::time::timeout_at(deadline.into(), &mut lease).await {
                     // Checked only now, as the request may have waited for long.
                     Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
-                        database.take_back(from, lease.token, false);
+                        database.write_path(|path| path.release_remote(from, lease.token, false));
                         break LeaseAnswer::refused(claims::NOT_HERE);
                     }
                     Ok(Ok(Ok(lease))) => break LeaseAnswer::Leased(lease),
@@ -117,7 +117,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                     }
                     Ok(Ok(Err(refusal))) => break LeaseAnswer::Refused(refusal),
                     Ok(Err(_)) => break LeaseAnswer::refused("the session has asked anew"),
-                    Err(_) => database.expire(),
+                    Err(_) => database.poll_writers(),
                 }
             };
             node.consensus().hurry(from);
@@ -125,12 +125,11 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
         }
         LeaseRequest::Propose { token, ahead, command, .. } => {
             node.consensus().hurry(from);
-            let bid = Bid::of(&command).and_then(|bid| {
-                let is_it = bid.database == database.id;
-                if is_it { Ok(bid) } else { Err("it is of another database".into()) }
+            let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
+                database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
             });
-            match bid.and_then(|bid| database.let_through(from, token, &bid).map(|()| bid.id)) {
-                Err(why) => LeaseAnswer::refused(why),
+            match accepted {
+                Err(error) => LeaseAnswer::refused(error.to_string()),
                 Ok(id) => {
                     // In a task of its own, as it must not be cancelled halfway.
                     let (ours, known) = (node.clone(), database.clone());
@@ -140,7 +139,9 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                         Ok(ProposalFate::Decided) => {
                             let ahead = ahead.filter(|_| node.disk_full().is_none());
                             let lease = ahead.and_then(|(session, ticket)| {
-                                database.lease_ahead(Who { node: from, session }, ticket)
+                                database.write_path(|path| {
+                                    path.grant_prefetch(Who { node: from, session }, ticket)
+                                })
                             });
                             lease.map_or(LeaseAnswer::Done(0), LeaseAnswer::Leased)
                         }
@@ -152,10 +153,10 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
             }
         }
         LeaseRequest::Release { token, linger, .. } => {
-            database.take_back(from, token, linger);
+            database.write_path(|path| path.release_remote(from, token, linger));
             LeaseAnswer::Done(0)
         }
-        LeaseRequest::Look { token, session, .. } => match database.sign_of(session, token) {
+        LeaseRequest::Look { token, session, .. } => match database.probe_writer(session, token) {
             Some(sign) => LeaseAnswer::Sign(sign),
             None => LeaseAnswer::refused("it has no such lease"),
         },
@@ -178,26 +179,26 @@ pub enum ProposalFate {
 
 /// Proposes an entry that the lessor, this node, has let through.
 async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> ProposalFate {
-    let proposal = database.proposal(id);
+    let proposal = database.write_path(|path| path.proposal_of(id));
     // The leader's clock dates it for all nodes, and for the archive.
     match node.consensus().propose(date(command, node.machine().calendar().now())).await {
         Ok(_) => {
             // The entry has ended the proposal, unless it waits for the database's new files.
             if let Some(proposal) = proposal.filter(|_| database.retired().is_some()) {
-                database.proposal_ended(proposal);
+                database.write_path(|path| path.end_proposal(proposal));
             }
             ProposalFate::Decided
         }
         Err(ProposeError::Unknown { reason, .. }) => {
             if let Some(proposal) = proposal {
-                database.proposal_sent(proposal);
+                database.write_path(|path| path.mark_sent(proposal));
                 // No lease is granted until its fate is certain.
                 node.spawn(await_end(node.clone(), database.clone(), proposal));
             }
             ProposalFate::Unknown(reason)
         }
         Err(error) => {
-            proposal.into_iter().for_each(|proposal| database.proposal_ended(proposal));
+            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
             ProposalFate::NotProposed(error.to_string())
         }
     }
@@ -207,11 +208,11 @@ async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, com
 /// lease unchanged, as the writer may have sent a later part of the transaction by then.
 async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     // A later term ends the wait as well.
-    while database.is_in_flight(proposal) {
+    while database.write_path(|path| path.is_in_flight(proposal)) {
         match barrier(&node).await {
             LeaseAnswer::Done(index) => {
                 node.wait_taken(index).await;
-                return database.proposal_ended(proposal);
+                return database.write_path(|path| path.end_proposal(proposal));
             }
             answer => debug!(database = database.name, "a proposal's fate is still open: {answer:?}"),
         }
@@ -243,12 +244,13 @@ pub async fn propose(
     if route.lessor == node.id() {
         return propose_here(node, database, id, command).await;
     }
-    let patience = prefetch::patience(node.is_far(|id| id == route.lessor));
-    let writer = writer.filter(|(_, pause)| *pause < patience);
-    let ahead = writer.map(|(session, _)| (session, database.ask_ahead(session, patience)));
+    let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
+    let writer = writer.filter(|(_, pause)| *pause < ttl);
+    let ahead =
+        writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
     let (fate, lease) = propose_there(node, database, route, ahead, command).await;
     if let Some((_, ticket)) = ahead {
-        database.came_ahead(ticket, lease, route.lessor);
+        database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
     }
     fate
 }
@@ -336,9 +338,11 @@ impl Leases for Node {
         });
     }
 
-    fn look(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
-        self.clone()
-            .spawn(async move { database.has_sign(token, probe(&self, database.id, who, token).await) });
+    fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
+        self.clone().spawn(async move {
+            let reply = probe(&self, database.id, who, token).await;
+            database.write_path(|path| path.record_probe(token, reply));
+        });
     }
 }
 
@@ -368,15 +372,15 @@ async fn acquire(
         let one = database.asking.acquire().await.ok()?;
         Some((one, node.asking.acquire().await.ok()?))
     };
-    // If no place is free in time, the session is told so by [`Database::expire`].
+    // If no place is free in time, the session is told so by [`Database::poll_writers`].
     let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };
     let mut status = node.consensus().watch();
     let life = node.life;
     while clock::now() < deadline {
         status.mark_unchanged();
-        let refusal = match database.ask_here(session, ticket) {
-            Asked::Over => return,
-            Asked::Elsewhere(refusal) => refusal,
+        let refusal = match database.write_path(|path| path.request_locally(session, ticket)) {
+            LocalRequest::Handled => return,
+            LocalRequest::NotLessor(refusal) => refusal,
         };
         let now = node.raft_status();
         let removed = node.leadership().removed();
@@ -386,7 +390,7 @@ async fn acquire(
                 (None, RefusalCode::NotLeader) => no_leader("there is no leader at present; try again"),
                 (None, _) => refusal,
             };
-            database.has_not(session, ticket, why);
+            database.write_path(|path| path.record_refusal(session, ticket, why));
             // Any change of the status may bring a leader.
             let _ = timeout(PAUSE, status.changed()).await;
             continue;
@@ -396,13 +400,13 @@ async fn acquire(
         let claim = node.claims.of(session);
         let request =
             LeaseRequest::Acquire { database: database.id, session, ticket, life, wait_ms, attempts, claim };
-        database.is_asking(session, ticket);
+        database.write_path(|path| path.record_request(session, ticket));
         let asked = node.consensus().request(leader, request.message(), wait + SLACK);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;
             answered = asked => match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
-                Ok(Some(LeaseAnswer::Leased(lease))) => return database.arrived(session, ticket, lease, leader),
+                Ok(Some(LeaseAnswer::Leased(lease))) => return database.write_path(|path| path.receive_lease(session, ticket, lease, leader)),
                 Ok(Some(LeaseAnswer::Refused(refusal))) => refusal,
                 Ok(Some(LeaseAnswer::NotLeader)) => no_leader("the leader is changing; try again"),
                 Ok(answer) => no_leader(&format!("malformed answer from the leader: {answer:?}")),
@@ -412,10 +416,10 @@ async fn acquire(
             _ = deposed => no_leader("the leader is changing; try again"),
         };
         debug!(database = database.name, session, leader, "no lease yet: {why}");
-        database.has_not(session, ticket, why);
+        database.write_path(|path| path.record_refusal(session, ticket, why));
         tokio::time::sleep(PAUSE.min(deadline.saturating_duration_since(clock::now()))).await;
     }
-    database.expire();
+    database.poll_writers();
 }
 
 fn no_leader(why: &str) -> Refusal {
@@ -428,7 +432,7 @@ async fn settle_here(
     (from, life, token): (NodeId, u64, u64),
     id: TxnId,
 ) -> LeaseAnswer {
-    if let Some(sent) = database.close_off(from, life, token, id)
+    if let Some(sent) = database.write_path(|path| path.bar(from, life, token, id))
         && timeout(SETTLE, sent).await.is_err()
     {
         return LeaseAnswer::refused("the proposal is not with Raft yet");
@@ -469,11 +473,11 @@ pub async fn settle(
 pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
     let mut complained = None::<Instant>;
     // Ends early if the log shows the fate.
-    while database.is_open(id) {
+    while database.write_path(|path| path.is_pending(id)) {
         match settle(node, database, token, id).await {
             Ok(index) => {
                 node.wait_taken(index).await;
-                database.has_concluded(id);
+
                 return database.conclude(id).await;
             }
             // This goes on even if the app is gone, as the database grants no lease while the transaction is

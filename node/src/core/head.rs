@@ -155,6 +155,10 @@ impl Head {
     }
 }
 
+/// Why a database with an unverified head serves no fresh read, grants no lease, and isn't repaired.
+pub const UNVERIFIED: &str =
+    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to answer";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
-use crate::core::heads::Heads;
+use crate::core::heads::{Fate, Heads};
 use crate::core::leadership::Leadership;
 use crate::core::lease::{LeaseTimeouts, SessionId, Who};
 use crate::core::lock::lock;
@@ -11,7 +11,10 @@ use crate::db::database::Database;
 use crate::db::database::backlog::Backlog;
 use crate::db::repair::stats::Repairs;
 use crate::db::storage::feed_watermark::Fed;
+use crate::db::write::ClusterView;
 use quire_raft::{Commands, NodeId};
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::Refusal;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -30,9 +33,8 @@ pub trait Leases: Debug + Send + Sync {
     );
     /// Gives a lease back to the node that granted it.
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool);
-    /// Asks the node of a lease's holder whether the holder is alive, and tells the database
-    /// ([`Database::has_sign`]).
-    fn look(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
+    /// Asks the node of a lease's holder whether the holder is alive, and passes the reply to the write path.
+    fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
 }
 
 /// What all databases of a node share.
@@ -142,11 +144,6 @@ impl Context {
         (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
     }
 
-    /// How long a writer may block others.
-    pub(crate) fn lease_timeouts(&self) -> LeaseTimeouts {
-        *lock(&self.lease_timeouts)
-    }
-
     pub(crate) fn set_lease_timeout(&self, timeout: Option<Duration>) {
         lock(&self.lease_timeouts).progress = timeout;
     }
@@ -196,11 +193,6 @@ impl Context {
         self.leases.get().and_then(Weak::upgrade)
     }
 
-    /// Whether a node that was last active at this time is up, as far as this leader knows.
-    pub fn hears(&self, node: u64, since: Instant) -> bool {
-        node == self.node_id || self.leadership.hears(node, since)
-    }
-
     /// Waits until the log is on disk up to `index`. For blocking threads.
     pub fn wait_flushed(&self, index: u64, patience: Duration) -> bool {
         let Some(mut flushed) = self.flushed.get().cloned() else { return false };
@@ -227,5 +219,45 @@ impl Context {
             return is_left_out || self.sim.wait_for(patience, || fed.synced() >= index);
         }
         self.runtime.block_on(fed.wait(index, patience))
+    }
+}
+
+impl ClusterView for Context {
+    fn leader_term(&self) -> Result<u64, Refusal> {
+        self.leadership.leading()
+    }
+
+    fn current_term(&self) -> Option<u64> {
+        self.leadership.status().map(|status| status.term)
+    }
+
+    fn applied_term(&self) -> u64 {
+        self.leadership.applied_term()
+    }
+
+    fn is_reachable(&self, node: u64, since: Instant) -> bool {
+        self.leadership.hears(node, since)
+    }
+
+    fn lease_timeouts(&self) -> LeaseTimeouts {
+        *lock(&self.lease_timeouts)
+    }
+
+    fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64> {
+        match self.heads().fate(database, id) {
+            Some(Fate::Committed(index)) => Some(index),
+            _ => None,
+        }
+    }
+
+    fn proven_fate(&self, database: DbId, id: TxnId, base: u64) -> Option<Fate> {
+        let heads = self.heads();
+        heads
+            .fate(database, id)
+            .filter(|fate| !matches!(fate, Fate::Absent(_)) || heads.reaches(database, base))
+    }
+
+    fn unix_time(&self, at: Instant) -> u64 {
+        clock::unix_micros().saturating_sub(clock::since(at).as_micros() as u64) / 1_000_000
     }
 }

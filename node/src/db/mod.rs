@@ -7,6 +7,7 @@ pub mod database;
 pub(crate) mod error;
 pub mod memory;
 pub mod own_writer;
+pub mod process;
 pub mod registry;
 pub mod repair;
 pub mod replace;

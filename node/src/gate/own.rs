@@ -8,7 +8,7 @@ use super::session::{Session, SessionError};
 use crate::cluster::catalog;
 use crate::db::database::Database;
 use crate::db::own_writer::GateLog;
-use crate::db::write::liveness::AppProcess;
+use crate::db::write::AppProcess;
 use crate::db::{DbError, sql};
 use crate::node::Node;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -41,7 +41,8 @@ impl WriteTarget {
         let database = database.map_err(DbError::io(path, "opening it"))?;
         let lock = GateLock::open(path, false).map_err(DbError::io(path, "opening its gate file"))?;
         let (session, pid) = (Session::of_node(node.clone()), std::process::id());
-        database.opened(session.id, AppProcess { visible: Some(pid), told: pid });
+        database
+            .write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
         let info = DatabaseInfo::of(&database.name, &session.welcome(&database));
         sql::writer(path, Box::new(OwnGate { runtime, session, database, lock, info }))
     }

@@ -60,7 +60,7 @@ impl Session {
         let refused = |why| Ok(Response::Outcome(Outcome::Refused(why)));
         let begun = match begun {
             Ok(begun) => begun,
-            Err(why) => return refused(why),
+            Err(error) => return refused(error.to_string()),
         };
         let left_out = leave_out(&mut message, &begun.known)?;
         let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.left_out);

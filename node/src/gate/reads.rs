@@ -2,8 +2,8 @@
 
 use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
+use crate::core::head::UNVERIFIED;
 use crate::db::database::Database;
-use crate::db::database::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed::{self, Confirmed};
 use crate::node::leader;
@@ -103,7 +103,7 @@ async fn reach(
 }
 
 /// The state of the node and a database, for an app.
-pub(super) fn status(node: &Node, database: &Database) -> NodeStatus {
+pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
     let (raft, found) = (node.raft_status(), database.status());
     let leader = leader::current(node).map(|(id, peer)| (id, peer.http_addr));
     let fenced = found.fenced.map(|why| why.chars().take(MAX_REASON).collect::<String>());

@@ -9,9 +9,10 @@ use crate::cluster::claims::{self, Claim};
 use crate::cluster::leases::{self, ProposalFate};
 use crate::core::lease::SessionId;
 use crate::db::database::Database;
-use crate::db::write::admission::Begun;
-use crate::db::write::liveness::AppProcess;
-use crate::db::write::pending::Resolution;
+use crate::db::process;
+use crate::db::write::AppProcess;
+use crate::db::write::PreparedProposal;
+use crate::db::write::Resolution;
 use crate::node::Node;
 use bytes::BytesMut;
 use quire_vfs::format::FormatError;
@@ -148,7 +149,7 @@ impl Session {
 
     /// Gives up everything that the session has.
     pub(super) fn end(&mut self, database: &Arc<Database>) {
-        database.gone(self.id);
+        database.disconnect(self.id);
         self.node.claims.gone(self.id);
         self.forget_unfinished(database);
     }
@@ -211,7 +212,8 @@ pub(crate) async fn run(
         }
     };
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
-    database.opened(id, AppProcess::new(pid, hello.pid));
+    let app = AppProcess { visible: pid.map(|peer| process::behind(peer, hello.pid)), reported: hello.pid };
+    database.write_path(|path| path.connect(id, app));
     let result = session.serve(&database).await;
     session.end(&database);
     result
@@ -345,14 +347,15 @@ impl Session {
         // A writer that gets BUSY, or finds its snapshot old, tries again after a pause. After a longer one
         // it counts as new.
         let before = if self.attempts.1.elapsed() < RETRY { self.attempts.0 } else { 0 };
-        let mut answer = database.acquire(self.id, wait, if reserves { 0 } else { before }, reserves);
+        let mut answer = database
+            .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
         let mut deadline = Instant::now() + wait;
         let granted = loop {
             tokio::select! {
                 biased;
                 granted = &mut answer => break granted,
                 () = tokio::time::sleep_until(deadline) => {
-                    database.expire();
+                    database.poll_writers();
                     // If the session still waits after this, the leader's answer is on its way.
                     deadline = Instant::now() + ANSWER_POLL;
                 }
@@ -413,7 +416,7 @@ impl Session {
         };
         let (id, begun) = match begun {
             Ok(begun) => begun,
-            Err(why) => return Ok(Outcome::Refused(why)),
+            Err(error) => return Ok(Outcome::Refused(error.to_string())),
         };
         leave_out(&mut message, &begun.known)?;
         let writer = self.pause.map(|pause| (self.id, pause));
@@ -434,7 +437,7 @@ impl Session {
         &self,
         database: &Arc<Database>,
         id: TxnId,
-        Begun { head, route, answer, .. }: Begun,
+        PreparedProposal { head, route, outcome, .. }: PreparedProposal,
         mut message: BytesMut,
         writer: Option<(SessionId, Duration)>,
     ) -> Outcome {
@@ -449,11 +452,11 @@ impl Session {
                 }
                 ProposalFate::NotProposed(why) => {
                     debug!(database = ours.name, transaction = %id, "not proposed: {why}");
-                    ours.abort(id, &why);
+                    ours.write_path(|path| path.abort(id, &why));
                 }
             }
         };
-        self.outcome(database, id, answer, proposal).await
+        self.outcome(database, id, outcome, proposal).await
     }
 
     /// Waits for the outcome while `work` goes on.
@@ -474,7 +477,7 @@ impl Session {
                 () = &mut work, if working => working = false,
                 result = &mut outcome => break result.ok(),
                 () = tokio::time::sleep_until(deadline) => {
-                    database.give_up(id);
+                    database.write_path(|path| path.abandon(id));
                     // The outcome may have arrived at this moment.
                     break match outcome.try_recv() {
                         Ok(result) => Some(result),

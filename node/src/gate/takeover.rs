@@ -12,7 +12,7 @@ use crate::db::DbError;
 use crate::db::database::Database;
 use crate::db::repair::offline::FileChange;
 use crate::db::repair::offline::kept::KeptFile;
-use crate::db::write::liveness::AppProcess;
+use crate::db::write::AppProcess;
 use crate::node::Node;
 use crate::node::confirmed::Confirmation;
 use bytes::BytesMut;
@@ -111,7 +111,7 @@ async fn set_aside(database: &Arc<Database>, why: &str) {
 async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, SessionError> {
     let mut session = Session::of_node(node.clone());
     let pid = std::process::id();
-    database.opened(session.id, AppProcess { visible: Some(pid), told: pid });
+    database.write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
     let result = write(&mut session, database).await;
     session.end(database);
     database.settled().await;

@@ -6,7 +6,7 @@ use crate::core::clock;
 use crate::core::command::{Command, DbId};
 use crate::core::holds;
 use crate::core::run::Run;
-use crate::db::write::lessor::RunWriter;
+use crate::db::write::RunWriter;
 use crate::node::Node;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
 /// Whether the lease of an open run has ended, or its holder's node doesn't vouch for it any more.
 async fn is_abandoned(node: &Node, id: DbId, idle: Duration) -> bool {
     let Ok(Some(database)) = node.registry().open(id).await else { return false };
-    match database.run_writer() {
+    match database.write_path(|path| path.run_writer()) {
         RunWriter::Gone => true,
         RunWriter::Active => false,
         RunWriter::Remote(who, token) => {

@@ -175,9 +175,11 @@ impl Machine {
         let mut state = lock(&self.state);
         if let Some(database) = self.registry.get(id) {
             // A transaction may have committed between, in entries that this node lacks.
-            database.lose_outcome(
-                "this node was told that the database was dropped, but not what came before that",
-            );
+            database.write_path(|path| {
+                path.report_unknown(
+                    "this node was told that the database was dropped, but not what came before that",
+                )
+            });
         }
         if let Some(name) = self.registry.drop_database(id)? {
             state.dropped.push(Dropped { id, by: None, name });

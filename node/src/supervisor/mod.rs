@@ -55,7 +55,7 @@ pub use directory::ManagedDirectory;
 pub use launch::{SUPERVISED, VARIABLE, check, submit};
 
 use crate::core::lock::lock;
-use crate::db::write::liveness;
+use crate::db::process::is_stopped;
 use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
@@ -228,7 +228,7 @@ impl Supervisor {
     /// The watchdog for unlocks that a signal has interrupted ([`locks`]).
     fn release_lost_locks(&self, process: &Process, interrupted: u64) {
         let blocking = process.blocking();
-        if blocking.is_empty() || liveness::is_stopped(process.pid) {
+        if blocking.is_empty() || is_stopped(process.pid) {
             return;
         }
         for open in blocking.iter().filter(|open| open.database.release_lost(open, interrupted)) {

@@ -16,9 +16,9 @@ pub(crate) use receive::{Purpose, probe};
 pub use serve::serve;
 
 use crate::core::consensus::Consensus;
+use crate::core::head::UNVERIFIED;
 use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::database::head::UNVERIFIED;
 use crate::db::database::install::InstallError;
 use quire_raft::{NodeId, RequestError};
 use receive::receive;

@@ -111,7 +111,7 @@ fn offer(view: &View, as_of: u64, differing: u32) -> Offer {
 
 /// Reads the pages that differ, and sends them in frames.
 fn read_out(
-    database: &Database,
+    database: &Arc<Database>,
     view: &View,
     as_of: u64,
     theirs: &[u64],

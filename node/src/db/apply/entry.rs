@@ -89,8 +89,7 @@ impl Database {
                 state.set_head(head);
             }
             Entry::Skipped { index, id, is_part, decision } => {
-                self.end_proposal(state, id, None);
-                self.take_skipped(state, (index, id, is_part), decision);
+                self.step(state, |path| path.on_skipped(index, id, is_part, decision));
                 state.set_head(head);
                 self.check_head(state);
                 state.skip(Some(index));
@@ -106,19 +105,14 @@ impl Database {
             }
         }
         // Others may have waited for it, here or on other nodes.
-        self.advance(state);
+        self.step(state, |path| path.poll());
         self.wake(state);
     }
 
     /// Takes the first entry of a term: older proposals that aren't in the log by now never will be.
     pub(in crate::db) fn take_term(self: &Arc<Self>, term: u64) {
         let state = &mut *self.state();
-        state.lessor.end_proposals_before(term);
-        let pending = state.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
-        // The worker answers a transaction that has committed.
-        if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
-            self.end_pending(state, "the leader changed before it committed");
-        }
+        self.step(state, |path| path.on_term(term));
         self.follow_head(state);
     }
 }

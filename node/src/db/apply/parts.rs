@@ -9,23 +9,18 @@
 //! its state from another node.
 
 use crate::core::command::Command;
-use crate::core::lease::SessionId;
 use crate::core::run::Run;
 use crate::db::DbError;
 use crate::db::apply::entry::Logged;
 use crate::db::database::publish::Unpublished;
 use crate::db::database::{Database, State};
 use crate::db::storage::wal::{TakePage, Wal};
-use crate::db::write::admission::Begun;
-use crate::db::write::lessor::Proposed;
-use crate::db::write::pending;
 use quire_raft::Commands;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
-use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes, page_hash};
+use quire_vfs::format::checksum::{HashDelta, PageHashes, page_hash};
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 use quire_vfs::format::wal_index::IndexHeader;
-use quire_vfs::gate::proto::Outcome;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -128,10 +123,15 @@ impl Database {
     }
 
     /// Takes the next part of the open run.
-    pub(in crate::db) fn take_part(&self, state: &mut State, logged: &Logged, pages: Option<PartPages>) {
+    pub(in crate::db) fn take_part(
+        self: &Arc<Self>,
+        state: &mut State,
+        logged: &Logged,
+        pages: Option<PartPages>,
+    ) {
         let Ok(txn) = Transaction::decode(&logged.body) else { return };
         let (id, Piece::Part { sequence }) = (txn.id(), txn.piece()) else { return };
-        self.end_proposal(state, id, Some(Proposed::Part));
+
         if sequence == 0 {
             state.large = Large { id, pages: Vec::new() };
         }
@@ -139,44 +139,7 @@ impl Database {
             state.large.pages.extend(pages.map(Arc::new));
         }
         fault::point("part.judged");
-        let pending = state.pending.as_ref().filter(|pending| pending.id == id);
-        if pending.is_some_and(|pending| matches!(pending.piece, pending::Piece::Part(it) if it == sequence))
-        {
-            state.decide(match &state.fenced {
-                Some(fence) => {
-                    Outcome::Refused(format!("{} is fenced on this node: {}", self.name, fence.why))
-                }
-                None => Outcome::Committed(logged.position.index),
-            });
-        }
-    }
-
-    /// Accepts a part for proposal. The receiver gets the part's entry once it is in the log and counts, or
-    /// the reason why it doesn't.
-    pub fn begin_part(
-        &self,
-        session: SessionId,
-        token: u64,
-        txn: &Transaction<'_>,
-        max_bytes: u64,
-    ) -> Result<Begun, String> {
-        let Piece::Part { sequence } = txn.piece() else {
-            return Err("it is no part of a transaction".into());
-        };
-        let delta = PageHashes::delta(txn.db_size(), txn.pages());
-        let mut state = self.state();
-        let route = self.may_send(&mut state, session, token, txn)?;
-        let before = match state.head.and_then(|at| at.head.runs.open().copied()) {
-            _ if sequence == 0 => 0,
-            Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
-            _ => return Err("the parts before it are void: the leader has changed".into()),
-        };
-        let bytes = (u64::from(before) + txn.page_count() as u64) * u64::from(self.page_size.get());
-        if bytes > max_bytes {
-            return Err(format!("its pages take more than {max_bytes} bytes"));
-        }
-        let (piece, known) = (pending::Piece::Part(sequence), state.applied.known(&delta));
-        self.begin(&mut state, session, route, (txn.id(), piece), (DbChecksum(0), known))
+        self.step(state, |path| path.on_part(logged.position.index, id, sequence));
     }
 
     /// With the gate lock: writes a large transaction into the WAL, unpublished.
@@ -222,6 +185,7 @@ mod tests {
     use quire_raft::simulation::{Disk, Log};
     use quire_raft::{Committed, LogPosition, Payload};
     use quire_vfs::format::PageSize;
+    use quire_vfs::format::checksum::DbChecksum;
     use quire_vfs::format::transaction::encode_piece;
 
     fn part(numbers: &[u32]) -> Bytes {

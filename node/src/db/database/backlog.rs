@@ -81,8 +81,8 @@ impl Database {
 mod tests {
     use super::*;
     use crate::core::command::TransactionHead;
-    use crate::core::lease::Lease;
     use crate::db::apply::entry::{Entry, Logged};
+    use crate::db::database::regressions::admit;
     use crate::db::registry::{Keep, Registry};
     use bytes::Bytes;
     use quire_raft::LogPosition;
@@ -221,22 +221,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, context, busy, other) = two(dir.path()).await;
         let (session, token) = (5, 7);
-        let granted = busy.acquire(session, Duration::from_secs(10), 0, false);
-        let ticket = busy.state().writers.last_ticket();
-        busy.arrived(session, ticket, Lease { token, term: 1, head: 1 }, 9);
-        granted.await.unwrap().unwrap();
+        admit(&busy, session, token).await;
         let (_, body) = transaction(busy.id, 3, 1);
         let target = WalTarget { salts: Default::default(), frame: quire_vfs::format::FrameNo(PAGES) };
         let txn = Transaction::decode(&body).unwrap();
         let begun = busy.begin_commit(session, token, target, &txn).unwrap();
         busy.take(Entry::Transaction(Logged { position: at(3), head: begun.head, body: body.clone() }), None);
-        assert!(matches!(begun.answer.await, Ok(Outcome::Committed(3))));
+        assert!(matches!(begun.outcome.await, Ok(Outcome::Committed(3))));
         let next = hand_over(&context, &busy, 4, 3, 3 * LOOK).await;
         assert!(busy.is_stuck());
         others_go_on(&context, &busy, &other, next).await;
         assert!(busy.status().lagging.is_some());
         // It is gone: what it was told to publish is.
-        busy.gone(session);
+        busy.disconnect(session);
         busy.settled().await;
         assert!(!busy.is_stuck());
         let (published, queued) = {

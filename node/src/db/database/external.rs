@@ -144,7 +144,7 @@ impl Database {
 
     /// Fences the database if its files lacked pages when they were opened, and the replacements aren't
     /// complete.
-    pub(in crate::db) fn lacks_pages(&self, why: String) {
+    pub(in crate::db) fn lacks_pages(self: &Arc<Self>, why: String) {
         let mut state = self.state();
         let durable = state.applied.durable;
         let is_checked = durable.target == durable.position.index;

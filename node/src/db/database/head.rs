@@ -22,14 +22,10 @@ use tracing::warn;
 /// How often a fresh read checks whether an unverified head has been verified.
 const VERIFIED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Why a database with an unverified head serves no fresh read, grants no lease, and isn't repaired.
-pub const UNVERIFIED: &str =
-    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to answer";
-
 impl HeadAt {
     /// How a replica in this state differs from the head, if it does. A replica that a snapshot has brought
     /// ahead of the log is compared later.
-    pub(in crate::db) fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
+    pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
         let HeadAt { head, index } = self;
         if last != head.last {
             let why = format!("its last entry is {last} here, but {} in the log", head.last);
@@ -67,7 +63,7 @@ impl Database {
         let head = self.context.heads().current(self.id);
         state.set_head(head);
         self.check_head(state);
-        self.advance(state);
+        self.step(state, |path| path.poll());
     }
 
     /// Compares the replica with the head, once it has applied the entries that it has got so far.
@@ -82,17 +78,20 @@ impl Database {
     }
 
     /// Fences the replica if it differs from a head, up to which it has applied all entries.
-    pub(in crate::db) fn compare_with(&self, state: &mut State, head: &HeadAt) {
-        let (last, checksum) = state.replica();
-        if state.fenced.is_none()
-            && holds!(Head)
-            && !self.is_dropped()
-            // It has no hashes any more; its successor is compared instead.
-            && self.retired().is_none()
-            && let Some(why) = head.difference(last, checksum)
-        {
-            self.fence(state, format!("{why}; its state comes from another node"));
+    pub(in crate::db) fn compare_with(self: &Arc<Self>, state: &mut State, head: &HeadAt) {
+        if let Some(why) = self.divergence(state, head) {
+            self.fence(state, why);
         }
+    }
+
+    /// Why the replica has to be fenced, if it differs from a head up to which it has applied all entries.
+    pub(super) fn divergence(&self, state: &State, head: &HeadAt) -> Option<String> {
+        // A retired replica has no hashes any more; its successor is compared instead.
+        if state.fenced.is_some() || !holds!(Head) || self.is_dropped() || self.retired().is_some() {
+            return None;
+        }
+        let (last, checksum) = state.replica();
+        head.difference(last, checksum).map(|why| format!("{why}; its state comes from another node"))
     }
 
     /// Waits until readers see every commit that was handed to this database, by a verified head, or until it is
@@ -160,16 +159,15 @@ mod tests {
     use crate::core::head::Head;
     use crate::core::head_table::HeadTable;
     use crate::core::heads::Heads;
-    use crate::core::lease::Lease;
+
     use crate::db::apply::entry::{Entry, Logged};
     use crate::db::database::Database;
-    use crate::db::database::regressions::{at, created, hand_over, hashes, pages};
+    use crate::db::database::regressions::{admit, at, created, hand_over, hashes, pages};
     use quire_vfs::format::checksum::DbChecksum;
     use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
     use quire_vfs::format::{FrameNo, PageNo};
     use quire_vfs::gate::proto::{Outcome, WalTarget};
     use std::sync::Arc;
-    use std::time::Duration;
 
     const ID: TxnId = TxnId([7; 16]);
     const TARGET: WalTarget = WalTarget { salts: quire_vfs::format::wal::Salts([1; 8]), frame: FrameNo(2) };
@@ -195,11 +193,8 @@ mod tests {
         Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
     }
 
-    async fn begin_commit(database: &Arc<Database>) -> crate::db::write::admission::Begun {
-        let granted = database.acquire(5, Duration::from_secs(10), 0, false);
-        let ticket = database.state().writers.last_ticket();
-        database.arrived(5, ticket, Lease { token: 7, term: 1, head: 1 }, 9);
-        granted.await.unwrap().unwrap();
+    async fn begin_commit(database: &Arc<Database>) -> crate::db::write::PreparedProposal {
+        admit(database, 5, 7).await;
         let body = logged(database, 2, Piece::Whole).body;
         database.begin_commit(5, 7, TARGET, &Transaction::decode(&body).unwrap()).unwrap()
     }
@@ -232,7 +227,7 @@ mod tests {
         database.fence(&mut database.state(), "for a test");
         hand_over(&database, logged(&database, 2, Piece::Whole));
         database.take_term(2);
-        let outcome = begun.answer.await.unwrap();
+        let outcome = begun.outcome.await.unwrap();
         assert!(
             matches!(&outcome, Outcome::Unknown(why) if why.contains("committed at index 2")),
             "{outcome:?}"
@@ -251,7 +246,7 @@ mod tests {
                 *database.context.heads() = Heads::new(1, table, 9);
             }
             database.take_term(2);
-            let outcome = begun.answer.await.unwrap();
+            let outcome = begun.outcome.await.unwrap();
             assert_eq!(matches!(outcome, Outcome::Refused(_)), !has_snapshot, "{outcome:?}");
         }
     }

@@ -18,7 +18,6 @@ use crate::db::storage::wal::Wal;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::TxnId;
-use quire_vfs::gate::proto::Outcome;
 use quire_vfs::holder::Holder;
 use std::io;
 use std::sync::Arc;
@@ -129,7 +128,7 @@ impl Database {
     fn adopt(self: &Arc<Self>, state: &mut State, incoming: &Incoming) {
         let position = incoming.target.position;
         let why = "this node got the database's state from another one, without this transaction's outcome";
-        state.decide(Outcome::Unknown(why.into()));
+        self.step(state, |path| path.report_unknown(why));
         state.applied.take_over(incoming);
         state.applied.published = position.index;
         state.fenced = None;

@@ -127,7 +127,7 @@ mod tests {
     }
 
     /// The entries that have last written each page, as a reader sees them, and the frames in the WAL.
-    fn seen(database: &Database) -> (Vec<u8>, u32) {
+    fn seen(database: &Arc<Database>) -> (Vec<u8>, u32) {
         (database.contents().0.iter().map(|page| page[100]).collect(), database.status().wal_frames)
     }
 

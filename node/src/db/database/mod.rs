@@ -31,6 +31,7 @@ mod testing;
 mod unproven;
 pub mod view;
 mod worker;
+mod writing;
 
 use crate::core::command::DbId;
 use crate::core::heads::HeadAt;
@@ -52,10 +53,7 @@ use crate::db::repair::stats::RepairStats;
 use crate::db::storage::growth::Growth;
 use crate::db::storage::side_file::{Record, ScrubMark, SideFile};
 use crate::db::storage::wal::Wal;
-use crate::db::write::admission::Writers;
-use crate::db::write::lessor::Lessor;
-use crate::db::write::liveness::LongWriter;
-use crate::db::write::pending::Pending;
+use crate::db::write::{LongWriter, WritePath};
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::checksum::DbChecksum;
@@ -205,11 +203,7 @@ pub(in crate::db) struct State {
     pub running: bool,
     /// The head after the last entry that it was handed, ahead of `applied`; `None` while a replay hasn't reached it.
     pub head: Option<HeadAt>,
-    /// The leader's part.
-    pub lessor: Lessor,
-    /// The apps of this node.
-    pub writers: Writers,
-    pub pending: Option<Pending>,
+    pub write: WritePath,
     pub publishing: Option<Publishing>,
     /// The parts of the open run.
     pub large: Large,
@@ -245,6 +239,9 @@ pub struct Progress {
     /// To be received.
     pub total: u64,
 }
+
+/// Most requests for a lease that one database sends at a time, so that a busy one leaves capacity for others.
+const MAX_LEASE_REQUESTS: usize = 24;
 
 /// Recent transactions, and verifications, that are remembered.
 const REMEMBERED: usize = crate::db::storage::side_file::RING_LEN as usize;
@@ -456,13 +453,14 @@ impl Database {
         })
     }
 
-    pub fn status(&self) -> DatabaseStatus {
+    pub fn status(self: &Arc<Self>) -> DatabaseStatus {
         let region0 = self.holder.region(0).ok();
         let header = region0.and_then(wal_index::read_header);
         let backfilled = region0.map_or(0, |region| wal_index::backfilled(region).0);
         let wal_bytes = header.map_or(0, |header| self.wal_bytes(header.max_frame));
         let unreadable = self.unreadable();
-        let state = self.state();
+        let state = &mut *self.state();
+        let writer = self.step(state, |path| path.long_writer());
         DatabaseStatus {
             id: self.id.0,
             name: self.name.clone(),
@@ -479,8 +477,8 @@ impl Database {
             unfinished_parts: state.large.parts(),
             queued: state.queue.len() + usize::from(state.running),
             lagging: state.lagging(),
-            waiting: state.lessor.lease.waiting().max(state.writers.waiting()),
-            writer: self.writer(&state),
+            waiting: state.write.waiting(),
+            writer,
             fenced: state.fenced.as_ref().map(Fence::to_string),
             unreadable,
             transfer: state.transfer,

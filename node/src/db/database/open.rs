@@ -20,8 +20,7 @@ use crate::db::storage::growth::Growth;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::{Contents, RING_LEN, Record, SideFile};
 use crate::db::storage::wal::Wal;
-use crate::db::write::admission::{MAX_ASKING, Writers};
-use crate::db::write::lessor::Lessor;
+use crate::db::write::{ClusterView, WritePath};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::gate::lock::GateLock;
@@ -36,7 +35,7 @@ use tracing::{info, warn};
 
 impl Database {
     /// Opens a database whose files exist: takes its locks, and recovers its WAL as [`recovery`] decides.
-    pub fn open(context: Arc<Context>, path: &Path, database: &Described) -> Result<Database, DbError> {
+    pub fn open(context: Arc<Context>, path: &Path, database: &Described) -> Result<Arc<Database>, DbError> {
         let &Described { id, ref name, page_size } = database;
         let gate_lock = GateLock::open(path, true).map_err(DbError::io(path, "opening the gate file"))?;
         // SAFETY: the functions are those of the SQLite that is linked into this program.
@@ -179,9 +178,12 @@ impl Database {
             behind: is_behind.then_some(Behind { last: 0, is_recorded: true }),
             running: false,
             head: None,
-            lessor: Lessor::new(context.first_token(), context.lease_timeouts()),
-            writers: Writers::new(context.first_token()),
-            pending: None,
+            write: WritePath::new(
+                database.clone(),
+                context.node_id,
+                context.first_token(),
+                context.lease_timeouts(),
+            ),
             publishing: None,
             large: Large::default(),
             recent,
@@ -206,7 +208,7 @@ impl Database {
             context.repair_stats.record_fence(id, &fence.why);
         }
         let index = state.applied.last();
-        Ok(Database {
+        Ok(Arc::new(Database {
             id,
             name: name.to_owned(),
             page_size,
@@ -220,9 +222,9 @@ impl Database {
             dropped: AtomicBool::new(false),
             placement: Placement::of(path),
             checkpointing: Mutex::new(()),
-            asking: tokio::sync::Semaphore::new(MAX_ASKING),
+            asking: tokio::sync::Semaphore::new(super::MAX_LEASE_REQUESTS),
             transfers: Arc::default(),
-        })
+        }))
     }
 }
 

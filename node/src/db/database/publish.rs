@@ -17,7 +17,6 @@
 
 use crate::core::blocking;
 use crate::core::clock;
-use crate::core::head::Rejection;
 use crate::core::holds;
 use crate::core::recovery::Publication;
 use crate::db::DbError;
@@ -26,8 +25,6 @@ use crate::db::apply::parts::{self, PartPages};
 use crate::db::database::{Database, Files, Publishing, State, Work, remember};
 use crate::db::repair::offline::Found;
 use crate::db::storage::side_file::Record;
-use crate::db::write::lessor::Proposed;
-use crate::db::write::pending;
 use bytes::Bytes;
 use quire_vfs::fault;
 use quire_vfs::format::FormatError;
@@ -87,19 +84,13 @@ impl Database {
         let (id, is_large) = (txn.id(), txn.piece() != Piece::Whole);
         let before = std::mem::take(&mut state.large).before(&txn);
         let commit = Commit { logged, before };
-        self.end_proposal(state, id, Some(Proposed::Commit));
-        if state.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
-            state.refuse(&Rejection::Conflict.to_string());
-        }
-        if state.fenced.is_some() {
-            self.report_unpublishable(state);
-        }
+        self.step(state, |path| path.on_commit(id, base));
         // A large transaction takes too long for this thread, and a fenced database's entries may have to
         // wait for its repair.
         if state.is_quiet()
             && state.fenced.is_none()
             && !is_large
-            && state.is_awaited(id)
+            && state.write.is_awaited(id)
             && let Ok(mut files) = self.files.try_lock()
         {
             if let Some(entry) = self.admit(state, &commit)
@@ -125,7 +116,7 @@ impl Database {
     }
 
     /// Makes a transaction visible, on the worker: by its app if that waits for it, else by the applier.
-    pub(in crate::db) fn publish(&self, entry: &Unpublished) {
+    pub(in crate::db) fn publish(self: &Arc<Self>, entry: &Unpublished) {
         loop {
             if self.tell_if_awaited(entry) {
                 return;
@@ -141,7 +132,7 @@ impl Database {
     }
 
     /// Publishes a transaction whose app has ended, unless the app did, on the worker.
-    pub(in crate::db) fn finish(&self, record: Record, entry: &Unpublished) {
+    pub(in crate::db) fn finish(self: &Arc<Self>, record: Record, entry: &Unpublished) {
         self.lock_gate(None);
         let result = self.complete(record, entry);
         self.unlock_gate();
@@ -176,14 +167,14 @@ impl Database {
     }
 
     /// Makes a transaction part of the database's state. Returns what is to be published.
-    fn admit(&self, state: &mut State, commit: &Commit) -> Option<Unpublished> {
+    fn admit(self: &Arc<Self>, state: &mut State, commit: &Commit) -> Option<Unpublished> {
         let advanced = self.advance_by(state, commit);
         self.admitted(state, commit.logged.position.index, advanced)
     }
 
     /// Ends the work on an entry, unless it is to be published.
     pub(in crate::db) fn admitted(
-        &self,
+        self: &Arc<Self>,
         state: &mut State,
         index: u64,
         advanced: Advanced,
@@ -218,11 +209,7 @@ impl Database {
         let before = before.ok_or_else(|| DbError::MissingParts { path: self.path().to_owned(), index })?;
         let txn = self.decode(body)?;
         let id = txn.id();
-        let known = state.commit_of(id).and_then(|pending| match &mut pending.piece {
-            pending::Piece::Commit { delta, .. } => delta.take(),
-            pending::Piece::Part(_) => None,
-        });
-        let delta = known.unwrap_or_else(|| parts::delta(&before, &txn));
+        let delta = state.write.take_delta(id).unwrap_or_else(|| parts::delta(&before, &txn));
         verify(state, state.applied.hashes().checksum_after(&delta))?;
         let old_size = state.applied.pages();
         state.applied.advance(*position, &delta);
@@ -247,7 +234,7 @@ impl Database {
     /// Tells the app, on the worker. Locks the files before the state, as a sync of the files must not block
     /// threads that need the state; and only if an app waits.
     fn tell_if_awaited(&self, entry: &Unpublished) -> bool {
-        if self.state().commit_of(entry.id).is_none() {
+        if !self.state().write.is_commit_pending(entry.id) {
             return false;
         }
         let mut files = self.files();
@@ -256,23 +243,22 @@ impl Database {
 
     /// Tells the app that waits for this transaction that it is committed. False if no app waits.
     fn tell(&self, state: &mut State, files: &mut Files, entry: &Unpublished) -> bool {
-        let Some(pending) = state.pending.take_if(|pending| pending.commits(entry.id)) else { return false };
-        let pending::Piece::Commit { target, .. } = pending.piece else { return false };
-        let Some(waiter) = pending.waiter else { return false };
-        let record = entry.record(target);
+        let Some(app) = state.write.take_committer(entry.id) else { return false };
+        let record = entry.record(app.target);
         // Recorded before the app can publish, so that a restarted node recognizes the WAL's content.
         if let Err(error) = files.side.record(&record) {
             warn!(database = self.name, "{error}");
-            let _ = waiter.send(Outcome::Unknown(format!("committed at index {}, but {error}", entry.index)));
+            let _ =
+                app.reply.send(Outcome::Unknown(format!("committed at index {}, but {error}", entry.index)));
             return false;
         }
         fault::point("gate.decided");
-        if waiter.send(Outcome::Committed(entry.index)).is_err() {
+        if app.reply.send(Outcome::Committed(entry.index)).is_err() {
             return false; // The app is gone, or gave up, before it was told.
         }
         remember(&mut state.recent, record);
         let (entry, since) = (entry.clone(), clock::now());
-        state.publishing = Some(Publishing { session: pending.session, since, ended: false, record, entry });
+        state.publishing = Some(Publishing { session: app.session, since, ended: false, record, entry });
         true
     }
 
@@ -286,7 +272,7 @@ impl Database {
                     warn!(database = self.name, "gate lock: {error}");
                     false
                 });
-            if locked || unless.is_some_and(|id| state.is_awaited(id)) {
+            if locked || unless.is_some_and(|id| state.write.is_awaited(id)) {
                 state.stuck = None;
                 return locked;
             }
@@ -375,7 +361,7 @@ impl Database {
 
     /// Notes the result of publishing an entry by the applier.
     pub(in crate::db) fn settle_applied(
-        &self,
+        self: &Arc<Self>,
         state: &mut State,
         index: u64,
         result: Result<Record, DbError>,
@@ -385,7 +371,7 @@ impl Database {
     }
 
     /// Notes the result of publishing an entry.
-    fn settle(&self, state: &mut State, index: u64, result: Result<(), DbError>) {
+    fn settle(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
         match result {
             Ok(()) => {
                 state.applied.published = index;
@@ -395,7 +381,7 @@ impl Database {
         }
     }
 
-    fn fail(&self, state: &mut State, index: u64, error: &DbError) {
+    fn fail(self: &Arc<Self>, state: &mut State, index: u64, error: &DbError) {
         self.fence(state, error);
         self.has_dealt_with(state, index);
     }

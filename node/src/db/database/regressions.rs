@@ -64,6 +64,14 @@ pub(in crate::db) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>)
     (registry, database)
 }
 
+/// Admits a session under a lease of node 9.
+pub(super) async fn admit(database: &Arc<Database>, session: u64, token: u64) {
+    let granted = database.write_path(|path| path.acquire(session, Duration::from_secs(10), 0, false));
+    let lease = Lease { token, term: 1, head: 1 };
+    database.write_path(|path| path.receive_lease(session, path.last_ticket(), lease, 9));
+    granted.await.unwrap().unwrap();
+}
+
 /// Waits for what must come. Other programs may keep the machine busy.
 async fn until(what: &str, met: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -78,7 +86,7 @@ async fn close(database: Arc<Database>) {
     until("the worker has gone", || Arc::strong_count(&database) == 1).await;
 }
 
-fn open(path: &Path) -> Result<Database, DbError> {
+fn open(path: &Path) -> Result<Arc<Database>, DbError> {
     Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE })
 }
 
@@ -90,7 +98,7 @@ async fn incomplete(dir: &Path) -> Arc<Database> {
     database.record(Durable { target: 20, ..durable }).unwrap();
     drop(registry);
     close(database).await;
-    Arc::new(open(&path).unwrap())
+    open(&path).unwrap()
 }
 
 /// A state as of entry 10, received on top of entry 1.
@@ -181,7 +189,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     // And should the node be started again before the repair has ended, its log has what is missing.
     drop(first);
     close(database).await;
-    let database = Arc::new(open(&path).unwrap());
+    let database = open(&path).unwrap();
     assert_eq!(database.fenced(), None);
     assert_eq!((database.dealt_with(), database.consistent_from()), (10, 20));
     take(&database, 10, &new);
@@ -252,7 +260,7 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
     drop(registry);
     close(database).await;
     for start in 0..2 {
-        let database = Arc::new(open(&path).unwrap());
+        let database = open(&path).unwrap();
         assert_eq!(database.durable().0, at(10), "the state is completed");
         let why = database.fenced().unwrap_or_default();
         assert!(why.contains("missed commits"), "start {start}: {why}");
@@ -303,7 +311,7 @@ async fn an_entry_that_comes_again_does_not_make_a_database_older() {
     drop(sealed(&path, &pages(&path, 10)));
     drop(registry);
     close(database).await;
-    let database = Arc::new(open(&path).unwrap());
+    let database = open(&path).unwrap();
     assert_eq!((database.dealt_with(), database.consistent_from()), (10, 10));
     take_at(&database, 5, 1, &pages(&path, 5));
     database.settled().await;
@@ -360,14 +368,11 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
     let dir = tempfile::tempdir().unwrap();
     let (registry, database) = created(&dir.path().join("db")).await;
     let (session, token) = (5, 7);
-    let granted = database.acquire(session, Duration::from_secs(10), 0, false);
-    let ticket = database.state().writers.last_ticket();
-    database.arrived(session, ticket, Lease { token, term: 1, head: 1 }, 9);
-    granted.await.unwrap().unwrap();
+    admit(&database, session, token).await;
     let body = transaction(20, &pages(database.path(), 20), 2);
     let txn = Transaction::decode(&body).unwrap();
     let target = WalTarget { salts: Default::default(), frame: FrameNo(2) };
-    let outcome = database.begin_commit(session, token, target, &txn).unwrap().answer;
+    let outcome = database.begin_commit(session, token, target, &txn).unwrap().outcome;
     let machine = Machine::open(dir.path(), registry, context()).unwrap();
     machine.drop_early(DbId(1)).unwrap();
     let outcome = outcome.await.unwrap();
@@ -398,7 +403,7 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     crash_and_touch(database, registry, "PRAGMA user_version").await;
     assert_eq!(std::fs::read(&path).unwrap(), [new[0].1.as_slice(), &new[1].1].concat());
 
-    let database = Arc::new(open(&path).unwrap());
+    let database = open(&path).unwrap();
     assert!(database.is_changed() && database.fenced().is_none());
     assert!(database.unreadable().is_some(), "the file is ahead of what has been applied");
     take(&database, 1, &new);
@@ -425,7 +430,7 @@ async fn what_a_stock_program_has_written_is_a_change() {
             database.settled().await;
         }
         crash_and_touch(database, registry, "PRAGMA user_version = 77").await;
-        let database = Arc::new(open(&path).unwrap());
+        let database = open(&path).unwrap();
         if is_written_again {
             take(&database, 1, &head);
             database.settled().await;
@@ -496,7 +501,7 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     close(database).await;
     let flushed = watch::Sender::new(1);
     let context = Arc::new(Context { flushed: OnceLock::from(flushed.subscribe()), ..Context::alone() });
-    let database = Arc::new(Database::open(context, &path, &described).unwrap());
+    let database = Database::open(context, &path, &described).unwrap();
     let (old, new) = (pages(&path, 10), pages(&path, 20));
     take_at(&database, 10, 1, &old);
     database.settled().await;
@@ -539,7 +544,7 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
         close(database).await;
         edit_offline(&path);
         for start in 0..2 {
-            let database = Arc::new(open(&path).unwrap());
+            let database = open(&path).unwrap();
             assert_eq!(database.stored().position, at(10));
             database.prove().await;
             assert!(database.fenced().is_some(), "target {target}, blank: {is_blank}, start {start}");
@@ -558,7 +563,7 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     drop(registry);
     close(database).await;
     edit_offline(&path);
-    let database = Arc::new(open(&path).unwrap());
+    let database = open(&path).unwrap();
     take_at(&database, 10, 1, &state);
     database.settled().await;
     assert!(database.is_changed());
@@ -581,4 +586,16 @@ async fn a_retired_index_is_not_repaired() {
     database.settled().await;
     assert!(wal_index::is_retired(database.holder.region(0).unwrap()));
     assert_eq!(database.fenced(), None);
+}
+
+/// The next lessor said that the transaction would never commit, and then Raft got it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    database.write_path(|path| path.insert_proposal(TxnId([1; 16])));
+    let error = database.renew_by(1, Instant::now()).unwrap_err();
+    assert!(error.to_string().contains("has not reached Raft"), "{error}");
+    database.write_path(|path| path.mark_sent(1));
+    assert_eq!(database.renew_by(1, Instant::now()).unwrap(), None);
 }

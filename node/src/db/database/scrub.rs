@@ -63,7 +63,7 @@ impl Database {
     }
 
     /// Handles a page that doesn't match its hash. Blocks.
-    pub fn damaged(&self, page: PageNo, index: u64) {
+    pub fn damaged(self: &Arc<Self>, page: PageNo, index: u64) {
         let kept = match self.keep_unproven() {
             Ok(kept) => kept.map(|kept| format!("; {kept}")).unwrap_or_default(),
             Err(error) => format!("; it can't be kept: {error}"),

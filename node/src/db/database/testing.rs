@@ -45,11 +45,11 @@ impl Database {
     /// Its state in words.
     pub(crate) fn debug(&self) -> String {
         let state = self.state();
-        let State { lessor, writers, pending, publishing, queue, running, .. } = &*state;
-        let pending = pending.as_ref().map(|p| p.id);
+        let State { write, publishing, queue, running, .. } = &*state;
+
         let publishing = publishing.as_ref().map(|p| (p.session, p.ended));
         format!(
-            "last {}, head {:?}, {lessor:?}, {writers:?}, pending {pending:?}, publishing {publishing:?}, {} queued, \
+            "last {}, head {:?}, {write:?}, publishing {publishing:?}, {} queued, \
              running {running}",
             state.applied.last(),
             state.head,

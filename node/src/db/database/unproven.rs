@@ -75,7 +75,7 @@ impl Database {
             }
             info!(database = self.name, "all pages match the log");
             self.holder.admit_readers();
-            self.advance(state);
+            self.step(state, |path| path.poll());
         }
         // Without the stamp, the next start only verifies the file again.
         if let Err(error) = self.put_on_record(|durable| Durable { stamp, ..durable }) {

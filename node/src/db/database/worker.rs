@@ -29,8 +29,10 @@ impl Database {
                 state.running = false;
                 self.watch_wal(&mut state);
                 // The copy isn't behind any more.
-                self.ask_for_parked(&mut state);
-                self.advance(&mut state);
+                self.step(&mut state, |path| {
+                    path.unpark();
+                    path.poll();
+                });
                 return;
             };
             self.queue_changed(&mut state);

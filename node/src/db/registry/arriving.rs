@@ -91,7 +91,7 @@ impl Registry {
         };
         let context = self.context.clone();
         let opened = files.and_then(|()| Database::open(context, &path, described));
-        let opened = opened.map(Arc::new);
+
         let files = opened.as_ref().map_or(Files::None, |database| Files::Open(database.clone()));
         lock(&self.slots).put(id, arrival(files));
         self.moved.notify_all();

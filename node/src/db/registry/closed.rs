@@ -126,8 +126,7 @@ impl Database {
     pub(in crate::db) fn is_at_rest(&self) -> bool {
         let Ok(_no_transfer) = self.transfers.try_lock() else { return false };
         let state = self.state();
-        let is_quiet =
-            state.is_quiet() && state.pending.is_none() && state.writers.is_idle() && state.lessor.is_idle();
+        let is_quiet = state.is_quiet() && state.write.is_idle();
         let is_whole = state.applied.is_whole()
             && state.head.is_none_or(|at| at.head.last == state.applied.last())
             && state.behind.is_none()

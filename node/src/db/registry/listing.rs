@@ -3,9 +3,9 @@
 use super::Registry;
 use super::slots::{Open, Slot};
 use crate::core::command::{DbId, Described};
+use crate::core::head::UNVERIFIED;
 use crate::core::heads::Fate;
 use crate::core::lock::lock;
-use crate::db::database::head::UNVERIFIED;
 use crate::db::database::{Database, DatabaseStatus, Verification};
 use crate::db::registry::closed::Closed;
 use crate::db::repair::offline::kept;
@@ -13,6 +13,7 @@ use crate::db::storage::side_file::Durable;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::TxnId;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A database in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,13 +65,13 @@ impl Registry {
     pub(super) fn all<T>(
         &self,
         unopened: impl Fn(&Slot) -> Option<T>,
-        open: impl Fn(&Database) -> Option<T>,
+        open: impl Fn(&Arc<Database>) -> Option<T>,
     ) -> Vec<T> {
         let slots = lock(&self.slots);
         let mut all: Vec<_> = slots.iter().filter_map(|(_, slot)| unopened(slot)).collect();
         let open_ones = slots.open_ones();
         drop(slots);
-        all.extend(open_ones.iter().filter_map(|database| open(database)));
+        all.extend(open_ones.iter().filter_map(open));
         all
     }
 

@@ -285,7 +285,7 @@ impl Registry {
                 (id, moving.closed.database.clone())
             };
             match self.open_files(&database) {
-                Ok(database) => self.is_open(id, Arc::new(database), true),
+                Ok(database) => self.is_open(id, database, true),
                 Err(error) => self.has_not_opened(id, &error),
             }
         }
@@ -357,7 +357,6 @@ impl Registry {
             Some(closed) => self.insert_closed(closed),
             None => match self.open_files(database) {
                 Ok(open) => {
-                    let open = Arc::new(open);
                     lock(&self.slots)
                         .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
                     open.request_file_check();

@@ -21,7 +21,7 @@ const LOOK: usize = 256;
 
 impl Registry {
     /// Opens a database's files, whatever was done to them.
-    pub(super) fn open_files(&self, described: &Described) -> Result<Database, DbError> {
+    pub(super) fn open_files(&self, described: &Described) -> Result<Arc<Database>, DbError> {
         let &Described { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
         let open = || Database::open(self.context.clone(), &path, described);
@@ -36,7 +36,7 @@ impl Registry {
         // Apps that have outlived the node have another WAL or index open than the present one.
         if let Some(why) = database.displaced() {
             warn!(database = name, "{why}; it gets new files");
-            let old = Arc::new(database);
+            let old = database;
             old.retire(&why);
             let lost = old.renew(0)?;
             drop(old);
@@ -81,7 +81,7 @@ impl Registry {
             (slots.needs.last(id), described)
         };
         warn!(database = database.name, "{why}; it gets new files");
-        database.expire();
+        database.poll_writers();
         let mut said = String::new();
         let missing = loop {
             match database.renew(last) {
@@ -112,7 +112,7 @@ impl Registry {
                 if let Some(missing) = missing {
                     new.fence(&mut new.state(), format!("{why}: {missing}"));
                 }
-                self.is_open(id, Arc::new(new), true);
+                self.is_open(id, new, true);
             }
             Err(error) => self.has_not_opened(id, &error),
         }

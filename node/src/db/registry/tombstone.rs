@@ -68,9 +68,9 @@ impl Database {
     /// All earlier work is done.
     pub(in crate::db) fn end(self: &Arc<Self>) {
         let mut state = self.state();
-        state.refuse(&format!("{} was dropped", self.name));
+        self.step(&mut state, |path| path.refuse_pending(&format!("{} was dropped", self.name)));
         state.fenced = None;
-        self.advance(&mut state);
+        self.step(&mut state, |path| path.poll());
     }
 }
 

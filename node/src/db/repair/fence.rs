@@ -4,6 +4,7 @@
 use crate::db::DbError;
 use crate::db::database::{Database, State};
 use std::fmt;
+use std::sync::Arc;
 use tracing::error;
 
 /// Why a database is fenced.
@@ -37,14 +38,14 @@ impl fmt::Display for Fence {
 
 impl Database {
     /// Fences the database on this node, as it isn't what the log says, and asks for repair.
-    pub(in crate::db) fn fence(&self, state: &mut State, why: impl Into<Fence>) {
+    pub(in crate::db) fn fence(self: &Arc<Self>, state: &mut State, why: impl Into<Fence>) {
         let fence = why.into();
         error!(database = self.name, "fenced: {fence}");
         if state.fenced.is_none() {
             self.context.repair_stats.record_fence(self.id, &fence.why);
         }
         state.fenced = Some(fence);
-        self.report_unpublishable(state);
+        self.step(state, |path| path.report_unpublishable());
         self.ask_repair();
     }
 

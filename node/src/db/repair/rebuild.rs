@@ -27,7 +27,6 @@ use quire_vfs::format::transaction::Transaction;
 use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
-use quire_vfs::gate::proto::Outcome;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -61,12 +60,12 @@ impl Database {
         deadline: Instant,
     ) -> Result<Option<String>, DbError> {
         let is_drained =
-            || self.is_idle() && self.dealt_with() >= last && !self.state().lessor.has_unsent_proposal();
+            || self.is_idle() && self.dealt_with() >= last && !self.state().write.has_unsent_proposal();
         while !is_drained() && clock::now() < deadline {
             blocking::sleep(POLL);
         }
         // The next lessor would not know that proposal, and its barriers could overtake it.
-        if self.state().lessor.has_unsent_proposal() {
+        if self.state().write.has_unsent_proposal() {
             let busy = io::Error::new(io::ErrorKind::ResourceBusy, "a proposal has not reached Raft yet");
             return Err(DbError::io(self.path(), "writing new files")(busy));
         }
@@ -74,7 +73,7 @@ impl Database {
         let (position, hashes, durable, dirty, unpublished) = {
             let mut state = self.state();
             let why = "the files of the database were touched by somebody, and are being written anew";
-            state.decide(Outcome::Unknown(why.into()));
+            self.step(&mut state, |path| path.report_unknown(why));
             let unpublished = state.publishing.as_ref().map(|publishing| publishing.entry.clone());
             let applied = &state.applied;
             let (hashes, dirty) = (applied.hashes().clone(), applied.dirty.clone());

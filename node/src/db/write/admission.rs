@@ -1,172 +1,90 @@
-//! The gate of one database on one node: decides which app here may write, and tells it the outcome of its transaction.
-//! Apps come through [`crate::gate::session`], one session for each connection.
+//! Decides which app on this node may write. Apps come through [`crate::gate::session`], one session for each
+//! connection.
 //!
 //! ```text
-//! app ──acquire──► waits ──ask──► lessor, here ([`crate::db::write::lessor`]) or on the leader ([`crate::cluster::leases`])
-//!                                    │ lease: token, term, head
-//!      granted ◄── this node's copy is that of the head, and nobody publishes ◄── arrived
+//! app ──acquire──► waits ──request──► lessor, here ([`super::lessor`]) or on the leader ([`crate::cluster::leases`])
+//!                                        │ lease: token, term, head
+//!     admitted ◄── the replica has the head, and nobody publishes ◄── received
 //! ```
 //!
-//! The lease orders writers in the whole cluster. This node lets an app in once its copy has everything up to the
+//! The lease orders writers in the whole cluster. This node admits an app once its replica has everything up to the
 //! lease's head, and returns a lease that it can't use.
 
-use super::prefetch::{self, Ahead};
-use crate::core::clock;
-use crate::core::command::TransactionHead;
+use super::liveness::AppProcess;
+use super::prefetch::{Prefetch, RESERVATION_TTL};
+use super::{ProposalError, Transition, WriteAction};
 use crate::core::lease::{Lease, SessionId, Who};
-use crate::core::rule::Candidate;
-use crate::core::run::LastPart;
-use crate::db::apply::parts;
-use crate::db::database::{Database, State, Work};
-use crate::db::write::lessor::Bid;
-use crate::db::write::liveness::Apps;
-use crate::db::write::pending::{self, Pending};
-use quire_vfs::format::PageNo;
-use quire_vfs::format::checksum::{DbChecksum, PageHashes};
-use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::format::PageSize;
 use quire_vfs::gate::Grant;
-use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode, WalTarget};
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::trace;
 
-/// Most requests for a lease that one database sends at a time, so that a busy one leaves room for others.
-pub(in crate::db) const MAX_ASKING: usize = 24;
 /// An app that takes longer than this to publish is stalled: other apps of this node return their leases
 /// instead of waiting.
-const PUBLISHING: Duration = Duration::from_secs(1);
-/// A node whose copy is this many entries behind asks for no lease, as other writers would wait for it.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node whose replica is this many entries behind requests no lease, as other writers would wait for it.
 const MAX_BEHIND: usize = 256;
-
-/// How much longer than requested a session waits for the leader's answer, as the leader may be far away.
+/// How much longer than requested a session waits for the leader's response, as the leader may be far away.
 /// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
-const FAR_AWAY: Duration = Duration::from_secs(1);
-/// How much longer a session waits when it has its turn but this node still uses the files, for a checkpoint,
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How much longer a session waits when it has the lease but this node still uses the files, for a checkpoint,
 /// say. An app that writes alone may have no busy timeout, and would never find a lock with plain SQLite.
-const ITS_TURN: Duration = Duration::from_millis(1500);
+pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+
+/// The apps of this node that have a database open.
+#[derive(Debug, Default)]
+pub(super) struct Writers {
+    pub last_ticket: u64,
+    /// Sessions that wait to be admitted.
+    pub waiters: BTreeMap<SessionId, Waiter>,
+    received: Option<ReceivedLease>,
+    admitted: Option<Admitted>,
+    /// The next lease of a session that writes one transaction after the other.
+    pub prefetch: Option<Prefetch>,
+    pub processes: BTreeMap<SessionId, AppProcess>,
+    /// The processor time of the app that was probed last, in ticks.
+    pub probed_ticks: u64,
+}
 
 /// A session that waits for its turn.
 #[derive(Debug)]
-pub(super) struct Waiting {
-    pub(super) ticket: u64,
+pub(super) struct Waiter {
+    /// Identifies the current attempt.
+    pub ticket: u64,
     /// Failed attempts before this one.
     attempts: u32,
     deadline: Instant,
-    /// Whether the leader was asked, whose answer then ends the wait.
-    pub(super) is_asked: bool,
-    tx: oneshot::Sender<Result<Grant, Refusal>>,
+    /// Whether a request is on its way to the leader, whose response then ends the wait.
+    pub is_requested: bool,
+    pub reply: oneshot::Sender<Result<Grant, Refusal>>,
     /// Why it still waits, unless another writer simply has the lease.
-    why: Option<Refusal>,
-    /// Whether it doesn't ask for a lease yet, as an app here is stalled, or the copy here lags.
-    pub(super) is_parked: bool,
+    refusal: Option<Refusal>,
+    /// Whether it requests no lease yet, as an app here is stalled, or the replica lags.
+    pub is_parked: bool,
     /// Whether the session reads first. Then it only reserves its turn, without the right to write
-    /// ([`ahead`]).
+    /// ([`super::prefetch`]).
     reserves: bool,
 }
 
-/// A lease that has arrived for a waiting session, until the copy here is ready.
+/// A lease that was granted to a waiting session, until the replica is ready.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::db) struct Arrived {
-    pub(in crate::db) session: SessionId,
-    pub(in crate::db) ticket: u64,
-    pub(in crate::db) lease: Lease,
-    /// The node that granted it.
-    pub(in crate::db) lessor: u64,
+pub(super) struct ReceivedLease {
+    pub session: SessionId,
+    pub ticket: u64,
+    pub route: Route,
 }
 
 /// The app that may write.
 #[derive(Debug)]
-struct Held {
-    session: SessionId,
-    lease: Lease,
-    /// The node that granted the lease.
-    lessor: u64,
+pub(super) struct Admitted {
+    pub session: SessionId,
+    route: Route,
     /// Whether its lease has ended before its transaction.
-    is_overtaken: bool,
-    since: Instant,
-}
-
-/// The apps of this node that write a database, or want to.
-#[derive(Debug)]
-pub(in crate::db) struct Writers {
-    pub(super) next_ticket: u64,
-    /// Sessions that wait to be let in.
-    pub(super) grants: BTreeMap<SessionId, Waiting>,
-    arrived: Option<Arrived>,
-    /// The session that was let in.
-    held: Option<Held>,
-    /// The next lease of a session that writes one transaction after the other.
-    pub(super) ahead: Option<Ahead>,
-    pub(in crate::db) apps: Apps,
-}
-
-impl Writers {
-    pub(in crate::db) fn new(first_ticket: u64) -> Writers {
-        Writers {
-            next_ticket: first_ticket,
-            grants: BTreeMap::new(),
-            arrived: None,
-            held: None,
-            ahead: None,
-            apps: Apps::default(),
-        }
-    }
-
-    /// Whether no app writes or wants to.
-    pub(in crate::db) fn is_idle(&self) -> bool {
-        self.grants.is_empty() && self.arrived.is_none() && self.held.is_none() && self.ahead.is_none()
-    }
-
-    pub(in crate::db) fn waiting(&self) -> usize {
-        self.grants.len()
-    }
-
-    /// A waiting session, if this is still its current attempt.
-    fn attempt(&mut self, session: SessionId, ticket: u64) -> Option<&mut Waiting> {
-        self.grants.get_mut(&session).filter(|waiting| waiting.ticket == ticket)
-    }
-
-    /// The ticket of the last attempt.
-    #[cfg(test)]
-    pub(in crate::db) fn last_ticket(&self) -> u64 {
-        self.next_ticket
-    }
-}
-
-impl State {
-    /// When the app that was let in was told "committed", which ended its lease.
-    fn committed_since(&self) -> Option<Instant> {
-        let (held, publishing) = (self.writers.held.as_ref()?, self.publishing.as_ref()?);
-        (held.session == publishing.session).then_some(publishing.since)
-    }
-
-    /// The app that is writing: it was let in, and has a valid lease.
-    fn writing(&self) -> Option<&Held> {
-        self.writers.held.as_ref().filter(|held| !held.is_overtaken && self.committed_since().is_none())
-    }
-
-    /// The app that was let in, if it is stalled, so that others shouldn't wait for it.
-    fn stalled(&self) -> Option<&Held> {
-        let is_slow = self.committed_since().is_some_and(|at| clock::since(at) > PUBLISHING);
-        self.writers.held.as_ref().filter(|held| held.is_overtaken || is_slow)
-    }
-
-    /// Whether a session with this lease was let in; `None` if the session doesn't have the lease.
-    pub(in crate::db) fn has_lease(&self, session: SessionId, token: u64) -> Option<bool> {
-        let is_it = |of: SessionId, lease: &Lease| of == session && lease.token == token;
-        if self.writing().is_some_and(|held| is_it(held.session, &held.lease)) {
-            return Some(true);
-        }
-        let arrived = self.writers.arrived.as_ref();
-        arrived.is_some_and(|arrived| is_it(arrived.session, &arrived.lease)).then_some(false)
-    }
-
-    /// The session that is writing, and since when.
-    pub(in crate::db) fn written_since(&self) -> Option<(SessionId, Instant)> {
-        self.writing().map(|held| (held.session, held.since))
-    }
+    is_revoked: bool,
+    pub since: Instant,
 }
 
 /// How a transaction, or a part of one, gets to Raft: through the node that granted its lease.
@@ -177,511 +95,389 @@ pub struct Route {
     pub lease: Lease,
 }
 
-/// A proposal for an app: a transaction, or a part of one.
+/// The result of requesting the lease from this node.
 #[derive(Debug)]
-pub struct Begun {
-    /// The fixed part of its entry.
-    pub head: TransactionHead,
-    /// How it gets to Raft.
-    pub route: Route,
-    /// The outcome, once it is known.
-    pub answer: oneshot::Receiver<Outcome>,
-    /// Pages that the database has already as they are sent: they need not be in the entry.
-    pub known: Vec<PageNo>,
+pub enum LocalRequest {
+    /// The session waits in this node's queue, or no longer waits.
+    Handled,
+    /// This node can't grant leases; the refusal says why.
+    NotLessor(Refusal),
 }
 
-impl Database {
+impl Writers {
+    pub fn new(first_ticket: u64) -> Writers {
+        Writers { last_ticket: first_ticket, ..Writers::default() }
+    }
+
+    /// Whether no app writes or wants to.
+    pub fn is_idle(&self) -> bool {
+        self.waiters.is_empty()
+            && self.received.is_none()
+            && self.admitted.is_none()
+            && self.prefetch.is_none()
+    }
+
+    /// A waiting session, if this is still its current attempt.
+    fn waiter(&mut self, session: SessionId, ticket: u64) -> Option<&mut Waiter> {
+        self.waiters.get_mut(&session).filter(|waiter| waiter.ticket == ticket)
+    }
+
+    /// Notes that the lease of an app here has ended before its transaction.
+    pub fn revoke(&mut self, session: SessionId) {
+        if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.session == session) {
+            admitted.is_revoked = true;
+        }
+    }
+}
+
+/// Events of this node's sessions.
+impl Transition<'_> {
+    /// Registers a session that has opened the database.
+    pub fn connect(&mut self, session: SessionId, app: AppProcess) {
+        self.writers.processes.insert(session, app);
+    }
+
     /// Queues a session that wants to write, after this many failed `attempts`. The receiver gets the grant
-    /// or a refusal. The caller must call [`Database::expire`] when the time is over.
+    /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
     ///
-    /// With `reserves`, the session reads first and may write then. The grant keeps others from writing for a
-    /// moment ([`prefetch::RESERVED`]). To write, the session has to acquire the lease in that time.
+    /// With `reserves`, the session reads first and may write then. The grant keeps others from writing for
+    /// [`RESERVATION_TTL`]. To write, the session has to acquire the lease in that time.
     pub fn acquire(
-        self: &Arc<Self>,
+        &mut self,
         session: SessionId,
-        wait: Duration,
+        timeout: Duration,
         attempts: u32,
         reserves: bool,
     ) -> oneshot::Receiver<Result<Grant, Refusal>> {
-        let (tx, rx) = oneshot::channel();
-        let mut state = self.state();
-        if let Some(refusal) = self.is_closed(&state) {
-            let _ = tx.send(Err(refusal));
-            return rx;
+        let (reply, grant) = oneshot::channel();
+        if let Some(refusal) = self.unwritable() {
+            self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
+            return grant;
         }
         // An app without a busy timeout would fail, though the other app has only read so far.
-        let least = if state.writers.is_reserved() { 10 * prefetch::RESERVED } else { Duration::ZERO };
-        let deadline = clock::now() + wait.max(least);
-        let (ticket, is_asked, why, is_parked) = (0, false, None, false);
-        let waiting = Waiting { ticket, attempts, deadline, is_asked, tx, why, is_parked, reserves };
-        state.writers.grants.insert(session, waiting);
-        self.ask(&mut state, session);
-        self.advance(&mut state);
-        rx
+        let min_timeout = if self.writers.is_reserved() { 10 * RESERVATION_TTL } else { Duration::ZERO };
+        let deadline = self.now + timeout.max(min_timeout);
+        let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
+        let waiter = Waiter { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
+        self.writers.waiters.insert(session, waiter);
+        self.request_lease(session);
+        self.poll();
+        grant
     }
 
-    /// Answers sessions whose time in the queue is over.
-    pub fn expire(self: &Arc<Self>) {
-        self.advance(&mut self.state());
+    /// Checks that a session may send a transaction, or a part of one, now. Returns the route of its entry.
+    pub fn route(&self, session: SessionId, token: u64, page_size: PageSize) -> Result<Route, ProposalError> {
+        let expected = self.database.page_size;
+        if page_size != expected {
+            return Err(ProposalError::WrongPageSize { found: page_size, expected });
+        }
+        if let Some(refusal) = self.unwritable() {
+            return Err(ProposalError::Unavailable(refusal));
+        }
+        let admitted = self.writers.admitted.as_ref();
+        let admitted = admitted.filter(|it| it.route.lease.token == token && it.session == session);
+        let admitted = admitted.ok_or_else(|| self.lease_expired())?;
+        let lease = admitted.route.lease;
+        if admitted.is_revoked || self.replica.last != lease.head {
+            return Err(self.lease_expired());
+        }
+        if self.cluster.applied_term() > lease.term {
+            return Err(ProposalError::LeaderChanged);
+        }
+        if self.pending.is_some() || self.replica.publisher.is_some() {
+            return Err(ProposalError::InProgress);
+        }
+        Ok(admitted.route)
     }
 
-    /// Why this database can't be written on this node, if so.
-    fn is_closed(&self, state: &State) -> Option<Refusal> {
-        if self.is_dropped() {
-            return Some(Refusal::new(RefusalCode::NotFound, format!("{} was dropped; close it", self.name)));
+    /// Takes back a session's lease. The caller polls once it has ended the session's publication.
+    pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
+        // Only its holder returns a lease, even if another session knows the token.
+        let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
+        if let Some(admitted) = self.writers.admitted.take_if(is_holder) {
+            self.end_turn(&admitted, linger);
         }
-        if let Some(why) = self.retired() {
-            return Some(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
-        }
-        let why = &state.fenced.as_ref()?.why;
-        Some(Refusal::new(RefusalCode::Fenced, format!("{} is fenced on this node: {why}", self.name)))
+        self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
     }
 
-    /// Asks for the lease on behalf of a session that waits, in a new attempt.
-    pub(in crate::db) fn ask(self: &Arc<Self>, state: &mut State, session: SessionId) {
-        if self.has_ahead(state, session) {
-            return;
+    /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
+    /// The caller polls once it has ended the session's publication.
+    pub fn disconnect(&mut self, session: SessionId) -> bool {
+        self.writers.waiters.remove(&session);
+        self.writers.processes.remove(&session);
+        let gone = Who { node: self.node, session };
+        self.lessor.leases.forget(|who| who == gone);
+        self.cancel_prefetch(|prefetch| prefetch.session == session);
+        let admitted = self.writers.admitted.take_if(|admitted| admitted.session == session);
+        if let Some(admitted) = &admitted {
+            self.end_turn(admitted, false);
         }
-        let stalled = state.stalled().map(|held| self.writer_here(state, held.session, held.since));
-        let is_behind = state.queue.len() > MAX_BEHIND;
-        let Some(waiting) = state.writers.grants.get_mut(&session) else { return };
-        state.writers.next_ticket += 1;
-        waiting.ticket = state.writers.next_ticket;
-        waiting.is_parked = stalled.is_some() || is_behind;
-        waiting.is_asked = false;
-        if waiting.is_parked {
-            let what = match stalled {
-                Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
-                None => "this node's copy lags".into(),
-            };
-            waiting.why =
-                Some(Refusal::new(RefusalCode::Busy, format!("another writer has {}: {what}", self.name)));
-            if waiting.reserves {
-                self.send_one_away(state, session); // It can read meanwhile.
-            }
-            return;
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.session == session) {
+            pending.waiter = None;
         }
-        let (ticket, attempts, deadline) = (waiting.ticket, waiting.attempts, waiting.deadline);
-        let who = Who { node: self.context.node_id, session };
-        match self.lease_here(state, who, (ticket, attempts), deadline) {
-            Ok(None) => {}
-            Ok(Some(lease)) => self.arrive(state, Arrived { session, ticket, lease, lessor: who.node }),
-            Err(refusal) if refusal.code == RefusalCode::Busy => self.note(state, session, ticket, refusal),
-            Err(_) => {
-                if let Some(leases) = self.context.leases() {
-                    leases.acquire(self.clone(), session, (ticket, attempts), deadline);
-                }
-            }
-        }
+        admitted.is_some()
     }
 
-    /// Asks this node for the lease, if it leads by now and the session still waits in this attempt.
-    pub fn ask_here(self: &Arc<Self>, session: SessionId, ticket: u64) -> Asked {
-        let mut state = self.state();
-        let Some(&mut Waiting { attempts, deadline, .. }) = state.writers.attempt(session, ticket) else {
-            return Asked::Over;
+    /// Requests the lease for sessions that had to wait for a stalled app or a lagging replica.
+    pub fn unpark(&mut self) {
+        let parked = self.writers.waiters.iter().filter(|(_, waiter)| waiter.is_parked);
+        for session in parked.map(|(session, _)| *session).collect::<Vec<_>>() {
+            self.request_lease(session);
+        }
+    }
+}
+
+/// Events of a [`WriteAction::RequestLease`] in progress.
+impl Transition<'_> {
+    /// Requests the lease from this node, if it leads by now and the session still waits in this attempt.
+    pub fn request_locally(&mut self, session: SessionId, ticket: u64) -> LocalRequest {
+        let Some(&mut Waiter { attempts, deadline, .. }) = self.writers.waiter(session, ticket) else {
+            return LocalRequest::Handled;
         };
-        let who = Who { node: self.context.node_id, session };
-        match self.lease_here(&mut state, who, (ticket, attempts), deadline) {
+        match self.queue_request(Who { node: self.node, session }, (ticket, attempts), deadline) {
             Err(refusal) if refusal.code == RefusalCode::Busy => {
-                self.note(&mut state, session, ticket, refusal);
-                return Asked::Over;
+                self.set_refusal(session, ticket, refusal);
+                return LocalRequest::Handled;
             }
-            Err(refusal) => return Asked::Elsewhere(refusal),
+            Err(refusal) => return LocalRequest::NotLessor(refusal),
             Ok(None) => {}
-            Ok(Some(lease)) => self.arrive(&mut state, Arrived { session, ticket, lease, lessor: who.node }),
+            Ok(Some(lease)) => self.take_local_lease(session, ticket, lease),
         }
-        self.advance(&mut state);
-        Asked::Over
+        self.poll();
+        LocalRequest::Handled
     }
 
-    /// Notes that the leader is being asked for a session.
-    pub fn is_asking(&self, session: SessionId, ticket: u64) {
-        if let Some(waiting) = self.state().writers.attempt(session, ticket) {
-            waiting.is_asked = true;
-        }
-    }
-
-    /// Notes why a session hasn't got the lease yet. If its time is over, it gets this reason.
-    pub fn has_not(&self, session: SessionId, ticket: u64, why: Refusal) {
-        let mut state = self.state();
-        let Some(waiting) = state.writers.attempt(session, ticket) else { return };
-        (waiting.why, waiting.is_asked) = (Some(why), false);
-        if waiting.deadline <= clock::now() {
-            self.send_one_away(&mut state, session);
+    /// Notes that a session's request is on its way to the leader.
+    pub fn record_request(&mut self, session: SessionId, ticket: u64) {
+        if let Some(waiter) = self.writers.waiter(session, ticket) {
+            waiter.is_requested = true;
         }
     }
 
-    fn note(&self, state: &mut State, session: SessionId, ticket: u64, why: Refusal) {
-        if let Some(waiting) = state.writers.attempt(session, ticket) {
-            waiting.why = Some(why);
+    /// Notes why a session hasn't got the lease yet. Once its deadline has passed, it gets this refusal.
+    pub fn record_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
+        let Some(waiter) = self.writers.waiter(session, ticket) else { return };
+        (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
+        if waiter.deadline <= self.now {
+            self.refuse_waiter(session);
         }
     }
 
     /// Takes the lease that the leader has granted to a session of this node.
-    pub fn arrived(self: &Arc<Self>, session: SessionId, ticket: u64, lease: Lease, lessor: u64) {
-        let mut state = self.state();
-        self.arrive(&mut state, Arrived { session, ticket, lease, lessor });
-        self.advance(&mut state);
+    pub fn receive_lease(&mut self, session: SessionId, ticket: u64, lease: Lease, lessor: u64) {
+        self.take_lease(ReceivedLease { session, ticket, route: Route { lessor, lease } });
+        self.poll();
+    }
+}
+
+impl Transition<'_> {
+    /// Why this database can't be written on this node, if so.
+    pub(super) fn unwritable(&self) -> Option<Refusal> {
+        let name = &self.database.name;
+        if self.replica.is_dropped {
+            return Some(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped; close it")));
+        }
+        if let Some(why) = self.replica.retired {
+            return Some(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
+        }
+        let why = self.replica.fenced.as_ref()?;
+        Some(Refusal::new(RefusalCode::Fenced, format!("{name} is fenced on this node: {why}")))
     }
 
-    pub(in crate::db) fn arrive(self: &Arc<Self>, state: &mut State, arrived: Arrived) {
-        let Arrived { session, ticket, lease, lessor } = arrived;
-        let is_held =
-            state.writers.held.as_ref().is_some_and(|held| held.session == session && held.lease == lease);
-        if is_held {
-            return; // Said twice.
+    /// When the admitted app was told "committed", which ended its lease.
+    fn committed_since(&self) -> Option<Instant> {
+        let (admitted, (publisher, since)) = (self.writers.admitted.as_ref()?, self.replica.publisher?);
+        (admitted.session == publisher).then_some(since)
+    }
+
+    /// The app that is writing: it was admitted, and has a valid lease.
+    pub(super) fn writing(&self) -> Option<&Admitted> {
+        self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.committed_since().is_none())
+    }
+
+    /// The admitted app, if it is stalled, so that others shouldn't wait for it.
+    fn stalled(&self) -> Option<&Admitted> {
+        let is_slow = self.committed_since().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
+        self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked || is_slow)
+    }
+
+    /// Whether the session with this lease was admitted; `None` if the session doesn't have the lease.
+    pub(super) fn is_admitted(&self, session: SessionId, token: u64) -> Option<bool> {
+        let matches = |of: SessionId, route: Route| of == session && route.lease.token == token;
+        if self.writing().is_some_and(|admitted| matches(admitted.session, admitted.route)) {
+            return Some(true);
         }
-        if state.writers.attempt(session, ticket).is_none() {
-            return self.give_back(state, lessor, lease, false);
+        self.writers
+            .received
+            .is_some_and(|received| matches(received.session, received.route))
+            .then_some(false)
+    }
+
+    /// Requests the lease on behalf of a waiting session, in a new attempt.
+    pub(super) fn request_lease(&mut self, session: SessionId) {
+        if self.use_prefetch(session) {
+            return;
+        }
+        let stalled = self.stalled().map(|admitted| self.local_writer(admitted.session, admitted.since));
+        let Some(waiter) = self.writers.waiters.get_mut(&session) else { return };
+        self.writers.last_ticket += 1;
+        waiter.ticket = self.writers.last_ticket;
+        waiter.is_parked = stalled.is_some() || self.replica.queued > MAX_BEHIND;
+        waiter.is_requested = false;
+        if waiter.is_parked {
+            let cause = match stalled {
+                Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
+                None => "this node's copy lags".into(),
+            };
+            let why = format!("another writer has {}: {cause}", self.database.name);
+            waiter.refusal = Some(Refusal::new(RefusalCode::Busy, why));
+            if waiter.reserves {
+                self.refuse_waiter(session); // It can read meanwhile.
+            }
+            return;
+        }
+        let (ticket, attempts, deadline) = (waiter.ticket, waiter.attempts, waiter.deadline);
+        match self.queue_request(Who { node: self.node, session }, (ticket, attempts), deadline) {
+            Ok(None) => {}
+            Ok(Some(lease)) => self.take_local_lease(session, ticket, lease),
+            Err(refusal) if refusal.code == RefusalCode::Busy => self.set_refusal(session, ticket, refusal),
+            Err(_) => self.actions.push(WriteAction::RequestLease { session, ticket, attempts, deadline }),
+        }
+    }
+
+    fn set_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
+        if let Some(waiter) = self.writers.waiter(session, ticket) {
+            waiter.refusal = Some(refusal);
+        }
+    }
+
+    /// Takes a lease that this node has granted to one of its own sessions.
+    pub(super) fn take_local_lease(&mut self, session: SessionId, ticket: u64, lease: Lease) {
+        self.take_lease(ReceivedLease { session, ticket, route: Route { lessor: self.node, lease } });
+    }
+
+    /// Keeps a granted lease until its session can be admitted, or returns it if nobody waits for it.
+    pub(super) fn take_lease(&mut self, received: ReceivedLease) {
+        let ReceivedLease { session, ticket, route } = received;
+        let admitted = self.writers.admitted.as_ref();
+        if admitted.is_some_and(|it| it.session == session && it.route.lease == route.lease) {
+            return; // A duplicate response.
+        }
+        if self.writers.waiter(session, ticket).is_none() {
+            return self.return_lease(route, false);
         }
         // There is only one lease, so an older one of an app here has ended.
-        self.end_ahead(state, |ahead| ahead.lease.is_some());
-        if state.committed_since().is_none()
-            && let Some(held) = state.writers.held.as_mut()
-            && !state.pending.as_ref().is_some_and(|it| it.session == held.session && it.is_commit())
+        self.cancel_prefetch(|prefetch| prefetch.route.is_some());
+        if self.committed_since().is_none()
+            && let Some(admitted) = self.writers.admitted.as_mut()
+            && !self.pending.as_ref().is_some_and(|it| it.session == admitted.session && it.is_commit())
         {
-            held.is_overtaken = true;
+            admitted.is_revoked = true;
         }
-        let before = state.writers.arrived.replace(arrived);
-        if let Some(before) = before.filter(|before| before.session != session) {
-            self.ask(state, before.session);
-        }
-    }
-
-    /// Notes that the lease of an app here has ended before its transaction.
-    pub(in crate::db) fn overtaken(&self, state: &mut State, session: SessionId) {
-        if let Some(held) = state.writers.held.as_mut().filter(|held| held.session == session) {
-            held.is_overtaken = true;
+        let previous = self.writers.received.replace(received);
+        if let Some(previous) = previous.filter(|previous| previous.session != session) {
+            self.request_lease(previous.session);
         }
     }
 
-    /// Gives a lease back to the node that granted it.
-    pub(super) fn give_back(self: &Arc<Self>, state: &mut State, lessor: u64, lease: Lease, linger: bool) {
-        if lessor == self.context.node_id {
-            state.lessor.lease.release(lease.token, linger, clock::now());
-        } else if let Some(leases) = self.context.leases() {
-            leases.release(lessor, self.id, lease.token, linger);
+    /// Returns a lease to the node that granted it.
+    pub(super) fn return_lease(&mut self, Route { lessor, lease }: Route, linger: bool) {
+        if lessor == self.node {
+            self.lessor.leases.release(lease.token, linger, self.now);
+        } else {
+            self.actions.push(WriteAction::ReturnLease { lessor, token: lease.token, linger });
         }
     }
 
-    /// Answers all waiting sessions that can be answered now. One whose time is over is refused only if it can't be
-    /// let in: the node may not have run meanwhile.
-    pub(in crate::db) fn advance(self: &Arc<Self>, state: &mut State) {
-        if (self.is_dropped() || self.retired().is_some())
-            && let Some(refusal) = self.is_closed(state)
-        {
-            let grants = std::mem::take(&mut state.writers.grants);
-            grants.into_values().for_each(|waiting| drop(waiting.tx.send(Err(refusal.clone()))));
-        }
-        loop {
-            self.grant_leases(state);
-            if !self.let_in(state) && !self.send_away(state) {
-                return;
-            }
-        }
-    }
-
-    /// Refuses the sessions whose time is over. True if there were any.
-    fn send_away(&self, state: &mut State) -> bool {
-        let now = clock::now();
-        // The extra time isn't given while this copy lags, as writers on other nodes would have to wait.
-        let last = state.applied.last();
-        let turn = state.writers.arrived.as_ref().filter(|arrived| arrived.lease.head == last);
-        let turn = turn.map(|arrived| arrived.session);
-        let is_over = |(session, waiting): &(&SessionId, &Waiting)| {
-            let more = match (turn == Some(**session), waiting.is_asked) {
-                (true, _) => ITS_TURN,
-                (false, true) => FAR_AWAY,
-                (false, false) => Duration::ZERO,
-            };
-            waiting.deadline + more <= now
-        };
-        let over: Vec<_> = state.writers.grants.iter().filter(is_over).map(|(session, _)| *session).collect();
-        for session in &over {
-            self.send_one_away(state, *session);
-        }
-        !over.is_empty()
-    }
-
-    fn send_one_away(&self, state: &mut State, session: SessionId) {
-        if let Some(Waiting { tx, why, .. }) = state.writers.grants.remove(&session) {
-            let _ = tx.send(Err(why.unwrap_or_else(|| self.busy(state))));
-        }
-    }
-
-    /// Lets in the session whose lease has arrived, if the copy is ready. True if the lease was returned
+    /// Admits the session that has received the lease, if the replica is ready. True if the lease was returned
     /// instead, so that others may get their turn.
-    fn let_in(self: &Arc<Self>, state: &mut State) -> bool {
-        let Some(arrived) = state.writers.arrived else { return false };
-        let Arrived { session, ticket, lease, lessor } = arrived;
-        let is_wanted = state.writers.attempt(session, ticket).is_some();
-        let last = state.applied.last();
-        if state.is_quiet() {
-            self.check_head(state);
+    pub(super) fn admit(&mut self) -> bool {
+        let Some(received) = self.writers.received else { return false };
+        let ReceivedLease { session, ticket, route } = received;
+        let is_wanted = self.writers.waiter(session, ticket).is_some();
+        let (last, lease) = (self.replica.last, route.lease);
+        if let Some(why) = self.replica.divergence.take() {
+            self.report_unpublishable();
+            self.replica.fenced = Some(why.clone().into());
+            self.actions.push(WriteAction::Fence(why));
         }
-        if is_wanted && let Some(refusal) = self.is_closed(state) {
-            state.writers.arrived = None;
-            if let Some(waiting) = state.writers.grants.remove(&session) {
-                let _ = waiting.tx.send(Err(refusal));
+        if is_wanted && let Some(refusal) = self.unwritable() {
+            self.writers.received = None;
+            if let Some(waiter) = self.writers.waiters.remove(&session) {
+                self.actions.push(WriteAction::SendGrant(waiter.reply, Err(refusal)));
             }
-        } else if !is_wanted || last > lease.head || state.stalled().is_some() {
+        } else if !is_wanted || last > lease.head || self.stalled().is_some() {
             // The session is gone, others have written since, or an app here is stalled.
-            state.writers.arrived = None;
-            self.give_back(state, lessor, lease, false);
+            self.writers.received = None;
+            self.return_lease(route, false);
             if is_wanted {
-                self.ask(state, session);
+                self.request_lease(session);
             }
             return true;
         } else {
-            let busy = state.running || state.pending.is_some() || state.publishing.is_some();
-            let busy = busy || state.writers.held.is_some() || !state.queue.is_empty();
-            if busy || last < lease.head || state.applied.unproven.is_some() {
+            let is_busy = !self.replica.is_idle || self.pending.is_some() || self.writers.admitted.is_some();
+            if is_busy || last < lease.head || self.replica.is_unproven {
                 return false;
             }
-            state.writers.arrived = None;
-            trace!(database = self.name, session, token = lease.token, "let in");
-            let grant = Grant { token: lease.token, base: last, pages: state.applied.pages() };
-            let waiting = state.writers.grants.remove(&session);
-            let reserves = waiting.as_ref().is_some_and(|waiting| waiting.reserves);
-            if waiting.is_some_and(|waiting| waiting.tx.send(Ok(grant)).is_ok()) {
-                if reserves {
-                    self.keep_reserved(state, arrived);
+            self.writers.received = None;
+            trace!(database = self.database.name, session, token = lease.token, "let in");
+            // A session that ends after this check returns the lease when it disconnects.
+            if let Some(waiter) = self.writers.waiters.remove(&session).filter(|it| !it.reply.is_closed()) {
+                let grant = Grant { token: lease.token, base: last, pages: self.replica.pages };
+                self.actions.push(WriteAction::SendGrant(waiter.reply, Ok(grant)));
+                if waiter.reserves {
+                    self.reserve(received);
                 } else {
-                    let held = Held { session, lease, lessor, is_overtaken: false, since: clock::now() };
-                    state.writers.held = Some(held);
+                    self.writers.admitted =
+                        Some(Admitted { session, route, is_revoked: false, since: self.now });
                 }
                 return false;
             }
         }
-        self.give_back(state, lessor, lease, false);
+        self.return_lease(route, false);
         true
     }
 
-    /// Called when an app here has ended its transaction: sessions that only waited for that ask for the
-    /// lease now.
-    fn left(self: &Arc<Self>, state: &mut State, held: &Held, linger: bool) {
+    /// Ends the turn of the admitted app. Sessions that only waited for that request the lease now.
+    fn end_turn(&mut self, admitted: &Admitted, linger: bool) {
         // A committed transaction has already ended its lease.
-        if state.publishing.as_ref().is_none_or(|publishing| publishing.session != held.session) {
-            self.give_back(state, held.lessor, held.lease, linger);
+        if self.replica.publisher.is_none_or(|(publisher, _)| publisher != admitted.session) {
+            self.return_lease(admitted.route, linger);
         }
-        self.ask_for_parked(state);
+        self.unpark();
     }
 
-    /// Asks for the lease for sessions that had to wait for a stalled app or a lagging copy.
-    pub(in crate::db) fn ask_for_parked(self: &Arc<Self>, state: &mut State) {
-        let parked =
-            state.writers.grants.iter().filter(|(_, waiting)| waiting.is_parked).map(|(session, _)| *session);
-        for session in parked.collect::<Vec<_>>() {
-            self.ask(state, session);
-        }
-    }
-
-    /// Takes back a session's lease.
-    pub fn release(self: &Arc<Self>, session: SessionId, token: u64, linger: bool) {
-        let mut state = self.state();
-        // Only its holder returns a lease, even if another session knows the token.
-        let held = state.writers.held.take_if(|held| held.session == session && held.lease.token == token);
-        if let Some(held) = held {
-            self.left(&mut state, &held, linger);
-        }
-        self.end_ahead(&mut state, |ahead| ahead.session == session && ahead.has(token));
-        self.end_publishing(&mut state, session);
-        self.advance(&mut state);
-    }
-
-    /// Called when a session's connection has ended: the app has closed it, was killed, or has given up.
-    pub fn gone(self: &Arc<Self>, session: SessionId) {
-        let mut state = self.state();
-        state.writers.grants.remove(&session);
-        state.writers.apps.gone(session);
-        let gone = Who { node: self.context.node_id, session };
-        state.lessor.lease.forget(|who| who == gone);
-        self.end_ahead(&mut state, |ahead| ahead.session == session);
-        if let Some(held) = state.writers.held.take_if(|held| held.session == session) {
-            self.left(&mut state, &held, false);
-            state.queue.push(Work::Tidy);
-            self.wake(&mut state);
-        }
-        if let Some(pending) = state.pending.as_mut().filter(|p| p.session == session) {
-            pending.waiter = None;
-        }
-        self.end_publishing(&mut state, session);
-        self.advance(&mut state);
-    }
-
-    /// Called when the app that was publishing has finished or is gone.
-    fn end_publishing(self: &Arc<Self>, state: &mut State, session: SessionId) {
-        let Some(publishing) = state.publishing.as_mut().filter(|p| p.session == session) else { return };
-        publishing.ended = true;
-        if !self.see_published(state) {
-            self.wake(state);
-        }
-    }
-
-    /// Checks that a session may send a transaction, or a part of one, now. Returns the route of its entry.
-    pub(in crate::db) fn may_send(
-        &self,
-        state: &mut State,
-        session: SessionId,
-        token: u64,
-        txn: &Transaction<'_>,
-    ) -> Result<Route, String> {
-        if txn.page_size() != self.page_size {
-            return Err(format!("pages of {} bytes, the database has {}", txn.page_size(), self.page_size));
-        }
-        if let Some(refusal) = self.is_closed(state) {
-            return Err(refusal.message);
-        }
-        let held =
-            state.writers.held.as_ref().filter(|held| held.lease.token == token && held.session == session);
-        let held = held.ok_or_else(|| self.lease_ended())?;
-        let Held { lease, lessor, .. } = *held;
-        if held.is_overtaken || state.applied.last() != lease.head {
-            return Err(self.lease_ended());
-        }
-        if self.context.leadership.applied_term() > lease.term {
-            return Err("the leader has changed since the transaction began".into());
-        }
-        if state.pending.is_some() || state.publishing.is_some() {
-            return Err("a transaction of this lease is under way".into());
-        }
-        Ok(Route { lessor, lease })
-    }
-
-    /// Begins the proposal of a transaction, or of a part of one, which makes this checksum. If this node is the lessor,
-    /// it counts the entry as in flight; otherwise the lessor does.
-    pub(in crate::db) fn begin(
-        &self,
-        state: &mut State,
-        session: SessionId,
-        route: Route,
-        (id, piece): (TxnId, pending::Piece),
-        (checksum, known): (DbChecksum, Vec<PageNo>),
-    ) -> Result<Begun, String> {
-        let (origin, Lease { token, term, head: base }) = (self.context.node_id, route.lease);
-        if route.lessor == origin {
-            self.put_in_flight(state, origin, token, &Bid { database: self.id, id, base, term, origin })?;
-        }
-        let head = TransactionHead { database: self.id, base, lease_term: term, checksum, origin };
-        let answer = state.expect(Pending { id, piece, term: Some(term), base, session, waiter: None });
-        Ok(Begun { head, route, answer, known })
-    }
-
-    /// Takes a transaction, or the last part of one, for proposal: checks it against the lease, and computes the checksum that the
-    /// database will have. The receiver gets the outcome.
-    pub fn begin_commit(
-        &self,
-        session: SessionId,
-        token: u64,
-        target: WalTarget,
-        txn: &Transaction<'_>,
-    ) -> Result<Begun, String> {
-        // The pages are hashed before the lock is taken; those of parts were hashed when they came.
-        let whole = (txn.piece() == Piece::Whole).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
-        let mut state = self.state();
-        let route = self.may_send(&mut state, session, token, txn)?;
-        let Lease { head: base, term, .. } = route.lease;
-        let entry = Candidate { index: u64::MAX, term, base, lease_term: term };
-        let is_complete = |last| state.head.is_some_and(|at| at.head.runs.is_complete(&entry, &last));
-        let before = state.large.before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
-        let before = before.ok_or("the parts before its last one are void")?;
-        // The VFS sends every page by which the database grew, all but the lock-byte page.
-        let pages = txn.before().pages as usize + txn.page_count();
-        if txn.db_size().saturating_sub(state.applied.pages()) as usize > pages + 1 {
-            return Err(format!("it grows to {} pages and does not contain them", txn.db_size()));
-        }
-        let hashes = state.applied.hashes();
-        let after = match &whole {
-            Some(delta) => (hashes.checksum_after(delta), state.applied.known(delta)),
-            None => {
-                let delta = parts::delta(&before, txn);
-                (hashes.checksum_after(&delta), state.applied.known(&delta))
-            }
+    /// Refuses the sessions whose deadline has passed. True if there were any.
+    pub(super) fn expire_waiters(&mut self) -> bool {
+        // There is no grace period while the replica lags, as writers on other nodes would have to wait.
+        let next = self.writers.received.filter(|received| received.route.lease.head == self.replica.last);
+        let next = next.map(|received| received.session);
+        let is_expired = |(session, waiter): &(&SessionId, &Waiter)| {
+            let grace_period = match (next == Some(**session), waiter.is_requested) {
+                (true, _) => ADMISSION_GRACE_PERIOD,
+                (false, true) => RESPONSE_GRACE_PERIOD,
+                (false, false) => Duration::ZERO,
+            };
+            waiter.deadline + grace_period <= self.now
         };
-        let piece = pending::Piece::Commit { target, delta: whole };
-        self.begin(&mut state, session, route, (txn.id(), piece), after)
-    }
-}
-
-/// The result of asking this node for the lease.
-#[derive(Debug)]
-pub enum Asked {
-    /// The session waits in this node's queue, or no longer waits.
-    Over,
-    /// This node can't grant leases; the refusal says why.
-    Elsewhere(Refusal),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::db::database::regressions::created;
-    use quire_raft::{RaftStatus, ServerState};
-
-    /// The node did not run for as long as a writer would wait, and refused the writer without a look at the lease.
-    #[tokio::test(start_paused = true)]
-    async fn a_writer_whose_time_is_over_gets_a_lease_that_is_free() {
-        let dir = tempfile::tempdir().unwrap();
-        let (_registry, database) = created(dir.path()).await;
-        let node_id = database.context.node_id;
-        let (_raft, status) = tokio::sync::watch::channel(RaftStatus {
-            node_id,
-            term: 1,
-            state: ServerState::Leader,
-            leader: Some(node_id),
-            last_log_index: None,
-            committed_index: None,
-            applied_index: None,
-            snapshot_index: None,
-            purged_index: None,
-            voters: [node_id].into(),
-            peers: BTreeMap::new(),
-            replication: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            quorum_acked: None,
-            patience: Duration::ZERO,
-            running: Ok(()),
-        });
-        database.context.leadership.attach(status);
-        database.context.leadership.saw_term(1);
-        assert!(database.acquire(5, Duration::ZERO, 0, false).try_recv().unwrap().is_ok());
-        let second = database.acquire(6, Duration::ZERO, 0, false).try_recv().unwrap();
-        assert_eq!(second.unwrap_err().code, RefusalCode::Busy);
+        let expired: Vec<_> =
+            self.writers.waiters.iter().filter(is_expired).map(|(session, _)| *session).collect();
+        for session in &expired {
+            self.refuse_waiter(*session);
+        }
+        !expired.is_empty()
     }
 
-    /// An app without a busy timeout writes alone, and the node is still at work on its last transaction, for longer than the
-    /// app would wait for another writer. It waits, as nobody has locked anything.
-    #[tokio::test(start_paused = true)]
-    async fn a_lone_writer_waits_for_its_own_node() {
-        let dir = tempfile::tempdir().unwrap();
-        let (_registry, database) = created(dir.path()).await;
-        let lease = |token| Lease { token, term: 1, head: 1 };
-        let waits = async |session, token| {
-            let wait = Duration::from_millis(100);
-            let mut answer = database.acquire(session, wait, 0, false);
-            let ticket = database.state().writers.next_ticket;
-            database.arrived(session, ticket, lease(token), 9);
-            tokio::time::sleep(wait).await;
-            database.expire();
-            assert_eq!(answer.try_recv().unwrap_err(), oneshot::error::TryRecvError::Empty);
-            (answer,)
-        };
-        database.state().running = true;
-        let (answer,) = waits(5, 1).await;
-        database.state().running = false;
-        database.expire();
-        assert_eq!(answer.await.unwrap().unwrap().token, 1);
-        database.release(5, 1, false);
-        // Not for ever.
-        database.state().running = true;
-        let (answer,) = waits(5, 2).await;
-        tokio::time::sleep(ITS_TURN).await;
-        database.expire();
-        assert_eq!(answer.await.unwrap().unwrap_err().code, RefusalCode::Busy);
-        // Nor does it wait for another writer.
-        let answer = database.acquire(6, Duration::ZERO, 0, false);
-        database.expire();
-        assert_eq!(answer.await.unwrap().unwrap_err().code, RefusalCode::Busy);
+    fn refuse_waiter(&mut self, session: SessionId) {
+        if let Some(Waiter { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
+            let refusal = refusal.unwrap_or_else(|| self.busy());
+            self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
+        }
+    }
+
+    /// The ticket of the last attempt.
+    #[cfg(test)]
+    pub fn last_ticket(&self) -> u64 {
+        self.writers.last_ticket
     }
 }

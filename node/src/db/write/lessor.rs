@@ -1,29 +1,45 @@
-//! The lessor: serves all writers of a database on the leader, whichever node they are on. It hands out the lease
-//! ([`crate::core::lease`]), and lets the entries of its holder through to Raft.
+//! The lessor: serves all writers of a database on the leader, whichever node they are on. It grants the lease
+//! ([`crate::core::lease`]), and accepts the proposals of its holder for Raft.
 //!
-//! The lessor doesn't wait for this node's own copy: it grants leases by the log's last entry
+//! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
 //! ([`crate::core::head`]). At most one proposal of a database is in *flight*: from when the lessor accepts
-//! it until its entry is handed over, or will certainly never be. Meanwhile no lease is granted, as its
+//! it until its entry is dispatched, or will certainly never be. Meanwhile no lease is granted, as its
 //! writer would only collide.
 //!
 //! A lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
-use crate::core::clock;
+use super::liveness::ProbedHolder;
+use super::{ProposalError, Transition, WriteAction, WritePath};
 use crate::core::command::{Command, DbId, TransactionHead};
+use crate::core::head::UNVERIFIED;
 use crate::core::holds;
 use crate::core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
-use crate::db::database::head::UNVERIFIED;
-use crate::db::database::{Database, State};
-use crate::db::write::admission::Arrived;
-use crate::db::write::liveness::LeaseHolder;
 use bytes::Bytes;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
 use tracing::{trace, warn};
+
+/// The writers of a database, as the leader knows them.
+#[derive(Debug, Default)]
+pub(super) struct Lessor {
+    /// The queue of writers on all nodes.
+    pub leases: LeaseTable,
+    /// The holder, as its node describes it.
+    pub probed: Option<ProbedHolder>,
+    /// Whether the caller is probing the holder.
+    pub is_probing: bool,
+    /// Sessions of other nodes that wait for the lease.
+    remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
+    /// When the timer for a lingering writer ends.
+    linger_timer: Option<Instant>,
+    in_flight: Option<Proposal>,
+    last_proposal: u64,
+    /// The token of the lease under which the last part was written.
+    run_token: Option<u64>,
+}
 
 /// A proposal whose fate is not known yet.
 #[derive(Debug)]
@@ -34,36 +50,17 @@ struct Proposal {
     term: u64,
     token: u64,
     /// Whether Raft has it, so that later proposals come after it.
-    sent: bool,
-    /// Notified when Raft has it, or when it has ended.
+    is_sent: bool,
+    /// Dropped when Raft has it, or when it has ended.
     watchers: Vec<oneshot::Sender<()>>,
 }
 
-/// The writers of a database, as the leader knows them.
-#[derive(Debug, Default)]
-pub(in crate::db) struct Lessor {
-    /// The queue of writers on all nodes.
-    pub(in crate::db) lease: LeaseTable,
-    /// The holder, as its node describes it.
-    pub(in crate::db) seen: Option<LeaseHolder>,
-    /// Whether a task is asking about the holder.
-    pub(in crate::db) is_watching: bool,
-    /// Sessions of other nodes that wait for the lease.
-    asked: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
-    /// When the timer for a lingering writer ends.
-    linger_timer: Option<Instant>,
-    /// The proposal in flight.
-    proposal: Option<Proposal>,
-    last_proposal: u64,
-    /// The token of the lease under which the last part was written.
-    run_token: Option<u64>,
-}
-
-/// What an accepted proposal was.
+/// What the log has made of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::db) enum Proposed {
+pub(super) enum LoggedAs {
     Part,
     Commit,
+    Skipped,
 }
 
 /// The writer of an open run, as the lessor knows it.
@@ -77,390 +74,361 @@ pub enum RunWriter {
     Remote(Who, u64),
 }
 
+/// The fields of a proposed entry that the lessor checks against the lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProposalHeader {
+    pub id: TxnId,
+    /// The entry that it was written on.
+    pub(super) base: u64,
+    pub(super) term: u64,
+    /// The node that it comes from.
+    pub(super) origin: u64,
+}
+
+impl ProposalHeader {
+    /// Reads it from an entry; fails if the entry can't come from a holder of this database's lease.
+    pub fn decode(command: &Bytes, expected: DbId) -> Result<ProposalHeader, ProposalError> {
+        let (Command::Transaction { head, body } | Command::Part { head, body }) = Command::decode(command)?
+        else {
+            return Err(ProposalError::NotATransaction);
+        };
+        let TransactionHead { database, base, lease_term: term, origin, .. } = head;
+        let id = Transaction::decode(&body)?.id();
+        if database != expected {
+            return Err(ProposalError::WrongDatabase);
+        }
+        Ok(ProposalHeader { id, base, term, origin })
+    }
+}
+
 impl Lessor {
-    pub(in crate::db) fn new(first_token: u64, patience: LeaseTimeouts) -> Lessor {
-        Lessor { lease: LeaseTable::new(first_token, patience), ..Lessor::default() }
+    pub fn new(first_token: u64, timeouts: LeaseTimeouts) -> Lessor {
+        Lessor { leases: LeaseTable::new(first_token, timeouts), ..Lessor::default() }
     }
 
     /// Whether nobody has the lease or waits for it.
-    pub(in crate::db) fn is_idle(&self) -> bool {
-        self.asked.is_empty()
-            && self.proposal.is_none()
-            && self.lease.holder().is_none()
-            && self.lease.waiting() == 0
-    }
-
-    /// Whether an accepted proposal may still be on its way to Raft.
-    pub(in crate::db) fn has_unsent_proposal(&self) -> bool {
-        self.proposal.as_ref().is_some_and(|proposal| !proposal.sent)
+    pub fn is_idle(&self) -> bool {
+        self.remote_waiters.is_empty()
+            && self.in_flight.is_none()
+            && self.leases.holder().is_none()
+            && self.leases.waiting() == 0
     }
 
     /// Notes the first entry of a term: older proposals that aren't in the log never will be.
-    pub(in crate::db) fn end_proposals_before(&mut self, term: u64) {
-        self.proposal.take_if(|proposal| proposal.term < term);
+    pub fn end_proposals_before(&mut self, term: u64) {
+        self.in_flight.take_if(|proposal| proposal.term < term);
     }
 
-    /// Resolves once Raft has the proposal in flight. `None` if none is on its way to Raft.
-    fn sending(&mut self, is_it: impl Fn(&Proposal) -> bool) -> Option<oneshot::Receiver<()>> {
-        let proposal = self.proposal.as_mut().filter(|proposal| is_it(proposal) && !proposal.sent)?;
-        let (tx, rx) = oneshot::channel();
-        proposal.watchers.push(tx);
-        Some(rx)
+    /// Resolves once Raft has the proposal in flight. `None` if none that `matches` is on its way to Raft.
+    fn watch_unsent(&mut self, matches: impl Fn(&Proposal) -> bool) -> Option<oneshot::Receiver<()>> {
+        let proposal = self.in_flight.as_mut().filter(|proposal| matches(proposal) && !proposal.is_sent)?;
+        let (watcher, sent) = oneshot::channel();
+        proposal.watchers.push(watcher);
+        Some(sent)
     }
-}
 
-/// An entry's claim to have been written under a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bid {
-    pub database: DbId,
-    pub id: TxnId,
-    /// The entry that it was written on.
-    pub base: u64,
-    pub term: u64,
-    /// The node that it comes from.
-    pub origin: u64,
-}
-
-impl Bid {
-    /// Reads it from an entry; fails if the entry can't come from a lease's holder.
-    pub fn of(command: &Bytes) -> Result<Bid, String> {
-        let command = Command::decode(command).map_err(|error| error.to_string())?;
-        let (Command::Transaction { head, body } | Command::Part { head, body }) = command else {
-            return Err("it is no transaction".into());
-        };
-        let TransactionHead { database, base, lease_term: term, origin, .. } = head;
-        let id = Transaction::decode(&body).map_err(|error| error.to_string())?.id();
-        Ok(Bid { database, id, base, term, origin })
-    }
-}
-
-impl Database {
-    /// The term and the last entry with which this node may grant leases.
-    pub(in crate::db) fn leasing(&self, state: &State) -> Result<GrantCondition, Refusal> {
-        if self.is_dropped() {
-            return Err(Refusal::new(RefusalCode::NotFound, format!("{} was dropped", self.name)));
+    /// Ends the leases and requests of a node's earlier processes, whose sessions are below its `incarnation`.
+    fn forget_before(&mut self, node: u64, incarnation: u64) {
+        for who in self.leases.forget(|who| who.node == node && who.session < incarnation) {
+            self.remote_waiters.remove(&who);
         }
-        if self.retired().is_some() {
-            let why = format!("{} gets new files on the leader; try again", self.name);
-            return Err(Refusal::new(RefusalCode::Unavailable, why));
-        }
-        let term = self.context.leadership.leading()?;
-        let why = match state.head {
-            Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
-            Some(_) => format!("on the leader, {} {UNVERIFIED}; try again", self.name),
-            None => format!("the leader lacks entries of {} and is getting them; try again", self.name),
-        };
-        Err(Refusal::new(RefusalCode::Unavailable, why))
     }
+}
 
-    /// Takes the request of a writer of this node, if this node leads.
-    pub(in crate::db) fn lease_here(
-        &self,
-        state: &mut State,
+impl WritePath {
+    /// Whether an accepted proposal may still be on its way to Raft.
+    pub fn has_unsent_proposal(&self) -> bool {
+        self.lessor.in_flight.as_ref().is_some_and(|proposal| !proposal.is_sent)
+    }
+}
+
+/// Requests of other nodes.
+impl Transition<'_> {
+    /// Queues a writer of another node, with its ticket and the number of earlier attempts. The receiver gets the
+    /// lease, or a refusal.
+    pub fn acquire_remote(
+        &mut self,
         who: Who,
         attempt: (u64, u32),
-        deadline: Instant,
-    ) -> Result<Option<Lease>, Refusal> {
-        let open = self.leasing(state)?;
-        let asked = state.lessor.lease.request(who, attempt, open.head, deadline, clock::now());
-        asked.map_err(|why| Refusal::new(RefusalCode::Busy, format!("{}: {why}", self.name)))
-    }
-
-    /// Takes the request of a writer of another node, whose process began at `life`, with its ticket and the
-    /// number of earlier attempts. The receiver gets the lease, or a refusal.
-    pub fn lease(
-        self: &Arc<Self>,
-        who: Who,
-        attempt: (u64, u32),
-        life: u64,
+        incarnation: u64,
         deadline: Instant,
     ) -> oneshot::Receiver<Result<Lease, Refusal>> {
-        let (tx, rx) = oneshot::channel();
-        let mut state = self.state();
-        self.restarted(&mut state, who.node, life);
-        match self.lease_here(&mut state, who, attempt, deadline) {
-            Ok(Some(lease)) => {
-                let _ = tx.send(Ok(lease));
-            }
-            Ok(None) => {
-                state.lessor.asked.insert(who, tx);
-                self.advance(&mut state);
-            }
-            Err(refusal) => {
-                let _ = tx.send(Err(refusal));
+        let (reply, lease) = oneshot::channel();
+        self.lessor.forget_before(who.node, incarnation);
+        match self.queue_request(who, attempt, deadline).transpose() {
+            Some(response) => self.actions.push(WriteAction::SendLease(reply, response)),
+            None => {
+                self.lessor.remote_waiters.insert(who, reply);
+                self.poll();
             }
         }
-        rx
+        lease
     }
 
     /// Grants a writer of another node, whose transaction is decided, its next lease, unless another writer waits.
-    pub fn lease_ahead(&self, who: Who, ticket: u64) -> Option<Lease> {
-        let mut state = self.state();
-        let open = self.leasing(&state).ok().filter(|_| state.lessor.proposal.is_none())?;
-        state.lessor.lease.grant_ahead(who, ticket, open, clock::now())
-    }
-
-    /// Ends the leases that a node had before its restart.
-    fn restarted(&self, state: &mut State, node: u64, life: u64) {
-        for who in state.lessor.lease.forget(|who| who.node == node && who.session < life) {
-            state.lessor.asked.remove(&who);
-        }
-    }
-
-    /// Grants, expires and refuses leases as far as the log allows.
-    pub(in crate::db) fn grant_leases(self: &Arc<Self>, state: &mut State) {
-        if state.lessor.lease.waiting() == 0 {
-            return;
-        }
-        loop {
-            let open = match self.leasing(state) {
-                Ok(open) => state.lessor.proposal.is_none().then_some(open),
-                Err(refusal) => {
-                    for who in state.lessor.lease.close() {
-                        if who.node == self.context.node_id {
-                            self.ask(state, who.session);
-                        } else if let Some(tx) = state.lessor.asked.remove(&who) {
-                            let _ = tx.send(Err(refusal.clone()));
-                        }
-                    }
-                    return;
-                }
-            };
-            let mut lost = false;
-            let hears = |node, since| self.context.hears(node, since);
-            state.lessor.lease.set_timeouts(self.context.lease_timeouts());
-            for action in state.lessor.lease.poll(clock::now(), open, hears) {
-                trace!(database = self.name, ?action, "lease");
-                match action {
-                    Action::Grant { who, ticket, lease } if who.node == self.context.node_id => {
-                        let (session, lessor) = (who.session, who.node);
-                        self.arrive(state, Arrived { session, ticket, lease, lessor });
-                    }
-                    Action::Grant { who, lease, .. } => {
-                        let sent =
-                            state.lessor.asked.remove(&who).is_some_and(|tx| tx.send(Ok(lease)).is_ok());
-                        lost |= !sent && state.lessor.lease.release(lease.token, false, clock::now());
-                    }
-                    Action::Expire(who) => {
-                        if let Some(tx) = state.lessor.asked.remove(&who) {
-                            let _ = tx.send(Err(self.busy(state)));
-                        }
-                    }
-                    Action::GaveWay(who) => {
-                        warn!(
-                            database = self.name,
-                            node = who.node,
-                            session = who.session,
-                            "an app that has a transaction open is stopped, out of reach or at its limit, and others \
-                             wait; its lease has ended, and its COMMIT will be refused"
-                        );
-                        if who.node == self.context.node_id {
-                            self.overtaken(state, who.session);
-                        }
-                    }
-                }
-            }
-            if !lost {
-                break;
-            }
-        }
-        self.watch_holder(state);
-        // Others get their turn if the lingering writer isn't back in time.
-        let until = state.lessor.lease.lingers_until().filter(|_| state.lessor.lease.waiting() > 0);
-        if let Some(until) = until.filter(|_| until != state.lessor.linger_timer) {
-            state.lessor.linger_timer = Some(until);
-            let database = self.clone();
-            self.context.spawn(async move {
-                tokio::time::sleep_until(until.into()).await;
-                database.expire();
-            });
-        }
+    pub fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
+        let condition = self.grant_condition().ok().filter(|_| self.lessor.in_flight.is_none())?;
+        self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
     }
 
     /// Takes back a lease from another node.
-    pub fn take_back(self: &Arc<Self>, node: u64, token: u64, linger: bool) {
-        let mut state = self.state();
-        if state.lessor.lease.holder().is_some_and(|(who, _)| who.node == node) {
-            state.lessor.lease.release(token, linger, clock::now());
-            self.advance(&mut state);
-        }
-    }
-
-    /// Accepts an entry of the lease's holder for Raft, or returns why not.
-    pub fn let_through(&self, from: u64, token: u64, bid: &Bid) -> Result<(), String> {
-        self.put_in_flight(&mut self.state(), from, token, bid)
-    }
-
-    pub(in crate::db) fn put_in_flight(
-        &self,
-        state: &mut State,
-        from: u64,
-        token: u64,
-        bid: &Bid,
-    ) -> Result<(), String> {
-        let open = self.leasing(state).map_err(|refusal| refusal.message)?;
-        if bid.term != open.term {
-            return Err(format!("the lease was of term {}, the leader is of term {}", bid.term, open.term));
-        }
-        if !holds!(Lease) {
-            return Ok(());
-        }
-        let holder =
-            state.lessor.lease.holder().filter(|(who, lease)| who.node == from && lease.token == token);
-        if holder.is_none() || bid.origin != from {
-            return Err(self.lease_ended());
-        }
-        if state.lessor.lease.is_barred(bid.id) {
-            return Err(
-                "it came so late that its outcome was asked for before, and told: not in the log".into()
-            );
-        }
-        if state.lessor.proposal.is_some() {
-            return Err("a transaction of this lease is under way".into());
-        }
-        if bid.base != open.head {
-            return Err("another transaction came first".into());
-        }
-        state.lessor.lease.progress(token, clock::now());
-        let Bid { id, term, .. } = *bid;
-        trace!(database = self.name, from, transaction = %id, "let through");
-        state.lessor.last_proposal += 1;
-        let number = state.lessor.last_proposal;
-        state.lessor.proposal = Some(Proposal { number, id, term, token, sent: false, watchers: Vec::new() });
-        Ok(())
-    }
-
-    pub(in crate::db) fn lease_ended(&self) -> String {
-        let LeaseTimeouts { silence, progress } = self.context.lease_timeouts();
-        let why = match progress {
-            Some(most) => format!("the transaction was open for longer than {most:?} (--lease-timeout-ms)"),
-            None => format!("the app was stopped for {silence:?}"),
-        };
-        format!("the lease has expired: {why} while others waited, or its node was out of the leader's reach")
-    }
-
-    /// The proposal of a transaction, or of a part of it, that is in flight.
-    pub fn proposal(&self, id: TxnId) -> Option<u64> {
-        self.state()
-            .lessor
-            .proposal
-            .as_ref()
-            .filter(|proposal| proposal.id == id)
-            .map(|proposal| proposal.number)
-    }
-
-    /// Whether a proposal is still in flight.
-    pub fn is_in_flight(&self, number: u64) -> bool {
-        self.state().lessor.proposal.as_ref().is_some_and(|proposal| proposal.number == number)
-    }
-
-    /// Ends a proposal that was not appended, or whose entry would have been handed over by now.
-    pub fn proposal_ended(self: &Arc<Self>, number: u64) {
-        let mut state = self.state();
-        // The writer returns the lease itself.
-        if state.lessor.proposal.take_if(|proposal| proposal.number == number).is_some() {
-            self.advance(&mut state);
-        }
-    }
-
-    /// Notes that Raft has a proposal whose fate is open.
-    pub fn proposal_sent(&self, number: u64) {
-        if let Some(proposal) =
-            self.state().lessor.proposal.as_mut().filter(|proposal| proposal.number == number)
-        {
-            proposal.sent = true;
-            proposal.watchers.clear();
+    pub fn release_remote(&mut self, node: u64, token: u64, linger: bool) {
+        if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
+            self.lessor.leases.release(token, linger, self.now);
+            self.poll();
         }
     }
 
     /// Bars a transaction, as a node asks for its outcome: from now on, no proposal is accepted under this
     /// token, from an earlier process of the node, or for that transaction. The receiver, if there is one,
     /// resolves once Raft has what was accepted before.
-    pub fn close_off(
-        self: &Arc<Self>,
+    pub fn bar(
+        &mut self,
         node: u64,
-        life: u64,
+        incarnation: u64,
         token: u64,
         id: TxnId,
     ) -> Option<oneshot::Receiver<()>> {
-        let mut state = self.state();
-        self.restarted(&mut state, node, life);
-        if state.lessor.lease.holder().is_some_and(|(who, _)| who.node == node) {
-            state.lessor.lease.release(token, false, clock::now());
+        self.lessor.forget_before(node, incarnation);
+        if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
+            self.lessor.leases.release(token, false, self.now);
         }
         // The asking node may not know the token.
         let id = if holds!(Bar) { id } else { TxnId::default() };
-        state.lessor.lease.bar(id);
-        self.advance(&mut state);
-        state.lessor.sending(|proposal| proposal.id == id)
+        self.lessor.leases.bar(id);
+        self.poll();
+        self.lessor.watch_unsent(|proposal| proposal.id == id)
     }
 
     /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has what was
     /// accepted before.
-    pub fn end_lease(self: &Arc<Self>, node: u64) -> Option<oneshot::Receiver<()>> {
-        let mut state = self.state();
-        if let Some((who, lease)) = state.lessor.lease.holder().filter(|(who, _)| who.node == node) {
-            state.lessor.lease.release(lease.token, false, clock::now());
-            if node == self.context.node_id {
-                self.overtaken(&mut state, who.session);
+    pub fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
+        if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
+            self.lessor.leases.release(lease.token, false, self.now);
+            if node == self.node {
+                self.writers.revoke(who.session);
             }
-            self.advance(&mut state);
+            self.poll();
         }
-        state.lessor.sending(|_| true)
+        self.lessor.watch_unsent(|_| true)
+    }
+}
+
+/// The proposal in flight.
+impl Transition<'_> {
+    /// Accepts an entry of the lease's holder for Raft.
+    pub fn accept_proposal(
+        &mut self,
+        from: u64,
+        token: u64,
+        header: ProposalHeader,
+    ) -> Result<(), ProposalError> {
+        let ProposalHeader { id, base, term, origin } = header;
+        let condition = self.grant_condition().map_err(ProposalError::Unavailable)?;
+        if term != condition.term {
+            return Err(ProposalError::WrongTerm { lease: term, leader: condition.term });
+        }
+        if !holds!(Lease) {
+            return Ok(());
+        }
+        let holder =
+            self.lessor.leases.holder().filter(|(who, lease)| who.node == from && lease.token == token);
+        if holder.is_none() || origin != from {
+            return Err(self.lease_expired());
+        }
+        if self.lessor.leases.is_barred(id) {
+            return Err(ProposalError::Barred);
+        }
+        if self.lessor.in_flight.is_some() {
+            return Err(ProposalError::InProgress);
+        }
+        if base != condition.head {
+            return Err(ProposalError::Conflict);
+        }
+        self.lessor.leases.progress(token, self.now);
+        trace!(database = self.database.name, from, transaction = %id, "let through");
+        self.lessor.last_proposal += 1;
+        let number = self.lessor.last_proposal;
+        self.lessor.in_flight =
+            Some(Proposal { number, id, term, token, is_sent: false, watchers: Vec::new() });
+        Ok(())
     }
 
-    /// Notes that every entry that could contain this transaction was handed over.
-    pub fn has_concluded(self: &Arc<Self>, id: TxnId) {
-        let mut state = self.state();
-        if state.lessor.proposal.take_if(|proposal| proposal.id == id).is_some() {
-            self.advance(&mut state);
+    /// The number of the proposal in flight, if that is of this transaction or of a part of it.
+    pub fn proposal_of(&self, id: TxnId) -> Option<u64> {
+        self.lessor.in_flight.as_ref().filter(|proposal| proposal.id == id).map(|proposal| proposal.number)
+    }
+
+    pub fn is_in_flight(&self, number: u64) -> bool {
+        self.lessor.in_flight.as_ref().is_some_and(|proposal| proposal.number == number)
+    }
+
+    /// Notes that Raft has a proposal whose fate is open.
+    pub fn mark_sent(&mut self, number: u64) {
+        if let Some(proposal) = self.lessor.in_flight.as_mut().filter(|proposal| proposal.number == number) {
+            proposal.is_sent = true;
+            proposal.watchers.clear();
         }
     }
 
-    /// Ends the flight of a proposal whose entry has come; `None` if that wasn't accepted. A commit ends its lease.
-    pub(in crate::db) fn end_proposal(&self, state: &mut State, id: TxnId, accepted: Option<Proposed>) {
-        let Some(Proposal { token, .. }) = state.lessor.proposal.take_if(|proposal| proposal.id == id) else {
-            return;
-        };
-        trace!(database = self.name, transaction = %id, ?accepted, "decided");
-        if accepted == Some(Proposed::Commit) {
-            state.lessor.lease.release(token, false, clock::now());
-            return;
+    /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. The writer returns
+    /// the lease itself.
+    pub fn end_proposal(&mut self, number: u64) {
+        if self.lessor.in_flight.take_if(|proposal| proposal.number == number).is_some() {
+            self.poll();
         }
-        if accepted == Some(Proposed::Part) {
-            state.lessor.run_token = Some(token);
+    }
+
+    /// Ends a transaction's proposal, as every entry that could contain it was dispatched.
+    pub fn end_proposal_of(&mut self, id: TxnId) {
+        if let Some(number) = self.proposal_of(id) {
+            self.end_proposal(number);
         }
-        state.lessor.lease.progress(token, clock::now());
     }
 
     /// Who writes the open run.
     pub fn run_writer(&self) -> RunWriter {
-        let lessor = &self.state().lessor;
-        match lessor.lease.holder().filter(|(_, lease)| Some(lease.token) == lessor.run_token) {
-            _ if lessor.proposal.is_some() => RunWriter::Active,
+        match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
+            _ if self.lessor.in_flight.is_some() => RunWriter::Active,
             None => RunWriter::Gone,
-            Some((who, _)) if who.node == self.context.node_id => RunWriter::Active,
+            Some((who, _)) if who.node == self.node => RunWriter::Active,
             Some((who, lease)) => RunWriter::Remote(who, lease.token),
         }
     }
+
+    /// Ends the flight of a proposal whose entry was dispatched. A commit ends its lease.
+    pub(super) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
+        let Some(Proposal { token, .. }) = self.lessor.in_flight.take_if(|proposal| proposal.id == id) else {
+            return;
+        };
+        trace!(database = self.database.name, transaction = %id, ?logged, "decided");
+        if logged == LoggedAs::Commit {
+            self.lessor.leases.release(token, false, self.now);
+            return;
+        }
+        if logged == LoggedAs::Part {
+            self.lessor.run_token = Some(token);
+        }
+        self.lessor.leases.progress(token, self.now);
+    }
+
+    /// Puts an unsent proposal with the number 1 in flight, without a lease.
+    #[cfg(test)]
+    pub fn insert_proposal(&mut self, id: TxnId) {
+        let watchers = Vec::new();
+        self.lessor.in_flight = Some(Proposal { number: 1, id, term: 1, token: 1, is_sent: false, watchers });
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::db::database::regressions::created;
+impl Transition<'_> {
+    /// The term and the last entry with which this node may grant leases.
+    pub(super) fn grant_condition(&self) -> Result<GrantCondition, Refusal> {
+        let name = &self.database.name;
+        if self.replica.is_dropped {
+            return Err(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped")));
+        }
+        if self.replica.retired.is_some() {
+            let why = format!("{name} gets new files on the leader; try again");
+            return Err(Refusal::new(RefusalCode::Unavailable, why));
+        }
+        let term = self.cluster.leader_term()?;
+        let why = match self.replica.head {
+            Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
+            Some(_) => format!("on the leader, {name} {UNVERIFIED}; try again"),
+            None => format!("the leader lacks entries of {name} and is getting them; try again"),
+        };
+        Err(Refusal::new(RefusalCode::Unavailable, why))
+    }
 
-    /// The next lessor said that the transaction would never commit, and then Raft got it.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
-        let dir = tempfile::tempdir().unwrap();
-        let (_registry, database) = created(dir.path()).await;
-        let (id, watchers) = (TxnId([1; 16]), Vec::new());
-        database.state().lessor.proposal =
-            Some(Proposal { number: 1, id, term: 1, token: 1, sent: false, watchers });
-        let error = database.renew_by(1, clock::now()).unwrap_err();
-        assert!(error.to_string().contains("has not reached Raft"), "{error}");
-        database.proposal_sent(1);
-        assert_eq!(database.renew_by(1, clock::now()).unwrap(), None);
+    /// Queues a writer for the lease, if this node leads. Returns the lease if the writer has it already.
+    pub(super) fn queue_request(
+        &mut self,
+        who: Who,
+        attempt: (u64, u32),
+        deadline: Instant,
+    ) -> Result<Option<Lease>, Refusal> {
+        let condition = self.grant_condition()?;
+        let queued = self.lessor.leases.request(who, attempt, condition.head, deadline, self.now);
+        queued.map_err(|why| Refusal::new(RefusalCode::Busy, format!("{}: {why}", self.database.name)))
+    }
+
+    /// Grants, expires and refuses leases as far as the log allows.
+    pub(super) fn grant_leases(&mut self) {
+        if self.lessor.leases.waiting() == 0 {
+            return;
+        }
+        loop {
+            let condition = match self.grant_condition() {
+                Ok(condition) => self.lessor.in_flight.is_none().then_some(condition),
+                Err(refusal) => return self.step_down(&refusal),
+            };
+            let (node, cluster) = (self.node, self.cluster);
+            let is_up = |other, since| other == node || cluster.is_reachable(other, since);
+            self.lessor.leases.set_timeouts(cluster.lease_timeouts());
+            let mut is_lease_free = false;
+            for action in self.lessor.leases.poll(self.now, condition, is_up) {
+                is_lease_free |= self.deliver(action);
+            }
+            if !is_lease_free {
+                break;
+            }
+        }
+        self.start_probing();
+        // Others get their turn if the lingering writer isn't back in time.
+        let until = self.lessor.leases.lingers_until().filter(|_| self.lessor.leases.waiting() > 0);
+        if let Some(until) = until.filter(|_| until != self.lessor.linger_timer) {
+            self.lessor.linger_timer = Some(until);
+            self.actions.push(WriteAction::PollAt(until));
+        }
+    }
+
+    /// Empties the lease table, as this node can't grant leases. Its own sessions turn to the next leader.
+    fn step_down(&mut self, refusal: &Refusal) {
+        for who in self.lessor.leases.close() {
+            if who.node == self.node {
+                self.request_lease(who.session);
+            } else if let Some(reply) = self.lessor.remote_waiters.remove(&who) {
+                self.actions.push(WriteAction::SendLease(reply, Err(refusal.clone())));
+            }
+        }
+    }
+
+    /// Passes a decision of the lease table on to its writer. True if it was a grant that nobody waits for any more,
+    /// so that the lease is free again.
+    fn deliver(&mut self, action: Action) -> bool {
+        trace!(database = self.database.name, ?action, "lease");
+        match action {
+            Action::Grant { who, ticket, lease } if who.node == self.node => {
+                self.take_local_lease(who.session, ticket, lease);
+            }
+            Action::Grant { who, lease, .. } => {
+                match self.lessor.remote_waiters.remove(&who).filter(|reply| !reply.is_closed()) {
+                    Some(reply) => self.actions.push(WriteAction::SendLease(reply, Ok(lease))),
+                    None => return self.lessor.leases.release(lease.token, false, self.now),
+                }
+            }
+            Action::Expire(who) => {
+                if let Some(reply) = self.lessor.remote_waiters.remove(&who) {
+                    self.actions.push(WriteAction::SendLease(reply, Err(self.busy())));
+                }
+            }
+            Action::GaveWay(who) => {
+                warn!(
+                    database = self.database.name,
+                    node = who.node,
+                    session = who.session,
+                    "an app that has a transaction open is stopped, out of reach or at its limit, and others \
+                     wait; its lease has ended, and its COMMIT will be refused"
+                );
+                if who.node == self.node {
+                    self.writers.revoke(who.session);
+                }
+            }
+        }
+        false
+    }
+
+    pub(super) fn lease_expired(&self) -> ProposalError {
+        ProposalError::LeaseExpired(self.cluster.lease_timeouts())
     }
 }

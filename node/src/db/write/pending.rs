@@ -5,14 +5,16 @@
 //! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
 //! takes proof; without that, the outcome is unknown.
 
-use crate::core::head::Decision;
+use super::lessor::LoggedAs;
+use super::{ProposalError, ProposalHeader, Route, Transition, WriteAction, WritePath};
+use crate::core::command::TransactionHead;
+use crate::core::head::{Decision, Rejection};
 use crate::core::heads::Fate;
-use crate::core::lease::SessionId;
-use crate::db::database::{Database, State};
-use quire_vfs::format::checksum::HashDelta;
+use crate::core::lease::{Lease, SessionId};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
-use std::sync::Arc;
 use tokio::sync::oneshot;
 use tracing::debug;
 
@@ -21,19 +23,20 @@ const NOT_REMEMBERED: &str = "this node lacks entries that tell its outcome; ask
 
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
-pub(in crate::db) struct Pending {
-    pub id: TxnId,
-    pub piece: Piece,
+pub(super) struct Pending {
+    id: TxnId,
+    piece: PendingPiece,
     /// The term it was proposed in; unknown if it was proposed before this node was restarted.
-    pub term: Option<u64>,
-    pub base: u64,
+    term: Option<u64>,
+    base: u64,
     pub session: SessionId,
     /// The app's connection; `None` once the app has stopped waiting.
     pub waiter: Option<oneshot::Sender<Outcome>>,
 }
 
+/// How much of a transaction a proposal is.
 #[derive(Debug)]
-pub(in crate::db) enum Piece {
+pub enum PendingPiece {
     /// A part, with its sequence. It takes no effect by itself: *committed* says that it is in the log and counts.
     Part(u32),
     /// All of it, or its last part.
@@ -44,50 +47,28 @@ pub(in crate::db) enum Piece {
     },
 }
 
-impl Pending {
-    /// Whether it is a transaction, and not only a part of one.
-    pub(in crate::db) fn is_commit(&self) -> bool {
-        matches!(self.piece, Piece::Commit { .. })
-    }
-
-    /// Whether it is this whole transaction, or its last part.
-    pub(in crate::db) fn commits(&self, id: TxnId) -> bool {
-        self.id == id && self.is_commit()
-    }
+/// An app's transaction, or a part of one, that is ready to be proposed.
+#[derive(Debug)]
+pub struct PreparedProposal {
+    /// The fixed part of its entry.
+    pub head: TransactionHead,
+    pub route: Route,
+    /// The outcome, once it is known.
+    pub outcome: oneshot::Receiver<Outcome>,
+    /// Pages that the database has already as they are sent: they need not be in the entry.
+    pub known: Vec<PageNo>,
 }
 
-impl State {
-    /// The pending transaction, if it is this one, and not only a part of it.
-    pub(in crate::db) fn commit_of(&mut self, id: TxnId) -> Option<&mut Pending> {
-        self.pending.as_mut().filter(|pending| pending.commits(id))
-    }
-
-    /// Whether an app waits for this transaction to be committed.
-    pub(in crate::db) fn is_awaited(&self, id: TxnId) -> bool {
-        self.pending.as_ref().is_some_and(|pending| pending.commits(id) && pending.waiter.is_some())
-    }
-
-    /// Waits for the outcome of what is proposed now.
-    pub(in crate::db) fn expect(&mut self, pending: Pending) -> oneshot::Receiver<Outcome> {
-        let (tx, rx) = oneshot::channel();
-        self.pending = Some(Pending { waiter: Some(tx), ..pending });
-        rx
-    }
-
-    /// Ends the pending transaction with its outcome.
-    pub(in crate::db) fn decide(&mut self, outcome: Outcome) {
-        if let Some(waiter) = self.pending.take().and_then(|pending| pending.waiter) {
-            let _ = waiter.send(outcome);
-        }
-    }
-
-    /// Refuses the pending transaction, which has no effect.
-    pub(in crate::db) fn refuse(&mut self, why: &str) {
-        self.decide(Outcome::Refused(why.to_owned()));
-    }
+/// An app that waits for its committed transaction, and will publish it.
+#[derive(Debug)]
+pub struct Committer {
+    pub session: SessionId,
+    /// Where its commit frame goes.
+    pub target: WalTarget,
+    pub reply: oneshot::Sender<Outcome>,
 }
 
-/// The answer to an app that asks for a transaction's outcome.
+/// The response to an app that asks for a transaction's outcome.
 #[derive(Debug)]
 pub enum Resolution {
     /// The outcome is known.
@@ -98,148 +79,233 @@ pub enum Resolution {
     Unproven(oneshot::Receiver<Outcome>),
 }
 
-impl Database {
-    /// Refuses this transaction, if it is pending, as it was definitely not proposed.
-    pub fn abort(self: &Arc<Self>, id: TxnId, why: &str) {
-        let mut state = self.state();
-        if state.pending.as_ref().is_some_and(|pending| pending.id == id) {
-            state.refuse(why);
-        }
-        self.advance(&mut state);
+impl Pending {
+    /// Whether it is a transaction, and not only a part of one.
+    pub fn is_commit(&self) -> bool {
+        matches!(self.piece, PendingPiece::Commit { .. })
     }
 
-    /// Ends the wait for a transaction, once every entry that could contain it has been handed over.
-    pub async fn conclude(self: &Arc<Self>, id: TxnId) {
-        if self.commit_index(id).is_some() {
-            // The worker tells the app.
-            self.settled().await;
+    /// Whether it is all of this transaction, or its last part.
+    fn commits(&self, id: TxnId) -> bool {
+        self.id == id && self.is_commit()
+    }
+}
+
+/// The hand-over of a committed transaction to whoever publishes it.
+impl WritePath {
+    /// Whether this transaction is pending, and not only a part of it.
+    pub fn is_commit_pending(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.commits(id))
+    }
+
+    /// Whether an app waits for this transaction to be committed.
+    pub fn is_awaited(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.commits(id) && pending.waiter.is_some())
+    }
+
+    /// Takes the page hashes that were computed when this transaction was proposed.
+    pub fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+        match &mut self.pending.as_mut().filter(|pending| pending.id == id)?.piece {
+            PendingPiece::Commit { delta, .. } => delta.take(),
+            PendingPiece::Part(_) => None,
         }
-        let mut state = self.state();
-        if state.pending.as_ref().is_some_and(|pending| pending.id == id) {
-            self.end_pending(&mut state, "it is not in the log");
+    }
+
+    /// Ends a pending transaction that the replica has applied. Returns its app, if that still waits. The caller
+    /// replies, as the publication has to be recorded first.
+    pub fn take_committer(&mut self, id: TxnId) -> Option<Committer> {
+        let Pending { piece, session, waiter, .. } = self.pending.take_if(|pending| pending.commits(id))?;
+        let PendingPiece::Commit { target, .. } = piece else { return None };
+        Some(Committer { session, target, reply: waiter? })
+    }
+}
+
+/// Events of the app and of its proposal.
+impl Transition<'_> {
+    /// Makes a transaction, or a part of one, pending. `route` is the result of [`route`](Self::route), and the
+    /// database will have this `checksum`. If this node is the lessor, the proposal is in flight from now on;
+    /// otherwise once the lessor accepts it.
+    pub fn prepare(
+        &mut self,
+        session: SessionId,
+        route: Route,
+        (id, piece): (TxnId, PendingPiece),
+        (checksum, known): (DbChecksum, Vec<PageNo>),
+    ) -> Result<PreparedProposal, ProposalError> {
+        let (origin, Lease { token, term, head: base }) = (self.node, route.lease);
+        if route.lessor == origin {
+            self.accept_proposal(origin, token, ProposalHeader { id, base, term, origin })?;
         }
-        self.advance(&mut state);
+        let head = TransactionHead { database: self.database.id, base, lease_term: term, checksum, origin };
+        let (waiter, outcome) = oneshot::channel();
+        *self.pending = Some(Pending { id, piece, term: Some(term), base, session, waiter: Some(waiter) });
+        Ok(PreparedProposal { head, route, outcome, known })
+    }
+
+    /// Whether this transaction, or a part of it, is pending.
+    pub fn is_pending(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.id == id)
+    }
+
+    /// Refuses this transaction, if it is pending, as it was definitely not proposed.
+    pub fn abort(&mut self, id: TxnId, why: &str) {
+        if self.is_pending(id) {
+            self.refuse_pending(why);
+        }
+        self.poll();
+    }
+
+    /// Ends this transaction, if it is pending, as every entry that could contain it has been processed.
+    pub fn conclude(&mut self, id: TxnId) {
+        if self.is_pending(id) {
+            self.conclude_pending("it is not in the log");
+        }
+        self.poll();
+    }
+
+    /// Notes that the app has stopped waiting for this transaction; the proposal continues.
+    pub fn abandon(&mut self, id: TxnId) {
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.id == id) {
+            pending.waiter = None;
+        }
+    }
+
+    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT. `published` is the
+    /// transaction's entry if the replica has a record of it, and `processed` the replica's last processed entry.
+    pub fn resolve(
+        &mut self,
+        session: SessionId,
+        (id, base, target): (TxnId, u64, WalTarget),
+        published: Option<u64>,
+        processed: u64,
+    ) -> Resolution {
+        let is_past = |index: &u64| *index <= processed || self.replica.fenced.is_some();
+        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_past)) {
+            // Only the applier can have published it, after the app had released the lock.
+            return Resolution::Known(committed_without_app(index));
+        }
+        let (waiter, outcome) = oneshot::channel();
+        match &mut *self.pending {
+            Some(pending) if pending.commits(id) => {
+                (pending.session, pending.waiter) = (session, Some(waiter));
+                Resolution::Pending(outcome)
+            }
+            Some(_) => Resolution::Known(self.final_outcome(id, base, "another transaction took its place")),
+            None => {
+                // Its term is unknown, but can't be later than the present one.
+                let term = self.cluster.current_term();
+                let piece = PendingPiece::Commit { target, delta: None };
+                *self.pending = Some(Pending { id, piece, term, base, session, waiter: Some(waiter) });
+                Resolution::Unproven(outcome)
+            }
+        }
+    }
+}
+
+/// Events of the log and of the replica. The caller polls once the replica has taken the entry, too.
+impl Transition<'_> {
+    /// Takes the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
+    /// replica has applied it ([`WritePath::take_committer`]).
+    pub fn on_commit(&mut self, id: TxnId, base: u64) {
+        self.complete_proposal(id, LoggedAs::Commit);
+        if self.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
+            self.refuse_pending(&Rejection::Conflict.to_string());
+        }
+        if self.replica.fenced.is_some() {
+            self.report_unpublishable();
+        }
+    }
+
+    /// Takes the entry of an accepted part.
+    pub fn on_part(&mut self, index: u64, id: TxnId, sequence: u32) {
+        self.complete_proposal(id, LoggedAs::Part);
+        let pending = self.pending.as_ref().filter(|pending| pending.id == id);
+        if pending.is_some_and(|pending| matches!(pending.piece, PendingPiece::Part(it) if it == sequence)) {
+            self.finish_pending(match &self.replica.fenced {
+                Some(why) => {
+                    Outcome::Refused(format!("{} is fenced on this node: {why}", self.database.name))
+                }
+                None => Outcome::Committed(index),
+            });
+        }
+    }
+
+    /// Takes the entry of a transaction or a part that wasn't accepted.
+    pub fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
+        self.complete_proposal(id, LoggedAs::Skipped);
+        debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
+        if self.pending.as_ref().is_some_and(|pending| pending.id == id && pending.is_commit() != is_part) {
+            match decision {
+                Decision::Rejected(why) => self.refuse_pending(&why.to_string()),
+                _ => self.report_unknown(NOT_REMEMBERED),
+            }
+        }
+    }
+
+    /// Takes the first entry of a term: older proposals that aren't in the log by now never will be.
+    pub fn on_term(&mut self, term: u64) {
+        self.lessor.end_proposals_before(term);
+        let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
+        // The worker answers a transaction that has committed.
+        if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
+            self.conclude_pending("the leader changed before it committed");
+        }
+    }
+
+    /// Answers the pending transaction of a fenced replica if it has committed: its app must not publish it.
+    pub fn report_unpublishable(&mut self) {
+        let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
+        if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
+            let name = &self.database.name;
+            self.report_unknown(&format!(
+                "it is committed at index {index}, but {name} is fenced on this node"
+            ));
+        }
+    }
+
+    /// Ends the pending transaction, as this node won't learn its outcome.
+    pub fn report_unknown(&mut self, why: &str) {
+        self.finish_pending(Outcome::Unknown(why.to_owned()));
+    }
+
+    /// Refuses the pending transaction, which has no effect.
+    pub fn refuse_pending(&mut self, why: &str) {
+        self.finish_pending(Outcome::Refused(why.to_owned()));
+    }
+}
+
+impl Transition<'_> {
+    fn finish_pending(&mut self, outcome: Outcome) {
+        if let Some(waiter) = self.pending.take().and_then(|pending| pending.waiter) {
+            self.actions.push(WriteAction::SendOutcome(waiter, outcome));
+        }
     }
 
     /// Ends the pending transaction, which no later entry can commit, with the outcome that the log shows.
-    pub(in crate::db) fn end_pending(&self, state: &mut State, why: &str) {
-        match &state.pending {
+    fn conclude_pending(&mut self, why: &str) {
+        match &*self.pending {
             Some(pending) if pending.is_commit() => {
-                state.decide(self.final_outcome(pending.id, pending.base, why))
+                self.finish_pending(self.final_outcome(pending.id, pending.base, why));
             }
-            _ => state.refuse(why),
+            _ => self.refuse_pending(why),
         }
     }
 
     /// The outcome of a transaction that no later entry can commit, for an app that can't publish it any more.
     fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
-        let heads = self.context.heads();
-        match heads.fate(self.id, id) {
+        match self.cluster.proven_fate(self.database.id, id, base) {
             Some(Fate::Committed(index)) => committed_without_app(index),
-            Some(Fate::Refused(_)) => Outcome::Refused(why.to_owned()),
-            Some(Fate::Absent(_)) if heads.reaches(self.id, base) => Outcome::Refused(why.to_owned()),
-            Some(Fate::Absent(_)) | None => Outcome::Unknown(NOT_REMEMBERED.into()),
+            Some(Fate::Refused(_) | Fate::Absent(_)) => Outcome::Refused(why.to_owned()),
+            None => Outcome::Unknown(NOT_REMEMBERED.into()),
         }
     }
 
-    /// The entry that has committed a transaction, if this node remembers one.
-    pub(in crate::db) fn commit_index(&self, id: TxnId) -> Option<u64> {
-        match self.context.heads().fate(self.id, id) {
-            Some(Fate::Committed(index)) => Some(index),
-            _ => None,
-        }
-    }
-
-    /// Answers the pending transaction of a fenced replica if it has committed: its app must not publish it.
-    pub(in crate::db) fn report_unpublishable(&self, state: &mut State) {
-        let pending = state.pending.as_ref().filter(|pending| pending.is_commit());
-        if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
-            let why = format!("it is committed at index {index}, but {} is fenced on this node", self.name);
-            state.decide(Outcome::Unknown(why));
-        }
-    }
-
-    /// Takes the entry of a transaction or a part that wasn't accepted.
-    pub(in crate::db) fn take_skipped(
-        &self,
-        state: &mut State,
-        entry: (u64, TxnId, bool),
-        decision: Decision,
-    ) {
-        let (index, id, is_part) = entry;
-        debug!(database = self.name, index, transaction = %id, is_part, ?decision, "skipped");
-        if state.pending.as_ref().is_some_and(|pending| pending.id == id && pending.is_commit() != is_part) {
-            match decision {
-                Decision::Rejected(why) => state.refuse(&why.to_string()),
-                _ => state.decide(Outcome::Unknown(NOT_REMEMBERED.into())),
-            }
-        }
-    }
-
-    /// Whether this transaction, or a part of it, is pending.
-    pub fn is_open(&self, id: TxnId) -> bool {
-        self.state().pending.as_ref().is_some_and(|pending| pending.id == id)
-    }
-
-    /// Notes that the app has stopped waiting for this transaction; the proposal continues.
-    pub fn give_up(&self, id: TxnId) {
-        if let Some(pending) = self.state().pending.as_mut().filter(|pending| pending.id == id) {
-            pending.waiter = None;
-        }
-    }
-
-    /// Tells a waiting app that this node won't learn the outcome.
-    pub(crate) fn lose_outcome(&self, why: &str) {
-        self.state().decide(Outcome::Unknown(why.to_owned()));
-    }
-
-    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT.
-    pub fn resolve(&self, session: SessionId, base: u64, target: WalTarget, id: TxnId) -> Resolution {
-        let mut state = self.state();
-        let published = state.recent.iter().find(|r| r.txn == id).map(|record| record.publication.index);
-        let is_over = |index: &u64| *index <= self.dealt_with() || state.fenced.is_some();
-        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_over)) {
-            // Only the applier can have published it, after the app had released the lock.
-            return Resolution::Known(committed_without_app(index));
-        }
-        let resolution = if let Some(pending) = state.commit_of(id) {
-            let (tx, rx) = oneshot::channel();
-            (pending.session, pending.waiter) = (session, Some(tx));
-            Resolution::Pending(rx)
-        } else if state.pending.is_some() {
-            return Resolution::Known(self.final_outcome(id, base, "another transaction took its place"));
-        } else {
-            // Its term is unknown, but can't be later than the present one.
-            let term = self.context.leadership.status().map(|status| status.term);
-            let piece = Piece::Commit { target, delta: None };
-            Resolution::Unproven(state.expect(Pending { id, piece, term, base, session, waiter: None }))
-        };
-        self.changed.notify_all();
-        resolution
+    fn commit_index(&self, id: TxnId) -> Option<u64> {
+        self.cluster.commit_index(self.database.id, id)
     }
 }
 
 /// The outcome for an app whose transaction has committed, and must not be published a second time.
 fn committed_without_app(index: u64) -> Outcome {
     Outcome::Unknown(format!("it is committed at index {index} and its node publishes it"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::db::database::regressions::created;
-
-    #[tokio::test]
-    async fn a_part_whose_outcome_is_lost_is_answered_and_keeps_nobody_out() {
-        let dir = tempfile::tempdir().unwrap();
-        let (_registry, database) = created(dir.path()).await;
-        let (id, piece) = (TxnId([1; 16]), Piece::Part(3));
-        let pending = Pending { id, piece, term: Some(2), base: 1, session: 9, waiter: None };
-        let answer = database.state().expect(pending);
-        assert!(database.is_open(id) && !database.state().is_awaited(id), "it is no COMMIT");
-        database.lose_outcome("gone");
-        assert_eq!(answer.await.unwrap(), Outcome::Unknown("gone".into()));
-        assert!(!database.is_open(id));
-        database.lose_outcome("gone");
-    }
 }

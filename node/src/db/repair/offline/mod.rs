@@ -26,6 +26,7 @@ use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// The reason shown while a change of a database's file is compared with the log.
 pub(crate) const IS_COMPARED: &str = "is being compared with the log";
@@ -165,7 +166,7 @@ impl Database {
     }
 
     /// Fences the database, as the change in its file can't be taken over.
-    pub(crate) fn give_up_found(&self, why: &str) {
+    pub(crate) fn give_up_found(self: &Arc<Self>, why: &str) {
         let mut state = self.state();
         let page = match state.applied.found.as_ref() {
             Some(found) if !found.is_known => found.differing(state.applied.hashes()).next(),

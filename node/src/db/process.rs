@@ -1,0 +1,90 @@
+//! Reads the state of an app's process from `/proc`.
+
+use std::fs::read_to_string;
+
+/// The process of the app behind a connection that `peer` holds. A `quire run` holds the connections of the programs
+/// that it supervises, so the id that the app has reported counts if it is a descendant's.
+pub fn behind(peer: u32, reported: u32) -> u32 {
+    if is_descendant(reported, peer) { reported } else { peer }
+}
+
+/// Whether a process is stopped by a signal, or frozen.
+pub fn is_stopped(pid: u32) -> bool {
+    probe(pid).0
+}
+
+/// Whether a process is stopped by a signal or frozen, and its processor time. A process that can't be
+/// read doesn't count as stopped.
+pub fn probe(pid: u32) -> (bool, u64) {
+    let stat = read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let (state, ticks) = parse(&stat).unwrap_or_default();
+    (state == 'T' || is_frozen(pid), ticks)
+}
+
+/// Whether a process descends from another one.
+fn is_descendant(pid: u32, from: u32) -> bool {
+    /// Most generations that are searched.
+    const MAX_DEPTH: usize = 64;
+    let parent = |pid: &u32| {
+        let stat = read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+    };
+    pid != from && std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).any(|parent| parent == from)
+}
+
+/// State and processor time. The name before them may contain anything.
+fn parse(stat: &str) -> Option<(char, u64)> {
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let state = fields.next()?.chars().next()?;
+    let mut times = fields.skip(10).map_while(|field| field.parse::<u64>().ok());
+    Some((state, times.next()? + times.next()?))
+}
+
+/// Whether its control group is frozen, as by `docker pause`: such a process looks asleep.
+fn is_frozen(pid: u32) -> bool {
+    let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    groups.lines().any(|line| {
+        let mut parts = line.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { return false };
+        let contains = |file: String, what| read_to_string(file).is_ok_and(|text| text.contains(what));
+        match controllers {
+            "" => contains(format!("/sys/fs/cgroup{path}/cgroup.events"), "frozen 1"),
+            "freezer" => contains(format!("/sys/fs/cgroup/freezer{path}/freezer.state"), "FROZEN"),
+            _ => false,
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{is_descendant, parse, probe};
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+    use std::time::{Duration, Instant};
+
+    #[test]
+    fn a_stopped_process_differs_from_a_sleeping_one() {
+        let stat = "17 (a) T (b) S 1 17 17 0 -1 4194560 109 0 0 0 3 4 0 0 20 0 1 0 100 1 1";
+        assert_eq!(parse(stat), Some(('S', 7)));
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = Pid::from_raw(child.id() as i32);
+        let until = |is_stopped| {
+            let began = Instant::now();
+            while probe(child.id()).0 != is_stopped {
+                assert!(began.elapsed() < Duration::from_secs(10));
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        until(false);
+        kill(pid, Signal::SIGSTOP).unwrap();
+        until(true);
+        kill(pid, Signal::SIGCONT).unwrap();
+        until(false);
+        let own = std::process::id();
+        assert!(is_descendant(child.id(), own) && !is_descendant(own, child.id()));
+        assert!(!is_descendant(own, own));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!probe(u32::MAX).0);
+    }
+}
