@@ -1,8 +1,8 @@
 //! Quire's node: the daemon that ties SQLite's pages to Raft's log, and its command line.
 //!
 //! The life of a commit goes on here after [`quire_vfs::capture`]: `gate/session.rs` takes the transaction from the app
-//! and proposes it; Raft logs and replicates it; `node/machine.rs` hands it to its database; `db/database/worker.rs` judges and
-//! checks it, and `db/storage/wal.rs` publishes it on the nodes where no app does.
+//! and proposes it; Raft logs and replicates it; `node/machine.rs` hands it to its database; `db/database/worker.rs`
+//! verifies it, and `db/apply/applier.rs` publishes it on the nodes where no app does.
 //!
 //! Public is only what the program `quire` and the tests use, so that the compiler finds code that nothing uses.
 

@@ -26,7 +26,7 @@ use crate::cluster::{announce, clocks, join, membership, names, parting, setting
 use crate::config::Config;
 use crate::db::context::Context;
 use crate::db::registry::Registry;
-use crate::db::storage::feed_watermark::Fed;
+use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::{DbError, sql};
 use crate::dispatch::PeerHandler;
 use crate::feed;
@@ -232,7 +232,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     // Before the replay, whose checkpoints must wait for the feed.
     let changes = settings.get(|shared| shared.changes.clone());
     if !changes.is_empty() {
-        let _ = context.fed.set(Fed::new(changes));
+        let _ = context.fed.set(FeedWatermark::new(changes));
     }
     let handler = Arc::new(PeerHandler::default());
     let raft = Raft::start(raft_config(&config, key.clone()), machine.clone(), handler.clone()).await?;
@@ -365,7 +365,7 @@ pub async fn stop(node: &Arc<Node>) {
         let deadline = Instant::now() + CHECKPOINT_AT_STOP;
         for database in ours.registry().open_ones() {
             // A checkpoint that is under way would keep this one from being made.
-            database.await_checkpoint(deadline);
+            database.storage.await_checkpoint(deadline);
             let _ = checkpoint(&database);
         }
         checkpointer::store_manifest(&ours);
@@ -437,7 +437,7 @@ async fn become_ready(node: Arc<Node>) {
     for database in node.registry().open_ones() {
         // An app that holds the gate lock may be paused, or wait inside COMMIT for this node to be ready.
         let stuck = async {
-            while !database.is_stuck() {
+            while !database.is_blocked_by_app() {
                 tokio::time::sleep(STUCK_POLL_INTERVAL).await;
             }
         };

@@ -121,7 +121,7 @@ impl Origin {
         match self {
             Origin::Now(database) => {
                 let connection = sql::checkpointer(database.path())?;
-                database.still_there()?;
+                database.storage.ensure_present()?;
                 Ok(connection)
             }
             Origin::Then(past) => Ok(past.connect().map_err(dump::DumpError::from)?),

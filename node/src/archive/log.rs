@@ -101,7 +101,8 @@ pub(super) async fn local(past: &Past, node: &Node) -> Option<Local> {
         return None;
     }
     database.caught_up().await;
-    let (now, hashes) = database.hashes();
+    let (now, hashes) =
+        database.with_applied(|applied| (applied.last(), applied.hashes().as_slice().to_vec()));
     if now < past.index {
         return None;
     }

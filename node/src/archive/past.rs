@@ -55,7 +55,7 @@ impl Local {
     fn page(&self, page: PageNo, size: PageSize) -> Option<Bytes> {
         let hash = (*self.hashes.get(page.0 as usize - 1)?)?;
         let mut image = vec![0; size.bytes()];
-        self.database.upgrade()?.read_as_found(page, &mut image).ok()?;
+        self.database.upgrade()?.storage.read_unlocked(page, &mut image).ok()?;
         (page_hash(page, &image) == hash).then(|| image.into())
     }
 }

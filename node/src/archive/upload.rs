@@ -185,8 +185,8 @@ pub(super) async fn upload_all(
         let (mut image, mut piece) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
             let failed = |why: String| ArchiveError::Node(format!("{}: {why}", ours.name));
-            if !view.is_sound(page, &mut image).map_err(|error| failed(error.to_string()))? {
-                ours.damaged(page, view.position.index);
+            if !view.read_verified(page, &mut image).map_err(|error| failed(error.to_string()))? {
+                ours.report_corrupt_page(page, view.position.index);
                 return Err(failed(format!("page {page} is damaged on this node, and is being repaired")));
             }
             encoder.page(page, &image);

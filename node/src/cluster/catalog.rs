@@ -3,7 +3,9 @@
 
 use crate::cluster::{LeaderError, PeerRequest, ask_leader, read_index};
 use crate::core::command::DbId;
+use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
+use crate::db::repair::fence::Fence;
 use crate::node::{Node, confirmed};
 use quire_vfs::format::PageSize;
 use std::sync::Arc;
@@ -105,18 +107,20 @@ async fn open_when(
             if now >= new_files {
                 return Err(OpenError::Unavailable(why));
             }
-            database.ask_repair();
+            database.storage.request_repair();
             // The new files may need a repair as well.
             (deadline, repaired) = (now + OPEN_DEADLINE, now + REPAIR);
         // An app that holds up the replay has to reconnect to learn the outcome of its commit.
-        } else if database.is_changed() || database.is_unproven() && !database.is_stuck() {
+        } else if database.has_offline_change() || database.is_unproven() && !database.is_blocked_by_app() {
             if now >= checked {
                 let why = database.unreadable().unwrap_or_default();
                 return Err(OpenError::Unavailable(format!("{name} {why}; try again")));
             }
             // A repair may begin after that.
             (deadline, repaired) = (now + OPEN_DEADLINE, now + REPAIR);
-        } else if now >= repaired || !database.is_under_repair() {
+        } else if now >= repaired
+            || !database.with_health(|health| health.fence().is_some_and(Fence::is_under_repair))
+        {
             break database;
         }
         drop(database);
@@ -126,7 +130,7 @@ async fn open_when(
     if let Some(why) = database.fenced() {
         return Err(OpenError::Unavailable(format!("{name} is fenced on this node: {why}")));
     }
-    let from = database.consistent_from();
+    let from = database.with_applied(Applied::consistent_from);
     let mut progress = database.progress();
     let consistent = timeout_at(deadline, progress.wait_for(|at| *at >= from)).await;
     consistent.map_err(|_| late("applying what the database lacks"))?.map_err(|_| late("applying"))?;

@@ -184,7 +184,7 @@ async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, com
     match node.consensus().propose(date(command, node.machine().calendar().now())).await {
         Ok(_) => {
             // The entry has ended the proposal, unless it waits for the database's new files.
-            if let Some(proposal) = proposal.filter(|_| database.retired().is_some()) {
+            if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
                 database.write_path(|path| path.end_proposal(proposal));
             }
             ProposalFate::Decided
@@ -369,7 +369,7 @@ async fn acquire(
     deadline: Instant,
 ) {
     let places = async {
-        let one = database.asking.acquire().await.ok()?;
+        let one = database.lease_requests.acquire().await.ok()?;
         Some((one, node.asking.acquire().await.ok()?))
     };
     // If no place is free in time, the session is told so by [`Database::poll_writers`].

@@ -3,7 +3,8 @@
 
 use super::client::ask;
 use super::message::{PeerRequest, PeerResponse};
-use crate::db::database::{DatabaseStatus, Hashed, Scrubbed};
+use crate::db::database::DatabaseStatus;
+use crate::db::repair::verification::{Hashed, Scrubbed};
 use crate::node::Node;
 use quire_raft::NodeId;
 use serde_json::{Value, json};

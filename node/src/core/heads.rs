@@ -277,3 +277,17 @@ impl Heads {
 
 #[cfg(test)]
 mod tests;
+
+impl HeadAt {
+    /// How a replica in this state differs from the head, if it does. A replica that a snapshot has brought
+    /// ahead of the log is compared later.
+    pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
+        let HeadAt { head, index } = self;
+        if last != head.last {
+            let why = format!("its last entry is {last} here, but {} in the log", head.last);
+            return (last <= *index).then_some(why);
+        }
+        let (found, expected) = checksum.zip(head.checksum).filter(|(found, expected)| found != expected)?;
+        Some(format!("after entry {last} its checksum is {found} here, but {expected} in the log"))
+    }
+}

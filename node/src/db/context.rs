@@ -10,7 +10,7 @@ use crate::core::lock::lock;
 use crate::db::database::Database;
 use crate::db::database::backlog::Backlog;
 use crate::db::repair::stats::Repairs;
-use crate::db::storage::feed_watermark::Fed;
+use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::write::ClusterView;
 use quire_raft::{Commands, NodeId};
 use quire_vfs::format::transaction::TxnId;
@@ -65,7 +65,7 @@ pub struct Context {
     /// The last log entry on this node's disk, once Raft has started.
     pub flushed: OnceLock<watch::Receiver<u64>>,
     /// The progress of the change feed, if there is one.
-    pub fed: OnceLock<Fed>,
+    pub fed: OnceLock<FeedWatermark>,
     /// The leases of other nodes, once this one has started.
     pub leases: OnceLock<Weak<dyn Leases>>,
     /// When the node started: in microseconds on the wall clock, and on the monotonic one.
@@ -194,31 +194,31 @@ impl Context {
     }
 
     /// Waits until the log is on disk up to `index`. For blocking threads.
-    pub fn wait_flushed(&self, index: u64, patience: Duration) -> bool {
+    pub fn wait_flushed(&self, index: u64, timeout: Duration) -> bool {
         let Some(mut flushed) = self.flushed.get().cloned() else { return false };
         #[cfg(test)]
         if self.sim.is_simulated() {
-            return self.sim.wait_for(patience, || *flushed.borrow() >= index);
+            return self.sim.wait_for(timeout, || *flushed.borrow() >= index);
         }
         if *flushed.borrow() >= index {
             return true;
         }
         self.runtime.block_on(async move {
-            let waited = tokio::time::timeout(patience, flushed.wait_for(|&at| at >= index)).await;
+            let waited = tokio::time::timeout(timeout, flushed.wait_for(|&at| at >= index)).await;
             matches!(waited, Ok(Ok(_)))
         })
     }
 
     /// Waits until the change feed, if there is one, has read and synced a database up to `index`. For
     /// blocking threads.
-    pub fn wait_fed(&self, database: &str, index: u64, patience: Duration) -> bool {
+    pub fn wait_for_feed(&self, database: &str, index: u64, timeout: Duration) -> bool {
         let Some(fed) = self.fed.get().filter(|fed| fed.has(database)) else { return true };
         #[cfg(test)]
         if self.sim.is_simulated() {
             let is_left_out = crate::sim::is_broken(crate::sim::Rule::Fed);
-            return is_left_out || self.sim.wait_for(patience, || fed.synced() >= index);
+            return is_left_out || self.sim.wait_for(timeout, || fed.synced() >= index);
         }
-        self.runtime.block_on(fed.wait(index, patience))
+        self.runtime.block_on(fed.wait(index, timeout))
     }
 }
 

@@ -14,6 +14,9 @@ pub enum DbError {
     Format { path: PathBuf, error: FormatError },
     #[error("{}: {error}", path.display())]
     Version { path: PathBuf, error: VersionError },
+    /// The thread of a blocking call has panicked, or the node is stopping.
+    #[error(transparent)]
+    Interrupted(#[from] tokio::sync::oneshot::error::RecvError),
     #[error(transparent)]
     Hold(#[from] HoldError),
     #[error("{}: {reason}", path.display())]
@@ -41,7 +44,7 @@ impl DbError {
     }
 
     /// Whether the disk or the user's quota is full. The files are intact then.
-    pub(crate) fn is_for_want_of_room(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         let is_full = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         };

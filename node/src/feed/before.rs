@@ -70,7 +70,7 @@ impl Before {
 impl FeedState<'_> {
     fn stored(&self, page: u32) -> Result<Bytes, RowsError> {
         let mut image = vec![0; self.database.page_size.bytes()];
-        match self.database.read_stored(PageNo(page), &mut image) {
+        match self.database.storage.read_stored(PageNo(page), &mut image) {
             Ok(true) => Ok(image.into()),
             Ok(false) => Err(RowsError::Read(format!(
                 "page {page} of the database file is not as it was after entry {}",

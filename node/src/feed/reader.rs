@@ -9,7 +9,7 @@ use super::keep::{Feeds, MISSING};
 use crate::archive::written::{HELD, Pool, Shared};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
-use crate::db::storage::feed_watermark::Fed;
+use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::node::Node;
 use quire_raft::{Committed, Payload};
 use quire_vfs::fault;
@@ -56,7 +56,10 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
 /// Begins and ends feeds as the setting `changes` says. Blocks.
 fn apply_setting(node: &Node, feeds: &Feeds) {
     let names = node.settings().get(|shared| shared.changes.clone());
-    let (fed, next) = (node.context().fed.get_or_init(|| Fed::new(Vec::new())), Fed::new(names.clone()));
+    let (fed, next) = (
+        node.context().fed.get_or_init(|| FeedWatermark::new(Vec::new())),
+        FeedWatermark::new(names.clone()),
+    );
     let databases = node.registry().known().into_iter().map(|known| known.database);
     let switched: Vec<_> =
         databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();

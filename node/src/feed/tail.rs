@@ -67,7 +67,7 @@ impl Tail {
         index: u64,
     ) -> Result<Option<Tail>, String> {
         let Some(database) = node.registry().open(id).await? else { return Ok(None) };
-        if database.has_come() {
+        if database.poll_installed() {
             return Err("the database has just come from another node".into());
         }
         let (feeds, fenced) = (feeds.clone(), database.fenced());

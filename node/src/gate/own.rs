@@ -116,7 +116,7 @@ impl Gate for OwnGate {
     }
 
     fn is_replaced(&self) -> bool {
-        self.database.still_there().is_err()
+        self.database.storage.ensure_present().is_err()
     }
 
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {

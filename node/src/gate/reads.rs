@@ -81,7 +81,7 @@ async fn reach(
         return Err(Refusal::new(RefusalCode::NotFound, text));
     }
     // While the database gets new files, its entries wait elsewhere.
-    if let Some(why) = database.retired() {
+    if let Some(why) = database.storage.retired() {
         return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
     }
     if let Some(why) = database.fenced() {

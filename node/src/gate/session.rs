@@ -10,6 +10,7 @@ use crate::cluster::leases::{self, ProposalFate};
 use crate::core::lease::SessionId;
 use crate::db::database::Database;
 use crate::db::process;
+use crate::db::storage::growth;
 use crate::db::write::AppProcess;
 use crate::db::write::PreparedProposal;
 use crate::db::write::Resolution;
@@ -162,7 +163,7 @@ impl Session {
             node_id: self.node.id(),
             commit_deadline_ms: limits.commit_deadline.as_millis() as u32,
             max_transaction: self.node.max_transaction(),
-            wal_limit: database.wal_limit(),
+            wal_limit: growth::wal_limit(database.context.settings.checkpoint_bytes),
             part_bytes: self.node.part_bytes(),
         }
     }

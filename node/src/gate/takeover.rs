@@ -9,6 +9,7 @@ use super::session::{Session, SessionError};
 use crate::cluster;
 use crate::core::command::DbId;
 use crate::db::DbError;
+use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::offline::FileChange;
 use crate::db::repair::offline::kept::KeptFile;
@@ -69,18 +70,18 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
 }
 
 async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
-    if !database.is_changed() {
+    if !database.has_offline_change() {
         return;
     }
     let ours = database.clone();
-    match database.context.on_thread(move || ours.is_found_intact()).await {
+    match database.context.on_thread(move || ours.is_offline_change_intact()).await {
         Ok(Ok(true)) => {}
         Ok(Ok(false)) => return set_aside(database, "it fails the integrity check").await,
-        Ok(Err(error)) => return database.give_up_found(&format!("it can't be checked: {error}")),
+        Ok(Err(error)) => return database.reject_offline_change(&format!("it can't be checked: {error}")),
         Err(_) => return,
     }
     let mut said = String::new();
-    while database.is_changed() && !database.is_dropped() {
+    while database.has_offline_change() && !database.is_dropped() {
         let why = match attempt(node, database).await {
             Ok(Attempt::Done) => break,
             Ok(Attempt::Impossible(why)) => return set_aside(database, &why).await,
@@ -99,13 +100,13 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
 /// overwrites anything.
 async fn set_aside(database: &Arc<Database>, why: &str) {
     let ours = database.clone();
-    let outcome = match database.context.on_thread(move || ours.keep_found()).await {
+    let outcome = match database.context.on_thread(move || ours.keep_offline_change()).await {
         Ok(Ok(Some(path))) => KeptFile::new(&path).to_string(),
         Ok(Ok(None)) => "SQLite finds it damaged".to_owned(),
         Ok(Err(error)) => format!("it can't be kept: {error}"),
         Err(_) => return,
     };
-    database.give_up_found(&format!("{why}; {outcome}"));
+    database.reject_offline_change(&format!("{why}; {outcome}"));
 }
 
 async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, SessionError> {
@@ -125,7 +126,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         _ => return Err(SessionError::Order("no answer to Acquire")),
     };
     // With the turn to write, this copy has all that was committed.
-    let (pages, db_size) = match database.change() {
+    let (pages, db_size) = match database.with_applied(Applied::decide_offline_change) {
         FileChange::Known => return Ok(Attempt::Done),
         FileChange::Doubtful(why) => return Ok(Attempt::Impossible(why.into())),
         FileChange::Pages(pages, db_size) => (pages, db_size),
@@ -203,7 +204,7 @@ fn encode(
     for page in pages {
         let start = message.len();
         message.resize(start + size.bytes(), 0);
-        database.found_page(*page, &mut message[start..])?;
+        database.read_changed_page(*page, &mut message[start..])?;
     }
     Ok(BytesMut::from(&message[..]))
 }

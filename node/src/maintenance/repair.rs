@@ -9,9 +9,11 @@ use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::database::install::InstallError;
 use crate::db::database::scrub::{self, PIECE_BYTES};
 use crate::db::registry::Scrubbable;
+use crate::db::repair::Health;
+use crate::db::repair::fence::Fence;
+use crate::db::repair::install::InstallError;
 use crate::db::storage::side_file::ScrubMark;
 use crate::node::Node;
 use crate::transfer::{self, Purpose, TransferError};
@@ -71,7 +73,7 @@ impl RepairError {
         let backup = format!("restore a backup: quire restore FILE --db {name} --force");
         let disk = directory.display();
         match self {
-            RepairError::Files(error) if error.is_for_want_of_room() => {
+            RepairError::Files(error) if error.is_disk_full() => {
                 format!("{self}; make room on the disk of {disk}: the node goes on by itself")
             }
             RepairError::Files(DbError::Io { error, .. }) if error.kind() == ErrorKind::ResourceBusy => {
@@ -118,7 +120,7 @@ pub async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
             lock(&under_repair).remove(&id);
             // It was fenced again at this moment, before its message was read.
             if let Some(database) = node.registry().get(id).filter(needs_repair) {
-                database.ask_repair();
+                database.storage.request_repair();
             }
         });
     }
@@ -139,7 +141,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
         {
             drop(database);
             let registry = node.registry().clone();
-            let renewed = node.context().on_thread(move || registry.renew(id));
+            let renewed = node.context().on_thread(move || registry.rebuild(id));
             if let Err(error) = lead.unless_soon(node, None, renewed).await {
                 error!(%id, "new files: {error}");
             }
@@ -152,7 +154,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
         }
         // No state can be installed while an app is stalled in the database.
         let has_let_go = async {
-            while database.is_stuck() && !database.is_dropped() {
+            while database.is_blocked_by_app() && !database.is_dropped() {
                 sleep(PAUSE_MIN).await;
             }
         };
@@ -167,8 +169,11 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                     warn!(database = database.name, "not repaired yet: {why}");
                     said = why;
                 }
-                let way_out =
-                    error.way_out(&database.name, node.registry().directory(), database.has_lacked_room());
+                let way_out = error.way_out(
+                    &database.name,
+                    node.registry().directory(),
+                    database.with_health(|health| health.fence().is_some_and(Fence::is_disk_full)),
+                );
                 database.set_unrepaired(format!("not repaired yet: {way_out}"));
                 drop(database);
                 match error {
@@ -269,7 +274,7 @@ pub async fn watch(node: Arc<Node>) {
         let registry = node.registry().clone();
         let looked = node.context().on_thread(move || {
             registry.open_ones().iter().for_each(|database| database.watch_files());
-            registry.look_at_closed();
+            registry.check_closed();
         });
         if let Err(error) = looked.await {
             error!("looking at the databases' files: {error}");
@@ -345,9 +350,9 @@ fn between(pause: Duration, closed: usize) -> Duration {
 /// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
 /// False: it continues later, after a repair.
 async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, String> {
-    let mark = database.scrub_mark();
+    let mark = database.with_health(Health::scrub_mark);
     let Some(mut from) = begins(mark, now(), pause) else { return Ok(true) };
-    if database.is_changed() || database.is_unproven() {
+    if database.has_offline_change() || database.is_unproven() {
         return Ok(false);
     }
     let record = async |mark| {
@@ -360,7 +365,8 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) ->
     loop {
         sleep(pace).await;
         // After damage, the scrub continues when the repair has ended.
-        let next = scrub::piece(database, from).await?.filter(|_| database.fenced().is_none());
+        let next = scrub::piece(database, from).await.map_err(|error| error.to_string())?;
+        let next = next.filter(|_| database.fenced().is_none());
         let Some(next) = next else {
             let is_read = database.fenced().is_none() && !database.is_dropped();
             if is_read {

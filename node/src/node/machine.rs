@@ -23,6 +23,7 @@ use crate::core::settings::ClusterSettings;
 use crate::db::DbError;
 use crate::db::apply::entry::{Entry, Logged};
 use crate::db::context::Context;
+use crate::db::database::Database;
 use crate::db::registry::Registry;
 use crate::node::calendar::Calendar;
 use crate::node::manifest::{Dropped, Manifest, ManifestError};
@@ -203,10 +204,10 @@ impl Machine {
     }
 
     /// Notes the term of the next entry.
-    fn take_term(&self, term: u64) {
+    fn begin_term(&self, term: u64) {
         if self.context.leadership.saw_term(term) {
             self.context.heads().new_term(term);
-            self.registry.take_term(term);
+            self.registry.begin_term(term);
         }
     }
 
@@ -216,7 +217,7 @@ impl Machine {
             warn!(%position, "the log differs from the one that the last snapshot was made of");
             self.replace_heads(state, self.seeds(state.taken));
         }
-        self.take_term(position.term);
+        self.begin_term(position.term);
         let malformed =
             |error| DbError::Format { path: PathBuf::from(format!("log entry {position}")), error };
         match payload {
@@ -351,7 +352,9 @@ impl StateMachine for Machine {
     }
 
     fn remembered(&self) -> Vec<u64> {
-        let mut all: Vec<_> = self.registry.open_ones().iter().flat_map(|db| db.remembered()).collect();
+        let published = |database: &Arc<Database>| database.with_health(|it| it.published_before().to_vec());
+        let mut all: Vec<_> =
+            self.registry.open_ones().iter().flat_map(published).map(|(index, _)| index).collect();
         all.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
         all
     }
@@ -360,9 +363,9 @@ impl StateMachine for Machine {
         let Payload::Command(bytes) = &entry.payload else { return false };
         let Ok(Command::Transaction { head, body }) = Command::decode(bytes) else { return false };
         let (database, txn) = (self.registry.get(head.database), Transaction::decode(&body));
-        database
-            .zip(txn.ok())
-            .is_some_and(|(database, txn)| database.remembers(entry.position.index, txn.id()))
+        database.zip(txn.ok()).is_some_and(|(database, txn)| {
+            database.with_health(|it| it.published_before().contains(&(entry.position.index, txn.id())))
+        })
     }
 
     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
@@ -388,7 +391,7 @@ impl StateMachine for Machine {
 
     fn room(&self) -> BoxFuture<'static, ()> {
         let context = self.context.clone();
-        Box::pin(async move { context.room().await })
+        Box::pin(async move { context.wait_for_capacity().await })
     }
 
     fn fetch(self: Arc<Self>, from: NodeId, snapshot: Bytes) -> BoxFuture<'static, io::Result<()>> {
@@ -607,7 +610,7 @@ mod tests {
         // One that is fenced, perhaps for ever, needs what comes for it from then on.
         let b = machine.registry.open(DbId(3)).await.unwrap().unwrap();
         let ours = b.clone();
-        tokio::task::spawn_blocking(move || ours.damaged(PageNo(1), 7)).await.unwrap();
+        tokio::task::spawn_blocking(move || ours.report_corrupt_page(PageNo(1), 7)).await.unwrap();
         assert!(b.fenced().is_some());
         busy(&machine, 11).await;
         assert_eq!(stored(&machine), 11);

@@ -13,6 +13,7 @@ use super::pairs::State;
 use super::raft::{Entry, Role};
 use super::world::{World, note};
 use crate::core::command::DbId;
+use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +48,7 @@ pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
     let taken = live.node.taken();
     for database in live.node.registry().open_ones().into_iter().filter(|database| is_served(database)) {
-        let (name, last) = (&database.name, database.last());
+        let (name, last) = (&database.name, database.with_applied(Applied::last));
         let model = world.model();
         let history = model.history(database.id);
         let least = history.since(taken)[0].index;
@@ -76,7 +77,7 @@ fn is_served(database: &Database) -> bool {
     database.is_idle()
         && database.unreadable().is_none()
         && !database.is_dropped()
-        && database.retired().is_none()
+        && database.storage.retired().is_none()
         && !database.is_unverified()
 }
 
@@ -92,7 +93,7 @@ pub(super) async fn audit(world: Arc<World>) {
                     continue;
                 }
                 let Some(found) = database.visible_pages() else { continue };
-                match pages(&world, node, database.id, database.last(), &found) {
+                match pages(&world, node, database.id, database.with_applied(Applied::last), &found) {
                     Ok(true)
                         if live.node.is_ready() && live.context.heads().current(database.id).is_some() =>
                     {

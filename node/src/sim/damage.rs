@@ -183,7 +183,7 @@ pub(super) fn remove(world: &World, node: u64, name: &str) {
         world.injuries().add(node, id, State::Removed);
         // As when an app opens the database. Otherwise the node finds it by itself.
         if world.rng(|rng| rng.chance(500)) {
-            database.ask_repair();
+            database.storage.request_repair();
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::core::clock;
 use crate::core::lease::LeaseTimeouts;
 use crate::db::context::Context;
 use crate::db::registry::{Keep, Registry};
-use crate::db::storage::feed_watermark::Fed;
+use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::SideFile;
 use crate::gate::{session, takeover};
@@ -72,7 +72,7 @@ impl World {
         let (mut context, asked) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
         if self.how.has_feeds {
-            let _ = context.fed.set(Fed::new(vec!["*".into()]));
+            let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
         }
         let context = Arc::new(context);
         self.look_at_files(&dir.join("db"));

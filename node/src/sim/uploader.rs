@@ -97,7 +97,7 @@ impl Uploader<'_> {
                 .filter(|view| view.consistent && database.unreadable().is_none())?;
             let page = |page| {
                 let mut image = vec![0; view.page_size().bytes()];
-                view.is_sound(PageNo(page), &mut image).ok()?.then_some(image)
+                view.read_verified(PageNo(page), &mut image).ok()?.then_some(image)
             };
             Some((view.position.index, (1..=view.pages).map(page).collect::<Option<Vec<_>>>()?))
         });

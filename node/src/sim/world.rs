@@ -350,7 +350,7 @@ impl World {
     }
 
     pub(crate) fn database_path(&self, id: u64, name: &str) -> PathBuf {
-        crate::db::database::database_path(&self.node_dir(id).join("db"), name)
+        crate::db::storage::database_path(&self.node_dir(id).join("db"), name)
     }
 
     pub(super) fn node_dir(&self, id: u64) -> PathBuf {

@@ -263,7 +263,7 @@ impl<'a> BatchRunner<'a> {
                 return false;
             }
             // The database has new files, so the senders have to try again.
-            if let Some(why) = self.writer.database.retired() {
+            if let Some(why) = self.writer.database.storage.retired() {
                 let again = WriteError::NotLeader(why.to_owned());
                 batch.drain(..).for_each(|member| fail(member, &again));
                 self.open = None;
@@ -277,7 +277,7 @@ impl<'a> BatchRunner<'a> {
                     why = reason;
                 }
                 Ok(Err(NotBegun::Wait(_))) => {}
-                Ok(Err(NotBegun::Error(_))) if self.writer.database.retired().is_some() => {}
+                Ok(Err(NotBegun::Error(_))) if self.writer.database.storage.retired().is_some() => {}
                 Ok(Err(NotBegun::Error(error))) => {
                     batch.drain(..).for_each(|member| fail(member, &error));
                     return false;

@@ -90,7 +90,7 @@ async fn reached(asked: Serving<'_>, database: &Arc<Database>, index: u64) -> Re
     };
     let is_late = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     // While the database gets new files, its entries wait elsewhere.
-    if let Some(why) = database.retired() {
+    if let Some(why) = database.storage.retired() {
         return Err(Reply::unavailable(format!("{why}; try again")));
     }
     if let Some(why) = database.fenced() {

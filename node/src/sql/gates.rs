@@ -25,14 +25,14 @@ pub fn open_writer(
 ) -> Result<(Connection, GateLog), ConnectError> {
     let node = node.upgrade().ok_or(ConnectError::Stopping)?;
     let connected = WriteTarget { node, database: database.clone() }.connect()?;
-    database.still_there()?;
+    database.storage.ensure_present()?;
     Ok(connected)
 }
 
 pub fn open_reader(database: &Database) -> Result<Connection, ConnectError> {
     let gate = ReadOnlyGate::new(database.name.clone(), database.page_size, false);
     let connection = sql::open(database.path(), OpenFlags::SQLITE_OPEN_READ_ONLY, Box::new(gate))?;
-    database.still_there()?;
+    database.storage.ensure_present()?;
     Ok(connection)
 }
 

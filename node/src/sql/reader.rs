@@ -89,7 +89,7 @@ impl Source {
     /// Its last entry; past states don't change.
     fn index(&self) -> u64 {
         match self {
-            Source::Database(database) => database.dealt_with(),
+            Source::Database(database) => database.processed_index(),
             Source::Past(..) => 0,
         }
     }

@@ -19,7 +19,7 @@ use crate::core::consensus::Consensus;
 use crate::core::head::UNVERIFIED;
 use crate::db::DbError;
 use crate::db::database::Database;
-use crate::db::database::install::InstallError;
+use crate::db::repair::install::InstallError;
 use quire_raft::{NodeId, RequestError};
 use receive::receive;
 use std::sync::Arc;

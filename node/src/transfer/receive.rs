@@ -7,8 +7,10 @@ use crate::core::command::DbId;
 use crate::core::consensus::{Consensus, Frames};
 use crate::core::head::Head;
 use crate::db::DbError;
-use crate::db::database::install::Received;
-use crate::db::database::{Database, Progress};
+use crate::db::apply::applied::Applied;
+use crate::db::database::Database;
+use crate::db::repair::Progress;
+use crate::db::repair::install::Received;
 use crate::db::storage::incoming::{Staging, Target};
 use bytes::Bytes;
 use quire_raft::{NodeId, RequestError};
@@ -111,9 +113,9 @@ pub(super) async fn receive(
     let fenced = database.fenced().is_some();
     let ours = database.clone();
     let prepare = move || -> Result<(Staging, Vec<u64>, u64, bool), DbError> {
-        ours.settle_installed()?;
+        ours.flush_installed()?;
         // The pages that will be overwritten may matter to their owner.
-        if let Some(kept) = ours.keep_found()? {
+        if let Some(kept) = ours.keep_offline_change()? {
             warn!(
                 database = ours.name,
                 "its file was changed while the node was down; that state is kept as {}",
@@ -126,13 +128,13 @@ pub(super) async fn receive(
             // SQLite can't open the file, or a checkpoint was interrupted: all pages are needed.
             Err(DbError::Sqlite { error, .. }) if ours.unreadable().is_some() => {
                 warn!(database = ours.name, "getting all pages: {error}");
-                return Ok((staging, Vec::new(), ours.last(), true));
+                return Ok((staging, Vec::new(), ours.with_applied(Applied::last), true));
             }
             Err(error) => return Err(error),
         };
         ours.keep_if_overruled(&view)?;
         let read = fenced || !view.consistent;
-        let mut hashes = if read { ours.true_hashes(&view) } else { view.hashes.clone() };
+        let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
         // Pages that the file may not have as the view has them are to be sent again, so that what is sent leads to the new
         // state from the file alone, too.
         for page in &view.dirty {
@@ -143,9 +145,9 @@ pub(super) async fn receive(
     let prepared = database.context.on_thread(prepare).await.map_err(|_| TransferError::Stopping)?;
     let (staging, hashes, since, read) = prepared?;
     // After an interrupted checkpoint, the hashed file may have pages of later entries.
-    let base = since.max(database.consistent_from());
+    let base = since.max(database.with_applied(Applied::consistent_from));
     // Begins only after the files were read, so that few entries have to wait.
-    let at_least = if fenced { at_least.max(database.hold()) } else { at_least };
+    let at_least = if fenced { at_least.max(database.hold_entries()) } else { at_least };
     let resumed = staging.len();
     let mut have = hashes.clone();
     staging.overlay(&mut have);

@@ -143,8 +143,8 @@ fn read_out(
     for pages in differing.chunks((PAGES / size.bytes()).max(1)) {
         let mut frame = pages_frame(pages, size);
         for page in pages {
-            if !view.is_sound(*page, &mut image)? {
-                database.damaged(*page, index);
+            if !view.read_verified(*page, &mut image)? {
+                database.report_corrupt_page(*page, index);
                 let why = format!("its page {page} is damaged");
                 return Err(TransferError::Refused { peer: database.context.node_id, why });
             }

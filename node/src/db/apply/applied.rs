@@ -4,42 +4,42 @@
 //! ```text
 //! durable ──── in the database file, synced ─────┐ checkpoint
 //! published ── in the WAL, readers see it ───────┤ applier, or the app that wrote it
-//! position ─── judged, its checksum is right ────┘
+//! position ─── verified, its checksum is right ────┘
 //! ```
 //!
 //! After a start the files may be ahead of `position`: the node reads the log again from the durable entry on, and up
 //! to `consistent_from` it hashes pages that are in the files already.
 
-use crate::db::repair::offline::Found;
+use crate::db::repair::offline::{FileChange, OfflineChange};
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::Durable;
 use crate::db::storage::stamp::FileHistory;
 use quire_raft::LogPosition;
-use quire_vfs::format::checksum::{HashDelta, PageHashes};
+use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::{PageNo, PageSize};
 use std::collections::BTreeSet;
 
 #[derive(Debug)]
 pub struct Applied {
     /// Position of the last entry that changed the database.
-    pub position: LogPosition,
+    position: LogPosition,
     hashes: PageHashes,
     /// Pages whose hashes the side file doesn't have yet.
-    pub dirty: BTreeSet<PageNo>,
+    dirty: BTreeSet<PageNo>,
     /// The same for pages that a checkpoint is copying.
     copying: BTreeSet<PageNo>,
     /// The last entry that is in the WAL or the file.
-    pub published: u64,
+    published: u64,
     /// The file may have pages of entries up to here, so it can't be read before they are applied.
-    pub consistent_from: u64,
+    consistent_from: u64,
     /// What is on record of the database file.
-    pub durable: Durable,
+    durable: Durable,
     /// An installed state that the database file doesn't have yet.
-    pub installed: Option<Incoming>,
+    installed: Option<Incoming>,
     /// A change that the start has found in the database file, until it is accounted for.
-    pub found: Option<Found>,
-    /// Set while nothing proves that the files are as the node left them (`crate::db::database::unproven`).
-    pub unproven: Option<FileHistory>,
+    offline_change: Option<OfflineChange>,
+    /// Set while nothing proves that the files are as the node left them (`database/unproven.rs`).
+    unproven: Option<FileHistory>,
 }
 
 impl Applied {
@@ -54,9 +54,103 @@ impl Applied {
             consistent_from,
             durable,
             installed: None,
-            found: None,
+            offline_change: None,
             unproven: None,
         }
+    }
+
+    /// Notes what the inspection of the files has left open when they were opened.
+    pub fn set_doubts(&mut self, change: Option<OfflineChange>, unproven: Option<FileHistory>) {
+        (self.offline_change, self.unproven) = (change, unproven);
+    }
+
+    pub fn position(&self) -> LogPosition {
+        self.position
+    }
+
+    /// The entry that must have been applied before the database's files are those of one state.
+    pub fn consistent_from(&self) -> u64 {
+        self.consistent_from
+    }
+
+    /// The pages that no checkpoint has copied yet.
+    pub fn dirty(&self) -> &BTreeSet<PageNo> {
+        &self.dirty
+    }
+
+    pub fn durable(&self) -> Durable {
+        self.durable
+    }
+
+    /// Notes the slot that was written to the side file.
+    pub fn set_durable(&mut self, durable: Durable) {
+        self.durable = durable;
+    }
+
+    /// Notes that readers see this entry.
+    pub fn mark_published(&mut self, index: u64) {
+        self.published = index;
+    }
+
+    pub fn installed(&self) -> Option<&Incoming> {
+        self.installed.as_ref()
+    }
+
+    /// Keeps the file of a state that equals the present one, until a checkpoint has all pages.
+    pub fn keep_installed(&mut self, incoming: &Incoming) {
+        self.installed = Some(incoming.clone());
+    }
+
+    /// Takes the installed state if a checkpoint up to `index` has made it durable.
+    pub fn take_installed(&mut self, index: u64) -> Option<Incoming> {
+        self.installed.take_if(|incoming| incoming.target.position.index <= index)
+    }
+
+    pub fn offline_change(&self) -> Option<&OfflineChange> {
+        self.offline_change.as_ref()
+    }
+
+    pub fn offline_change_mut(&mut self) -> Option<&mut OfflineChange> {
+        self.offline_change.as_mut()
+    }
+
+    pub fn take_offline_change(&mut self) -> Option<OfflineChange> {
+        self.offline_change.take()
+    }
+
+    /// Forgets an offline change whose state the log has had.
+    pub fn forget_known_change(&mut self) {
+        self.offline_change.take_if(|found| found.is_known());
+    }
+
+    /// Size in pages and checksum of an offline change that the log doesn't account for.
+    pub fn unresolved_size(&self) -> Option<(u32, DbChecksum)> {
+        let hashes = self.offline_change.as_ref().filter(|found| !found.is_known())?.hashes();
+        Some((hashes.len(), hashes.checksum()))
+    }
+
+    /// Decides what to do about an offline change. The caller holds the lease, so the last entry is the cluster's.
+    pub fn decide_offline_change(&self) -> FileChange {
+        let unresolved = self.offline_change.as_ref().filter(|found| !found.is_known());
+        unresolved.map_or(FileChange::Known, |found| found.decide(self.last(), &self.hashes))
+    }
+
+    pub fn unproven(&self) -> Option<FileHistory> {
+        self.unproven
+    }
+
+    pub fn take_unproven(&mut self) -> Option<FileHistory> {
+        self.unproven.take()
+    }
+
+    /// The checksum after the last entry, unless an interrupted checkpoint has left hashes of later entries.
+    pub fn checksum(&self) -> Option<DbChecksum> {
+        self.lacks().is_none().then(|| self.hashes.checksum())
+    }
+
+    /// For each of these pages, whether it has that hash.
+    pub fn has_pages(&self, pages: &[(PageNo, u64)]) -> Vec<bool> {
+        pages.iter().map(|(page, hash)| self.hashes.get(*page) == Some(*hash)).collect()
     }
 
     /// Index of the last entry that changed the database: the base of the next transaction.
@@ -93,12 +187,12 @@ impl Applied {
 
     /// Whether readers see the last entry, or one before it.
     pub fn is_readable(&self) -> bool {
-        self.lacks().is_none() && self.found.is_none() && self.unproven.is_none()
+        self.lacks().is_none() && self.offline_change.is_none() && self.unproven.is_none()
     }
 
     /// Whether files and hashes should be of the same entry.
     pub fn is_comparable(&self) -> bool {
-        self.lacks().is_none() && self.found.is_none() && self.published <= self.last()
+        self.lacks().is_none() && self.offline_change.is_none() && self.published <= self.last()
     }
 
     /// Whether files and hashes are of the same entry.
@@ -112,7 +206,7 @@ impl Applied {
     }
 
     /// Whether the database file has exactly the last entry, and the side file all hashes.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.durable.position == self.position
             && self.durable.target == self.last()
             && self.published == self.last()
@@ -126,7 +220,7 @@ impl Applied {
         let old_size = self.hashes.len();
         self.position = position;
         self.hashes.apply(delta);
-        if let Some(found) = &mut self.found {
+        if let Some(found) = &mut self.offline_change {
             found.follow(position.index, &self.hashes);
         }
         mark(&mut self.dirty, delta.pages());
@@ -135,7 +229,7 @@ impl Applied {
     }
 
     /// Moves on to an installed state. The caller knows whether the files have it.
-    pub fn take_over(&mut self, incoming: &Incoming) {
+    pub fn install(&mut self, incoming: &Incoming) {
         self.position = incoming.target.position;
         let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
         mark(&mut self.dirty, incoming.pages().map(|(page, _)| page));
@@ -146,7 +240,7 @@ impl Applied {
         self.forget_beyond_end();
         self.installed = Some(incoming.clone());
         // Its pages were chosen by the file's actual content.
-        (self.found, self.unproven) = (None, None);
+        (self.offline_change, self.unproven) = (None, None);
     }
 
     /// A checkpoint is about to write the hashes of the dirty pages, which this returns.

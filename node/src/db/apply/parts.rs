@@ -8,26 +8,24 @@
 //! them, as a restart needs them, too. A replica that lacks a part of a committed transaction is fenced, and gets
 //! its state from another node.
 
+use super::entry::Logged;
 use crate::core::command::Command;
 use crate::core::run::Run;
 use crate::db::DbError;
-use crate::db::apply::entry::Logged;
-use crate::db::database::publish::Unpublished;
-use crate::db::database::{Database, State};
-use crate::db::storage::wal::{TakePage, Wal};
+use crate::db::storage::Storage;
+use crate::db::storage::wal::TakePage;
 use quire_raft::Commands;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{HashDelta, PageHashes, page_hash};
-use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
-use quire_vfs::format::wal_index::IndexHeader;
+use quire_vfs::format::transaction::{Transaction, TxnId};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 /// The pages of a part, without their content.
 #[derive(Debug)]
-pub(in crate::db) struct PartPages {
+pub struct PartPages {
     /// The entry that has the content.
     index: u64,
     /// Ascending, with the hash of each page.
@@ -40,13 +38,33 @@ impl PartPages {
         PartPages { index, pages: hashes(part).collect(), fills: part.fill_count() }
     }
 
+    /// Hashes the pages of a part in the log. `None` if they aren't pages of this database.
+    pub fn hash(storage: &Storage, logged: &Logged) -> Option<PartPages> {
+        let pages = PartPages::new(logged.position.index, &storage.decode(&logged.body).ok()?);
+        fault::point("part.hashed");
+        Some(pages)
+    }
+
+    pub(super) fn numbers(&self) -> impl Iterator<Item = PageNo> {
+        self.pages.iter().map(|&(page, _)| page)
+    }
+
+    pub(super) fn has_fills(&self) -> bool {
+        self.fills > 0
+    }
+
     /// Bytes that it keeps in memory.
-    pub(in crate::db) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.pages.len() * size_of::<(PageNo, u64)>()
     }
 
     /// Reads the pages back from the log, and checks them against their hashes. Errors name the `database`.
-    fn each(&self, database: &Path, log: Option<&Commands>, take: &mut TakePage<'_>) -> Result<(), DbError> {
+    pub(super) fn each(
+        &self,
+        database: &Path,
+        log: Option<&Commands>,
+        take: &mut TakePage<'_>,
+    ) -> Result<(), DbError> {
         let failed = |error| DbError::io(database, "reading a large transaction's pages from the log")(error);
         let differs =
             || failed(io::Error::other(format!("entry {} has other pages than before", self.index)));
@@ -64,7 +82,7 @@ fn hashes(txn: &Transaction<'_>) -> impl Iterator<Item = (PageNo, u64)> {
 }
 
 /// Removes the files `NAME.db-parts-ID` at the start, in which earlier versions kept copies of parts.
-pub(in crate::db) fn sweep(directory: &Path) -> Result<(), DbError> {
+pub fn sweep(directory: &Path) -> Result<(), DbError> {
     for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -78,25 +96,35 @@ pub(in crate::db) fn sweep(directory: &Path) -> Result<(), DbError> {
 
 /// The parts of the open run that this replica has got.
 #[derive(Clone, Debug, Default)]
-pub(in crate::db) struct Large {
+pub struct RunParts {
     id: TxnId,
     pages: Vec<Arc<PartPages>>,
 }
 
-impl Large {
-    pub(in crate::db) fn parts(&self) -> u32 {
+impl RunParts {
+    pub fn parts(&self) -> u32 {
         self.pages.len() as u32
     }
 
+    /// Adds a part if it is the next one. The first part begins a new run.
+    pub(super) fn add(&mut self, id: TxnId, sequence: u32, pages: Option<PartPages>) {
+        if sequence == 0 {
+            *self = RunParts { id, pages: Vec::new() };
+        }
+        if (self.id, self.parts()) == (id, sequence) {
+            self.pages.extend(pages.map(Arc::new));
+        }
+    }
+
     /// Forgets the parts, unless they belong to this run.
-    pub(in crate::db) fn retain(&mut self, open: Option<&Run>) {
+    pub fn retain(&mut self, open: Option<&Run>) {
         if open.is_none_or(|run| run.id != self.id) {
             self.pages = Vec::new();
         }
     }
 
     /// Returns the parts before a transaction's last one; none, if it has only one piece. `None`: some are missing.
-    pub(in crate::db) fn before(&self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
+    pub fn before(&self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
         match txn.before().parts {
             0 => Some(Vec::new()),
             parts => (self.id == txn.id() && self.parts() == parts).then(|| self.pages.clone()),
@@ -105,76 +133,13 @@ impl Large {
 }
 
 /// The pages that a transaction changes, its parts included.
-pub(in crate::db) fn delta(before: &[Arc<PartPages>], txn: &Transaction<'_>) -> HashDelta {
+pub fn delta(before: &[Arc<PartPages>], txn: &Transaction<'_>) -> HashDelta {
     if before.is_empty() {
         return PageHashes::delta(txn.db_size(), txn.pages());
     }
     let mut pages: Vec<_> = before.iter().flat_map(|part| part.pages.iter().copied()).collect();
     pages.extend(hashes(txn));
     HashDelta::from_hashes(txn.db_size(), pages)
-}
-
-impl Database {
-    /// Hashes a part's pages. `None` if they aren't pages of this database.
-    pub(in crate::db) fn hash_part(&self, logged: &Logged) -> Option<PartPages> {
-        let pages = PartPages::new(logged.position.index, &self.decode(&logged.body).ok()?);
-        fault::point("part.hashed");
-        Some(pages)
-    }
-
-    /// Takes the next part of the open run.
-    pub(in crate::db) fn take_part(
-        self: &Arc<Self>,
-        state: &mut State,
-        logged: &Logged,
-        pages: Option<PartPages>,
-    ) {
-        let Ok(txn) = Transaction::decode(&logged.body) else { return };
-        let (id, Piece::Part { sequence }) = (txn.id(), txn.piece()) else { return };
-
-        if sequence == 0 {
-            state.large = Large { id, pages: Vec::new() };
-        }
-        if (state.large.id, state.large.parts()) == (id, sequence) {
-            state.large.pages.extend(pages.map(Arc::new));
-        }
-        fault::point("part.judged");
-        self.step(state, |path| path.on_part(logged.position.index, id, sequence));
-    }
-
-    /// With the gate lock: writes a large transaction into the WAL, unpublished.
-    pub(in crate::db) fn prepare_large(
-        &self,
-        wal: &mut Wal,
-        entry: &Unpublished,
-        txn: &Transaction<'_>,
-    ) -> Result<IndexHeader, DbError> {
-        let mut numbers: Vec<_> =
-            entry.before.iter().flat_map(|part| part.pages.iter().map(|&(page, _)| page)).collect();
-        numbers.extend(txn.pages().map(|(page, _)| page));
-        wal.prepare_from(&self.holder, numbers.into_iter(), txn.db_size(), |frame| {
-            entry
-                .before
-                .iter()
-                .try_for_each(|part| part.each(self.path(), self.context.commands.get(), frame))?;
-            txn.pages().try_for_each(|(page, data)| frame(page, data))
-        })
-    }
-
-    /// The numbers of the pages in a large transaction's parts that may be fills: those beyond the database's
-    /// old size that are all zeros.
-    pub(in crate::db) fn fills_before(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
-        let mut fills = Vec::new();
-        for part in entry.before.iter().filter(|part| part.fills > 0) {
-            part.each(self.path(), self.context.commands.get(), &mut |page, data| {
-                if page.0 > entry.old_size && data.iter().all(|&byte| byte == 0) {
-                    fills.push(page);
-                }
-                Ok(())
-            })?;
-        }
-        Ok(fills)
-    }
 }
 
 #[cfg(test)]
@@ -186,7 +151,7 @@ mod tests {
     use quire_raft::{Committed, LogPosition, Payload};
     use quire_vfs::format::PageSize;
     use quire_vfs::format::checksum::DbChecksum;
-    use quire_vfs::format::transaction::encode_piece;
+    use quire_vfs::format::transaction::{Piece, encode_piece};
 
     fn part(numbers: &[u32]) -> Bytes {
         let page_size = PageSize::new(512).unwrap();

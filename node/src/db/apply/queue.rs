@@ -1,13 +1,65 @@
 //! Queues the work of a database's worker in log order, and keeps the entries of a fenced database for its repair.
 
-use crate::db::database::Work;
+use super::commit::{Commit, Unpublished};
+use crate::core::heads::HeadAt;
+use crate::db::repair::install::{InstallError, Received};
 use std::collections::VecDeque;
+use tokio::sync::oneshot;
 
 /// Bytes of entries that wait for a repair, at most.
 const MAX_HELD: usize = 64 << 20;
 
+#[derive(Debug)]
+pub enum Work {
+    /// Applies a committed transaction.
+    Commit(Commit),
+    /// Marks entries up to this one that change nothing, or were discarded (`database/lag.rs`).
+    Skipped(u64),
+    /// A verified transaction that no app publishes.
+    Publish(Unpublished),
+    /// Compares the replica with a head.
+    Check(HeadAt),
+    /// Records the checksum for the verification at an entry.
+    Verify { index: u64, files: bool, scrub: bool },
+    /// Repairs the wal-index after a writer that has died.
+    RepairIndex,
+    /// Notifies when all earlier work is done.
+    Signal(oneshot::Sender<()>),
+    /// Pauses the worker until the other end is dropped.
+    Pause {
+        /// Notified when the pause begins.
+        paused: std::sync::mpsc::SyncSender<()>,
+        /// Dropped to end the pause.
+        resume: std::sync::mpsc::Receiver<()>,
+    },
+    /// Copies all of the WAL into the database file while nobody publishes.
+    Checkpoint,
+    /// Tells waiting apps that the database was dropped.
+    Drop,
+    /// Installs a state of another node, and reply with the entry up to which the database has all then.
+    Install { received: Received, done: oneshot::Sender<Result<u64, InstallError>> },
+}
+
+impl Work {
+    pub(super) fn entry(&self) -> Option<u64> {
+        match self {
+            Work::Commit(commit) => Some(commit.index()),
+            Work::Skipped(index) => Some(*index),
+            _ => None,
+        }
+    }
+
+    /// Bytes that it keeps in memory while it waits, if it is an entry.
+    pub fn held_bytes(&self) -> usize {
+        match self {
+            Work::Commit(commit) => size_of::<Work>() + commit.bytes(),
+            _ => 0,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
-pub struct Queue {
+pub(super) struct Queue {
     work: VecDeque<Work>,
     /// Bytes that the entries in it keep in memory.
     bytes: usize,

@@ -8,10 +8,10 @@
 //! (`crate::db::database::publish`). Everything else that a worker waits for ends without further entries: the disk, a
 //! checkpoint, a snapshot, and the sync of the log.
 
+use super::{Database, State};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::context::Context;
-use crate::db::database::{Database, State};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 /// A queue counts as long when it has this fraction of the bound.
 const SHARE: usize = 64;
-/// How often to check for room when no worker reports any.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often to check for capacity when no worker reports any.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The long queues of a node.
 #[derive(Debug, Default)]
@@ -39,7 +39,11 @@ impl Backlog {
         let bytes = |database: Arc<Database>| {
             let state = database.state();
             // The worker doesn't take these out of the queue by itself.
-            if state.fenced.is_some() || state.has_stalled_app() { 0 } else { state.queue.bytes() }
+            if state.health.is_fenced() || state.apply.stalled_for().is_some() {
+                0
+            } else {
+                state.apply.queued_bytes()
+            }
         };
         long.iter().filter_map(Weak::upgrade).map(bytes).sum()
     }
@@ -47,24 +51,23 @@ impl Backlog {
 
 impl Context {
     /// Resolves when the node may read more entries from the log.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         loop {
             // Subscribed before the check, so that no change is missed.
             let shorter = self.backlog.shorter.notified();
             if self.backlog.bytes() <= self.settings.queue_bytes {
                 return;
             }
-            let _ = timeout(LOOK, shorter).await;
+            let _ = timeout(POLL_INTERVAL, shorter).await;
         }
     }
 }
 
 impl Database {
     /// Notes the queue's new length.
-    pub(in crate::db) fn queue_changed(self: &Arc<Self>, state: &mut State) {
-        let is_long = state.queue.bytes() > self.context.settings.queue_bytes / SHARE;
-        if state.is_long != is_long {
-            state.is_long = is_long;
+    pub(super) fn update_backlog(self: &Arc<Self>, state: &mut State) {
+        let is_long = state.apply.queued_bytes() > self.context.settings.queue_bytes / SHARE;
+        if state.apply.set_long(is_long) {
             let mut long = lock(&self.context.backlog.long);
             match is_long {
                 true => long.insert(self.id, Arc::downgrade(self)),
@@ -143,14 +146,14 @@ mod tests {
         database: &Arc<Database>,
         mut next: u64,
         base: u64,
-        patience: Duration,
+        limit: Duration,
     ) -> u64 {
         let first = next;
-        while next < first + MANY && timeout(patience, context.room()).await.is_ok() {
+        while next < first + MANY && timeout(limit, context.wait_for_capacity()).await.is_ok() {
             let base = if next == first { base } else { next - 1 };
             let (head, body) = transaction(database.id, next, base);
-            database.take(Entry::Transaction(Logged { position: at(next), head, body }), None);
-            let queued = database.state().queue.bytes();
+            database.dispatch(Entry::Transaction(Logged { position: at(next), head, body }), None);
+            let queued = database.state().apply.queued_bytes();
             assert!(queued < context.settings.queue_bytes + (1 << 20), "{queued} bytes wait");
             next += 1;
         }
@@ -167,49 +170,49 @@ mod tests {
         let ours = busy.clone();
         // As a disk that does nothing for a while.
         let disk = std::thread::spawn(move || {
-            let _files = ours.files();
+            let _files = ours.storage.files();
             locked.send(()).unwrap();
             let _ = released.recv();
         });
         is_locked.recv().unwrap();
-        let next = hand_over(&context, &busy, 3, 1, 3 * LOOK).await;
+        let next = hand_over(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
         assert!(next < 3 + MANY, "all {MANY} transactions were taken");
-        assert_eq!(busy.dealt_with(), 1);
+        assert_eq!(busy.processed_index(), 1);
         drop(release);
         disk.join().unwrap();
         // It has room again, without a look from time to time.
-        timeout(LONG, context.room()).await.unwrap();
+        timeout(LONG, context.wait_for_capacity()).await.unwrap();
         let mut next = next;
         while next < 3 + MANY {
             next = hand_over(&context, &busy, next, next - 1, LONG).await;
         }
         busy.settled().await;
-        assert_eq!((busy.fenced(), busy.dealt_with()), (None, next - 1));
+        assert_eq!((busy.fenced(), busy.processed_index()), (None, next - 1));
         assert!(lock(&context.backlog.long).is_empty());
     }
 
     /// Goes on for the other database, and gives the busy one up once its app has been stalled for a while.
-    async fn others_go_on(context: &Context, busy: &Arc<Database>, other: &Arc<Database>, next: u64) {
+    async fn others_continue(context: &Context, busy: &Arc<Database>, other: &Arc<Database>, next: u64) {
         assert!(next < 3 + MANY, "all {MANY} transactions were taken");
         assert_eq!(busy.fenced(), None);
-        timeout(LONG, context.room()).await.unwrap();
+        timeout(LONG, context.wait_for_capacity()).await.unwrap();
         let last = hand_over(context, busy, next, next - 1, LONG).await;
         assert_eq!(last, next + MANY, "an app that stands still holds up the log");
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
-        other.take(Entry::Transaction(Logged { position: at(last), head, body }), None);
+        other.dispatch(Entry::Transaction(Logged { position: at(last), head, body }), None);
         timeout(LONG, other.settled()).await.unwrap();
-        assert_eq!((other.fenced(), other.dealt_with()), (None, last));
+        assert_eq!((other.fenced(), other.processed_index()), (None, last));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_app_that_has_stalled_app_does_not_keep_the_log_from_being_read() {
+    async fn a_stalled_app_does_not_keep_the_log_from_being_read() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, context, busy, other) = two(dir.path()).await;
         let app = GateLock::open(busy.path(), false).unwrap();
         assert!(app.try_lock().unwrap());
-        let next = hand_over(&context, &busy, 3, 1, 3 * LOOK).await;
-        others_go_on(&context, &busy, &other, next).await;
+        let next = hand_over(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
+        others_continue(&context, &busy, &other, next).await;
         app.unlock().unwrap();
         busy.settled().await;
     }
@@ -217,7 +220,7 @@ mod tests {
     /// An app was told that it is committed, and stopped before it published: no worker waits for it, as there is nothing
     /// that one could do. What others wrote was kept without a bound.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_app_that_has_stalled_app_before_it_publishes_costs_a_bounded_lag() {
+    async fn an_app_that_stalls_before_it_publishes_costs_a_bounded_lag() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, context, busy, other) = two(dir.path()).await;
         let (session, token) = (5, 7);
@@ -226,19 +229,22 @@ mod tests {
         let target = WalTarget { salts: Default::default(), frame: quire_vfs::format::FrameNo(PAGES) };
         let txn = Transaction::decode(&body).unwrap();
         let begun = busy.begin_commit(session, token, target, &txn).unwrap();
-        busy.take(Entry::Transaction(Logged { position: at(3), head: begun.head, body: body.clone() }), None);
+        busy.dispatch(
+            Entry::Transaction(Logged { position: at(3), head: begun.head, body: body.clone() }),
+            None,
+        );
         assert!(matches!(begun.outcome.await, Ok(Outcome::Committed(3))));
-        let next = hand_over(&context, &busy, 4, 3, 3 * LOOK).await;
-        assert!(busy.is_stuck());
-        others_go_on(&context, &busy, &other, next).await;
+        let next = hand_over(&context, &busy, 4, 3, 3 * POLL_INTERVAL).await;
+        assert!(busy.is_blocked_by_app());
+        others_continue(&context, &busy, &other, next).await;
         assert!(busy.status().lagging.is_some());
         // It is gone: what it was told to publish is.
         busy.disconnect(session);
         busy.settled().await;
-        assert!(!busy.is_stuck());
+        assert!(!busy.is_blocked_by_app());
         let (published, queued) = {
             let state = busy.state();
-            (state.applied.is_published(3), state.queue.bytes())
+            (state.applied.is_published(3), state.apply.queued_bytes())
         };
         assert_eq!((published, queued), (true, 0));
         assert!(busy.fenced().is_some());

@@ -27,47 +27,40 @@
 //! (`checkpoint_all`). A writer without pauses would still keep the WAL from restarting, as it takes its read
 //! mark before that checkpoint ends. So the VFS lets it wait a moment (`Connection::await_checkpoint`).
 
-use crate::core::lock::try_lock;
-use crate::core::text::hex;
+use super::view::PausedRead;
+use super::worker::Worker;
+use super::{Database, State};
 use crate::core::{blocking, clock, holds};
 use crate::db::DbError;
-use crate::db::database::view::Rest;
-use crate::db::database::{Database, Hashed, State};
-use crate::db::sql;
-use crate::db::storage::side_file::{Durable, Stamp};
+use crate::db::apply::queue::Work;
+use crate::db::storage::behind;
+use crate::db::storage::feed_watermark::SHORT_FEED_TIMEOUT;
+use crate::db::storage::growth::CheckpointKind;
+use crate::db::storage::side_file::Durable;
+use crate::db::storage::stamp::Stamp;
 use quire_vfs::fault;
-use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::wal::Salts;
-use quire_vfs::format::wal_index::{self, Region, WalIndex};
-use quire_vfs::format::{FrameNo, PageNo, PageSize};
-use quire_vfs::holder::Holder;
-use ring::digest::{Context, SHA256};
-use std::io;
+use quire_vfs::format::wal_index::{self, WalIndex};
+use quire_vfs::format::{FrameNo, PageNo};
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 use tracing::{debug, warn};
 
 /// How long a checkpoint waits for the log, for a pause, or for readers.
-pub(in crate::db) const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
-pub(in crate::db) const BRIEF: Duration = Duration::from_millis(100);
-/// The pause between attempts at a checkpoint beside commits. Each attempt pauses the worker, and may sync.
-const AGAIN: Duration = Duration::from_millis(50);
-/// The same on the worker, where writers wait meanwhile.
-const AGAIN_ON_WORKER: Duration = Duration::from_millis(20);
-/// A WAL with this many times the usual limit is checkpointed on the worker.
-const CLOSE_FACTOR: u64 = 4;
+pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between attempts at a checkpoint beside commits. Each attempt pauses the worker, and may sync.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The state that a checkpoint is to make durable.
-struct Snapshot {
+/// A checkpoint in progress, with the snapshot that it is to make durable. Its creator holds the checkpoint lock.
+struct Checkpoint<'a> {
+    database: &'a Database,
     /// Its target is the entry up to which the files may be ahead.
     durable: Durable,
     /// Pages that changed since the last checkpoint, and their hashes.
     hashes: Vec<(PageNo, u64)>,
     salts: Salts,
     frame: FrameNo,
-    filled: bool,
+    is_backfilled: bool,
     /// Whether it contains an installed state. A repair that comes later may have the same last entry.
     has_installed: bool,
 }
@@ -75,93 +68,81 @@ struct Snapshot {
 impl Database {
     /// Makes a checkpoint beside commits. `Ok(false)`: it isn't possible now; try again later.
     pub fn checkpoint(self: &Arc<Self>) -> Result<bool, DbError> {
-        self.checkpoint_if_fed(PATIENCE)
+        self.checkpoint_with_feed_timeout(CHECKPOINT_TIMEOUT)
     }
 
     /// The same, but waits for readers and other checkpoints until the deadline. Blocks.
     pub fn checkpoint_by(self: &Arc<Self>, deadline: Instant) -> Result<bool, DbError> {
-        try_until(deadline, AGAIN, || self.checkpoint())
+        try_until(deadline, RETRY_DELAY, || self.checkpoint())
     }
 
-    /// Makes a checkpoint, with this patience for the change feed.
-    pub(in crate::db) fn checkpoint_if_fed(self: &Arc<Self>, patience: Duration) -> Result<bool, DbError> {
-        self.state().growth.checkpoint_begins();
+    /// Makes a checkpoint, and waits for the change feed up to the timeout.
+    pub(in crate::db) fn checkpoint_with_feed_timeout(
+        self: &Arc<Self>,
+        feed_timeout: Duration,
+    ) -> Result<bool, DbError> {
+        self.state().growth.begin_checkpoint();
         if !self.durable().1 {
             return Ok(true);
         }
-        self.checkpoint_now(patience)
+        self.checkpoint_now(feed_timeout)
     }
 
     /// The same, even if the log needn't be kept for the database, as it is behind.
-    pub(in crate::db) fn checkpoint_now(self: &Arc<Self>, patience: Duration) -> Result<bool, DbError> {
-        if self.is_changed() {
+    pub(super) fn checkpoint_now(self: &Arc<Self>, feed_timeout: Duration) -> Result<bool, DbError> {
+        if self.has_offline_change() {
             return Ok(false);
         }
-        let Some(Rest { reader, checkpointing, go_on }) = self.rest(false)? else { return Ok(false) };
-        let Some(snapshot) = self.snapshot(&mut self.state())? else { return Ok(false) };
-        drop(go_on);
-        let index = snapshot.durable.position.index;
-        let done = self.make_durable(snapshot, patience);
+        let Some(PausedRead { reader, checkpointing, resume_worker }) = self.pause(false)? else {
+            return Ok(false);
+        };
+        let Some(checkpoint) = Checkpoint::begin(self)? else { return Ok(false) };
+        drop(resume_worker);
+        let index = checkpoint.durable.position.index;
+        let done = checkpoint.run(feed_timeout);
         drop((reader, checkpointing));
         let done = done?;
         debug!(database = self.name, index, done, "checkpoint");
         Ok(done)
     }
 
-    /// Waits until no checkpoint is under way, but not beyond the deadline. Blocks.
-    pub fn await_checkpoint(&self, deadline: Instant) {
-        while try_lock(&self.checkpointing).is_none() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    /// Bytes of pages in the WAL from which it is checkpointed on the worker.
-    pub fn wal_limit(&self) -> u64 {
-        CLOSE_FACTOR * self.context.settings.checkpoint_bytes
-    }
-
-    /// Checkpoints everything, on the worker, so that nobody publishes meanwhile. `Ok(false)`: readers or
-    /// another checkpoint have prevented it.
-    pub(in crate::db) fn checkpoint_all(&self) -> Result<bool, DbError> {
-        // The worker doesn't wait for other checkpoints.
-        let Some(_guard) = try_lock(&self.checkpointing) else { return Ok(false) };
-        let Some(snapshot) = self.snapshot(&mut self.state())? else { return Ok(false) };
-        self.make_durable(snapshot, BRIEF)
-    }
-
     /// A checkpoint for an installed state whose file is to be free for the next one, where publishing an entry after it
     /// failed: what is in the WAL is copied, though that isn't what the hashes say; the installed state becomes durable,
     /// with the failed entry as the target up to which the log is to be read again. `Ok(false)`: nothing of that kind,
     /// or something is in the way.
-    pub(in crate::db) fn checkpoint_installed(self: &Arc<Self>) -> Result<bool, DbError> {
+    pub(super) fn checkpoint_installed(self: &Arc<Self>) -> Result<bool, DbError> {
         let failed = |state: &State| !state.applied.is_published(state.applied.last());
         if !failed(&self.state()) {
             return Ok(false);
         }
-        let Some(Rest { reader, checkpointing, go_on }) = self.rest(false)? else { return Ok(false) };
+        let Some(PausedRead { reader, checkpointing, resume_worker }) = self.pause(false)? else {
+            return Ok(false);
+        };
         let (installed, index) = {
             let state = self.state();
-            let Some(installed) = state.applied.installed.as_ref().filter(|_| failed(&state)) else {
+            let Some(installed) = state.applied.installed().filter(|_| failed(&state)) else {
                 return Ok(false);
             };
             (installed.clone(), state.applied.last())
         };
-        let header = wal_index::read_header(self.holder.region(0)?);
+        let header = wal_index::read_header(self.storage.holder().region(0)?);
         let Some((salts, frame)) = header.map(|header| (header.salts, header.max_frame)) else {
             return Ok(false);
         };
-        drop(go_on);
+        drop(resume_worker);
         let hashes = &installed.hashes;
-        let snapshot = Snapshot {
+        let checkpoint = Checkpoint {
+            database: self,
             durable: Durable::of(installed.target.position, index, hashes),
             hashes: (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect(),
             salts,
             frame,
-            filled: false,
+            is_backfilled: false,
             has_installed: true,
         };
         // Dirty pages stay dirty, as the side file has their hashes of the installed state.
-        let done = self.context.wait_flushed(index, PATIENCE) && self.copy_and_record(&snapshot, PATIENCE)?;
+        let done = self.context.wait_flushed(index, CHECKPOINT_TIMEOUT)
+            && checkpoint.copy_and_record(CHECKPOINT_TIMEOUT)?;
         drop((reader, checkpointing));
         warn!(
             database = self.name,
@@ -170,192 +151,13 @@ impl Database {
         Ok(done)
     }
 
-    /// Hashes the database file with everything up to `index`, for the verification there. Called on the
-    /// worker, which continues once no checkpoint can change the file.
-    pub(in crate::db) fn begin_hashing(self: &Arc<Self>, index: u64) {
-        if let Err(error) = self.complete_file(index) {
-            return self.has_hashed(index, Err(error));
-        }
-        let (locked, is_locked) = sync_channel(1);
-        let database = self.clone();
-        self.context.run_blocking(move || {
-            let checkpointing = blocking::lock(&database.checkpointing);
-            // If the worker has continued, the file may have later entries.
-            if locked.send(()).is_ok() {
-                let hash = database.hash_file();
-                drop(checkpointing);
-                database.has_hashed(index, hash);
-            }
-        });
-        if blocking::receive(&is_locked, PATIENCE).is_err() {
-            self.has_hashed(index, Err(self.io("hashing it", "no thread became free for it")));
-        }
-    }
-
-    fn has_hashed(&self, index: u64, hash: Result<String, DbError>) {
-        let file = hash.map_or_else(|error| Hashed::Failed(error.to_string()), Hashed::Sha256);
-        self.verified(index, |verification| verification.file = file);
-    }
-
-    /// Checkpoints everything up to `index`, the last entry.
-    fn complete_file(&self, index: u64) -> Result<(), DbError> {
-        if let Some(why) = self.unreadable() {
-            return Err(self.io("hashing it", &format!("it {why}")));
-        }
-        if !try_until(clock::now() + PATIENCE, AGAIN_ON_WORKER, || self.checkpoint_all())? {
-            return Err(self.io(
-                "checkpointing it for a verification",
-                "a reader of an old snapshot or another checkpoint is in the way",
-            ));
-        }
-        let size = self.holder.file_size()?;
-        let expected = u64::from(self.pages()) * u64::from(self.page_size.get());
-        if size != expected {
-            let why = format!("the file has {size} bytes, at entry {index} it should have {expected}");
-            return Err(self.io("hashing it", &why));
-        }
-        Ok(())
-    }
-
-    /// SHA-256 of the database file as it is.
-    fn hash_file(&self) -> Result<String, DbError> {
-        let pages = self.holder.file_size()? / u64::from(self.page_size.get());
-        let mut page = vec![0; self.page_size.bytes()];
-        let mut hash = Context::new(&SHA256);
-        for number in (1..).take(pages as usize) {
-            self.holder.read_page(PageNo(number), self.page_size, &mut page)?;
-            hash.update(&page);
-        }
-        Ok(hex(hash.finish().as_ref()))
-    }
-
-    fn io(&self, what: &'static str, why: &str) -> DbError {
-        DbError::Io { path: self.path().to_owned(), what, error: io::Error::other(why.to_owned()) }
-    }
-
-    /// Records the present state; the caller ensures that nobody publishes. `None` if the files lack it, as
-    /// publishing its last entry failed.
-    fn snapshot(&self, state: &mut State) -> Result<Option<Snapshot>, DbError> {
-        let applied = &mut state.applied;
-        // An unproven file stays as it is, unless an installed state has to make way for the next one.
-        let is_in_doubt =
-            applied.found.is_some() || applied.unproven.is_some() && applied.installed.is_none();
-        if !applied.is_published(applied.last()) || is_in_doubt {
-            return Ok(None);
-        }
-        let region0 = self.holder.region(0)?;
-        let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
-            path: self.path().to_owned(),
-            reason: "the wal-index has no valid header".into(),
-        })?;
-        // Changes by other programs must not get into the file.
-        if self.files.try_lock().is_ok_and(|files| !files.wal.is_ours(&header)) {
-            return Ok(None);
-        }
-        Ok(Some(Snapshot {
-            durable: Durable::of(applied.position, applied.consistent_from, applied.hashes()),
-            hashes: applied.begin_copying(),
-            salts: header.salts,
-            frame: header.max_frame,
-            filled: wal_index::backfilled(region0) >= header.max_frame,
-            has_installed: applied.installed.is_some(),
-        }))
-    }
-
-    /// Copies the snapshot's frames, and records its entry as durable. Waits for the change feed up to
-    /// `patience`.
-    fn make_durable(&self, snapshot: Snapshot, patience: Duration) -> Result<bool, DbError> {
-        let result = self.copy_and_record(&snapshot, patience);
-        self.state().applied.end_copying(matches!(result, Ok(true)));
-        result
-    }
-
-    fn copy_and_record(&self, snapshot: &Snapshot, patience: Duration) -> Result<bool, DbError> {
-        let Durable { position, target: ahead, .. } = snapshot.durable;
-        let index = position.index;
-        let before = self.state().applied.durable;
-        // A repair clears the file's mark, even if it had no page to write.
-        let clears_mark = before.stamp.mark.is_some() && snapshot.has_installed;
-        let finish = || if snapshot.has_installed { self.installed_is_durable(index) } else { Ok(()) };
-        if before.position == position && snapshot.filled && !clears_mark {
-            return finish().map(|()| true);
-        }
-        // An installed state has a file of its own, and may be ahead of the log.
-        let installed =
-            self.state().applied.installed.as_ref().is_some_and(|i| i.target.position == position);
-        if !installed && !self.context.wait_flushed(index, PATIENCE) {
-            warn!(database = self.name, index, "checkpoint: the log is not on disk yet");
-            return Ok(false);
-        }
-        // After a start, the WAL may have more than the snapshot's entry.
-        let target = before.target.max(ahead).max(index);
-        if !self.is_fed(target, patience) {
-            return Ok(false);
-        }
-        self.check_stamp(before);
-        // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
-        if target != before.target || !before.stamp.is_blank() {
-            self.record(Durable { target, stamp: before.stamp.blank(), ..before })?;
-        }
-        fault::point("checkpoint.begun");
-        let is_copied = snapshot.filled || self.copy(snapshot)?;
-        let newest = if snapshot.filled { index } else { self.state().applied.last() };
-        if !is_copied || newest > index && !self.is_fed(newest, patience) {
-            // A reader may prevent the next checkpoint for long, and foreign writes must show meanwhile.
-            let stamp = Stamp { mark: before.stamp.mark, ..self.stamp()? };
-            self.record(Durable { target, stamp, ..before })?;
-            return Ok(false);
-        }
-        // Done even if there was nothing to copy, as an earlier checkpoint may have ended before this.
-        if holds!(Checkpoint) {
-            self.holder.sync()?;
-        }
-        self.files().side.write_hashes(&snapshot.hashes)?;
-        self.record(Durable { target: ahead.max(newest), stamp: self.stamp()?, ..snapshot.durable })?;
-        finish().map(|()| true)
-    }
-
-    /// Waits until the change feed, if there is one, has read everything that a checkpoint up to this entry
-    /// changes. It doesn't wait for an installed state: the feed has a gap there, as the pages didn't come
-    /// from the log.
-    fn is_fed(&self, index: u64, patience: Duration) -> bool {
-        if self.state().applied.installed.is_some() {
-            return true;
-        }
-        let is_fed = self.context.wait_fed(&self.name, index, patience);
-        if !is_fed && patience == PATIENCE {
-            warn!(database = self.name, index, "checkpoint: the change feed has not read this entry yet");
-        }
-        fault::point("checkpoint.fed");
-        is_fed
-    }
-
-    /// Lets SQLite copy the WAL into the database file. False if some frames of the snapshot are missing.
-    fn copy(&self, snapshot: &Snapshot) -> Result<bool, DbError> {
-        let writer = sql::checkpointer(self.path())?;
-        self.still_there()?;
-        let error = sql::error(self.path(), "checkpointing it");
-        let is_busy: bool =
-            writer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.get(0)).map_err(error)?;
-        Ok(!is_busy && is_copied(self.holder.region(0)?, snapshot.salts, snapshot.frame))
-    }
-
-    /// The database file's present stamp.
-    pub(in crate::db) fn stamp(&self) -> Result<Stamp, DbError> {
-        stamp(&self.holder, self.page_size)
-    }
-
-    pub(in crate::db) fn record(&self, durable: Durable) -> Result<(), DbError> {
-        self.put_on_record(|_| durable)
-    }
-
     /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
     /// lifted the fence, and an unproven or touched file gets no stamp.
-    pub(in crate::db) fn put_on_record(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
-        let mut files = self.files();
+    pub(super) fn update_durable(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
+        let mut files = self.storage.files();
         let (before, is_fenced, is_unproven) = {
             let state = self.state();
-            (state.applied.durable, state.fenced.is_some(), state.applied.unproven.is_some())
+            (state.applied.durable(), state.health.is_fenced(), state.applied.unproven().is_some())
         };
         let mut durable = next(before);
         if is_unproven {
@@ -364,64 +166,200 @@ impl Database {
         if before.stamp.is_corrupt() && is_fenced {
             durable.stamp = durable.stamp.corrupt();
         }
-        files.side.set_durable(&Durable { stamp: self.lasting_stamp(durable.stamp), ..durable })?;
-        self.state().applied.durable = durable;
+        files.set_durable(&Durable { stamp: self.external.lasting_stamp(durable.stamp), ..durable })?;
+        self.state().applied.set_durable(durable);
         Ok(())
+    }
+
+    /// Whether an installed state of another node isn't in the file yet. If so, requests a checkpoint.
+    pub fn poll_installed(&self) -> bool {
+        let is_installed = self.state().applied.installed().is_some();
+        if is_installed {
+            let _ = self.context.checkpoints.send(self.id);
+        }
+        is_installed
+    }
+
+    /// Starts the checkpoint that the WAL's length calls for, if any.
+    pub(super) fn watch_wal(self: &Arc<Self>, state: &mut State) {
+        let Ok(region0) = self.storage.holder().region(0) else { return };
+        let Some(header) = wal_index::read_header(region0) else { return };
+        let (backfilled, file_pages) = (wal_index::backfilled(region0), state.applied.durable().pages);
+        match state.growth.poll(&header, backfilled, file_pages, clock::now()) {
+            Some(CheckpointKind::Background) => _ = self.context.checkpoints.send(self.id),
+            Some(CheckpointKind::Full) => {
+                state.apply.push(Work::Checkpoint);
+                self.wake(state);
+            }
+            None => {}
+        }
+    }
+
+    /// Whether its file lacks commits, and none has come for a while. To be called regularly. True once for each
+    /// such pause.
+    pub fn needs_idle_checkpoint(&self) -> bool {
+        let State { applied, growth, .. } = &mut *self.state();
+        growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
+    }
+
+    /// Logs when a reader makes the WAL grow, and again each time that its length has doubled. To be called
+    /// regularly.
+    pub fn watch_readers(&self) {
+        // A checkpoint reads, too, and logs its own waits.
+        if self.storage.try_lock_checkpoints().is_none() {
+            return;
+        }
+        let bytes = self.storage.index_header().map_or(0, |header| self.storage.wal_bytes(header.max_frame));
+        if self.state().growth.poll_report(bytes) && self.storage.has_readers() {
+            warn!(
+                database = self.name,
+                wal_mib = bytes >> 20,
+                "its WAL grows: a reader of an old state on this node keeps it from starting anew"
+            );
+            self.state().growth.mark_reported(bytes);
+        }
     }
 }
 
-/// The database file as a checkpoint has left it, for the change feed, which adds what the log has since.
-impl Database {
-    /// The database file's last entry, and the one up to which a checkpoint may have copied pages.
-    pub fn stored(&self) -> Durable {
-        self.state().applied.durable
+impl Worker {
+    /// Checkpoints everything, so that nobody publishes meanwhile. `Ok(false)`: readers or
+    /// another checkpoint have prevented it.
+    pub(super) fn checkpoint_all(&self) -> Result<bool, DbError> {
+        // The worker doesn't wait for other checkpoints.
+        let Some(_guard) = self.database.storage.try_lock_checkpoints() else { return Ok(false) };
+        let Some(checkpoint) = Checkpoint::begin(&self.database)? else { return Ok(false) };
+        checkpoint.run(SHORT_FEED_TIMEOUT)
     }
+}
 
-    /// Whether an installed state of another node isn't in the file yet.
-    pub fn has_come(&self) -> bool {
-        let has_come = self.state().applied.installed.is_some();
-        if has_come {
-            let _ = self.context.checkpoints.send(self.id);
+impl<'a> Checkpoint<'a> {
+    /// Records the present state; the caller ensures that nobody publishes. `None` if the files lack it, as
+    /// publishing its last entry failed.
+    fn begin(database: &'a Database) -> Result<Option<Checkpoint<'a>>, DbError> {
+        let applied = &mut database.state().applied;
+        // An unproven file stays as it is, unless an installed state has to make way for the next one.
+        let is_in_doubt = applied.offline_change().is_some()
+            || applied.unproven().is_some() && applied.installed().is_none();
+        if !applied.is_published(applied.last()) || is_in_doubt {
+            return Ok(None);
         }
-        has_come
+        let region0 = database.storage.holder().region(0)?;
+        let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
+            path: database.path().to_owned(),
+            reason: "the wal-index has no valid header".into(),
+        })?;
+        // Changes by other programs must not get into the file.
+        if database.storage.try_files().is_some_and(|files| !files.is_ours(&header)) {
+            return Ok(None);
+        }
+        Ok(Some(Checkpoint {
+            database,
+            durable: Durable::of(applied.position(), applied.consistent_from(), applied.hashes()),
+            hashes: applied.begin_copying(),
+            salts: header.salts,
+            frame: header.max_frame,
+            is_backfilled: wal_index::backfilled(region0) >= header.max_frame,
+            has_installed: applied.installed().is_some(),
+        }))
     }
 
-    /// Reads a page from the database file. False: it isn't the one that the checkpoint wrote.
-    pub fn read_stored(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
-        self.holder.read_page(page, self.page_size, out)?;
-        let hash = self.files().side.read_hash(page)?;
-        Ok(hash == page_hash(page, out))
+    /// Copies the snapshot's frames, and records its entry as durable.
+    fn run(self, feed_timeout: Duration) -> Result<bool, DbError> {
+        let result = self.copy_and_record(feed_timeout);
+        self.database.state().applied.end_copying(matches!(result, Ok(true)));
+        result
+    }
+
+    fn copy_and_record(&self, feed_timeout: Duration) -> Result<bool, DbError> {
+        let Durable { position, target: ahead, .. } = self.durable;
+        let index = position.index;
+        let before = self.database.state().applied.durable();
+        // A repair clears the file's mark, even if it had no page to write.
+        let clears_mark = before.stamp.mark.is_some() && self.has_installed;
+        let finish = || if self.has_installed { self.remove_installed(index) } else { Ok(()) };
+        if before.position == position && self.is_backfilled && !clears_mark {
+            return finish().map(|()| true);
+        }
+        // An installed state has a file of its own, and may be ahead of the log.
+        let installed =
+            self.database.state().applied.installed().is_some_and(|i| i.target.position == position);
+        if !installed && !self.database.context.wait_flushed(index, CHECKPOINT_TIMEOUT) {
+            warn!(database = self.database.name, index, "checkpoint: the log is not on disk yet");
+            return Ok(false);
+        }
+        // After a start, the WAL may have more than the snapshot's entry.
+        let target = before.target.max(ahead).max(index);
+        if !self.await_feed(target, feed_timeout) {
+            return Ok(false);
+        }
+        self.database.external.check_stamp(before.stamp, self.database.path());
+        // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
+        if target != before.target || !before.stamp.is_blank() {
+            self.database.update_durable(|_| Durable { target, stamp: before.stamp.blank(), ..before })?;
+        }
+        fault::point("checkpoint.begun");
+        let is_copied = self.is_backfilled || self.database.storage.copy_wal(self.salts, self.frame)?;
+        let newest = if self.is_backfilled { index } else { self.database.state().applied.last() };
+        if !is_copied || newest > index && !self.await_feed(newest, feed_timeout) {
+            // A reader may prevent the next checkpoint for long, and foreign writes must show meanwhile.
+            let stamp = Stamp { mark: before.stamp.mark, ..self.database.storage.stamp()? };
+            self.database.update_durable(|_| Durable { target, stamp, ..before })?;
+            return Ok(false);
+        }
+        // Done even if there was nothing to copy, as an earlier checkpoint may have ended before this.
+        if holds!(Checkpoint) {
+            self.database.storage.holder().sync()?;
+        }
+        self.database.storage.files().write_hashes(&self.hashes)?;
+        let stamp = self.database.storage.stamp()?;
+        self.database.update_durable(|_| Durable { target: ahead.max(newest), stamp, ..self.durable })?;
+        finish().map(|()| true)
+    }
+
+    /// Waits until the change feed, if there is one, has read everything that a checkpoint up to this entry
+    /// changes. It doesn't wait for an installed state: the feed has a gap there, as the pages didn't come
+    /// from the log.
+    fn await_feed(&self, index: u64, feed_timeout: Duration) -> bool {
+        if self.database.state().applied.installed().is_some() {
+            return true;
+        }
+        let has_read = self.database.context.wait_for_feed(&self.database.name, index, feed_timeout);
+        if !has_read && feed_timeout == CHECKPOINT_TIMEOUT {
+            warn!(
+                database = self.database.name,
+                index, "checkpoint: the change feed has not read this entry yet"
+            );
+        }
+        fault::point("checkpoint.fed");
+        has_read
+    }
+
+    /// Called when a checkpoint has everything up to `index` in the database file: removes the file of an
+    /// earlier installed state.
+    fn remove_installed(&self, index: u64) -> Result<(), DbError> {
+        let mut state = self.database.state();
+        let Some(incoming) = state.applied.take_installed(index) else { return Ok(()) };
+        if state.apply.behind().is_none() {
+            behind::forget(self.database.path());
+        }
+        drop(state);
+        incoming.remove()
     }
 }
 
 /// Repeats a checkpoint that something prevents. False: it is still prevented at the deadline.
-fn try_until(
+pub(super) fn try_until(
     deadline: Instant,
-    pause: Duration,
+    retry_delay: Duration,
     attempt: impl Fn() -> Result<bool, DbError>,
 ) -> Result<bool, DbError> {
     while !attempt()? {
         if clock::now() >= deadline {
             return Ok(false);
         }
-        blocking::sleep(pause);
+        blocking::sleep(retry_delay);
     }
     Ok(true)
-}
-
-/// Whether the database file has all frames of a WAL up to this one. False while a writer publishes, or after
-/// one has died doing that, as the header doesn't identify the WAL then.
-fn is_copied(region0: &Region, salts: Salts, frame: FrameNo) -> bool {
-    // The WAL can only have restarted after all of it was copied.
-    wal_index::read_header(region0)
-        .is_some_and(|header| header.salts != salts || wal_index::backfilled(region0) >= frame)
-}
-
-/// How a database file looks now.
-pub(in crate::db) fn stamp(holder: &Holder, page_size: PageSize) -> Result<Stamp, DbError> {
-    let mut page = vec![0; page_size.bytes()];
-    holder.read_page(PageNo(1), page_size, &mut page)?;
-    Stamp::of(holder.path(), &page)
 }
 
 #[cfg(test)]
@@ -429,8 +367,6 @@ mod tests {
     use super::*;
     use crate::db::database::regressions::{created, install_with, pages, take_at};
     use crate::db::storage::incoming::incoming_path;
-    use quire_vfs::format::wal_index::{IndexHeader, REGION_SIZE};
-    use std::sync::atomic::{AtomicU32, Ordering};
 
     /// SQLite skips the pages that the repair has written again, so the file has neither image of them.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -442,39 +378,20 @@ mod tests {
         database.settled().await;
         let (ours, runtime, repaired) = (database.clone(), tokio::runtime::Handle::current(), state.clone());
         let checkpoints = move || {
-            let Rest { reader, checkpointing, go_on } = ours.rest(true).unwrap().unwrap();
-            let snapshot = ours.snapshot(&mut ours.state()).unwrap().unwrap();
-            drop(go_on);
+            let PausedRead { reader, checkpointing, resume_worker } = ours.pause(true).unwrap().unwrap();
+            let snapshot = Checkpoint::begin(&ours).unwrap().unwrap();
+            drop(resume_worker);
             ours.fence(&mut ours.state(), "for a test");
             runtime.block_on(install_with(&ours, &repaired, 10, true));
-            assert!(ours.make_durable(snapshot, BRIEF).unwrap());
+            assert!(snapshot.run(SHORT_FEED_TIMEOUT).unwrap());
             drop((reader, checkpointing));
             assert!(incoming_path(ours.path()).exists());
-            ours.settle_installed().unwrap();
+            ours.flush_installed().unwrap();
         };
         tokio::task::spawn_blocking(checkpoints).await.unwrap();
         let mut image = vec![0; database.page_size.bytes()];
         for (page, expected) in &state {
-            assert!(database.read_stored(*page, &mut image).unwrap() && image == *expected);
+            assert!(database.storage.read_stored(*page, &mut image).unwrap() && image == *expected);
         }
-    }
-
-    /// A header whose copies differ counted as "all was copied", so that pages counted as durable which were in the WAL
-    /// alone.
-    #[test]
-    fn a_checkpoint_beside_a_writer_that_publishes_is_not_taken_for_complete() {
-        let region: Box<Region> = Box::new([const { AtomicU32::new(0) }; REGION_SIZE / 4]);
-        let of = |salts: u8, frame| IndexHeader {
-            salts: Salts([salts; 8]),
-            max_frame: FrameNo(frame),
-            ..IndexHeader::empty()
-        };
-        let is_copied = |frame| is_copied(&region, Salts([7; 8]), FrameNo(frame));
-        wal_index::publish(&region, &of(7, 9));
-        assert!(!is_copied(9), "nothing was copied");
-        region[0].fetch_xor(1, Ordering::SeqCst);
-        assert!(!is_copied(9), "the header does not say of which WAL it is");
-        wal_index::publish(&region, &of(8, 2));
-        assert!(is_copied(9), "the next WAL has begun");
     }
 }

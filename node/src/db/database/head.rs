@@ -5,13 +5,14 @@
 //! So it is compared with the head itself when it is opened, after an installation, a snapshot or a new term, and
 //! before it serves a fresh read, a writer, a transfer or a verification. A replica that differs is fenced.
 
+use super::view::{ExportError, View};
+use super::{Database, State};
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::core::heads::HeadAt;
 use crate::core::holds;
 use crate::db::DbError;
-use crate::db::database::view::View;
-use crate::db::database::{Database, State, Work};
-use crate::db::storage::export::{ExportError, JournalMode};
+use crate::db::apply::queue::Work;
+use crate::db::storage::export::JournalMode;
 use quire_vfs::format::checksum::DbChecksum;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -22,63 +23,32 @@ use tracing::warn;
 /// How often a fresh read checks whether an unverified head has been verified.
 const VERIFIED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl HeadAt {
-    /// How a replica in this state differs from the head, if it does. A replica that a snapshot has brought
-    /// ahead of the log is compared later.
-    pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
-        let HeadAt { head, index } = self;
-        if last != head.last {
-            let why = format!("its last entry is {last} here, but {} in the log", head.last);
-            return (last <= *index).then_some(why);
-        }
-        let (found, expected) = checksum.zip(head.checksum).filter(|(found, expected)| found != expected)?;
-        Some(format!("after entry {last} its checksum is {found} here, but {expected} in the log"))
-    }
-}
-
-impl State {
-    /// Takes the head after an entry that is no commit.
-    pub(in crate::db) fn set_head(&mut self, head: Option<HeadAt>) {
-        self.head = head;
-        if let Some(HeadAt { head, .. }) = head {
-            self.large.retain(head.runs.open());
-        }
-    }
-
-    /// The replica's last entry, and its checksum there, unless an interrupted checkpoint has left hashes of
-    /// later entries.
-    fn replica(&self) -> (u64, Option<DbChecksum>) {
-        let applied = &self.applied;
-        (applied.last(), applied.lacks().is_none().then(|| applied.hashes().checksum()))
-    }
-}
-
 impl Database {
     /// Takes the present head, and checks the replica against it. No entry may be on its way to this database.
     pub(in crate::db) fn sync_head(self: &Arc<Self>) {
         self.follow_head(&mut self.state());
     }
 
-    pub(in crate::db) fn follow_head(self: &Arc<Self>, state: &mut State) {
+    pub(super) fn follow_head(self: &Arc<Self>, state: &mut State) {
         let head = self.context.heads().current(self.id);
-        state.set_head(head);
+        state.apply.set_head(head);
         self.check_head(state);
         self.step(state, |path| path.poll());
     }
 
     /// Compares the replica with the head, once it has applied the entries that it has got so far.
-    pub(in crate::db) fn check_head(self: &Arc<Self>, state: &mut State) {
-        let Some(head) = state.head else { return };
-        if state.is_quiet() {
+    pub(super) fn check_head(self: &Arc<Self>, state: &mut State) {
+        let Some(head) = state.apply.head() else { return };
+        if state.apply.is_idle() {
             self.compare_with(state, &head);
         } else {
-            state.queue.push(Work::Check(head));
+            state.apply.push(Work::Check(head));
             self.wake(state);
         }
     }
 
     /// Fences the replica if it differs from a head, up to which it has applied all entries.
-    pub(in crate::db) fn compare_with(self: &Arc<Self>, state: &mut State, head: &HeadAt) {
+    pub(super) fn compare_with(self: &Arc<Self>, state: &mut State, head: &HeadAt) {
         if let Some(why) = self.divergence(state, head) {
             self.fence(state, why);
         }
@@ -87,17 +57,18 @@ impl Database {
     /// Why the replica has to be fenced, if it differs from a head up to which it has applied all entries.
     pub(super) fn divergence(&self, state: &State, head: &HeadAt) -> Option<String> {
         // A retired replica has no hashes any more; its successor is compared instead.
-        if state.fenced.is_some() || !holds!(Head) || self.is_dropped() || self.retired().is_some() {
+        if state.health.is_fenced() || !holds!(Head) || self.is_dropped() || self.storage.retired().is_some()
+        {
             return None;
         }
-        let (last, checksum) = state.replica();
-        head.difference(last, checksum).map(|why| format!("{why}; its state comes from another node"))
+        head.difference(state.applied.last(), state.applied.checksum())
+            .map(|why| format!("{why}; its state comes from another node"))
     }
 
     /// Waits until readers see every commit that was handed to this database, by a verified head, or until it is
     /// fenced.
     pub async fn fresh(self: &Arc<Self>) {
-        let is_in_doubt = || self.is_unverified() || self.is_unproven() && self.retired().is_none();
+        let is_in_doubt = || self.is_unverified() || self.is_unproven() && self.storage.retired().is_none();
         while is_in_doubt() && self.fenced().is_none() && !self.is_dropped() {
             tokio::time::sleep(VERIFIED_POLL_INTERVAL).await;
         }
@@ -106,15 +77,14 @@ impl Database {
 
     /// Whether only this replica vouches for the head.
     pub fn is_unverified(&self) -> bool {
-        let head = self.state().head.map(|at| at.head);
+        let head = self.state().apply.head().map(|at| at.head);
         head.or_else(|| self.context.heads().get(self.id)).is_some_and(|head| !head.is_verified())
     }
 
     /// The replica's last entry and checksum, unless it is fenced or incomplete.
     pub(crate) fn vote(&self) -> Option<(u64, DbChecksum)> {
         let state = self.state();
-        let (last, checksum) = state.replica();
-        Some((last, checksum.filter(|_| state.fenced.is_none())?))
+        Some((state.applied.last(), state.applied.checksum().filter(|_| !state.health.is_fenced())?))
     }
 
     /// Saves a replica that the other members have overruled, before a repair overwrites it. Blocks.
@@ -126,7 +96,7 @@ impl Database {
         });
         let path = beside(self.path(), &format!(".found-{checksum}"));
         // A replica that is behind never claimed to be current.
-        if !is_overruled || !view.consistent || self.state().behind.is_some() || path.exists() {
+        if !is_overruled || !view.consistent || self.state().apply.behind().is_some() || path.exists() {
             return Ok(());
         }
         let part = beside(&path, "-part");
@@ -155,19 +125,16 @@ impl Database {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::core::command::{DbId, TransactionHead};
     use crate::core::head::Head;
     use crate::core::head_table::HeadTable;
     use crate::core::heads::Heads;
-
     use crate::db::apply::entry::{Entry, Logged};
-    use crate::db::database::Database;
     use crate::db::database::regressions::{admit, at, created, hand_over, hashes, pages};
-    use quire_vfs::format::checksum::DbChecksum;
     use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
     use quire_vfs::format::{FrameNo, PageNo};
     use quire_vfs::gate::proto::{Outcome, WalTarget};
-    use std::sync::Arc;
 
     const ID: TxnId = TxnId([7; 16]);
     const TARGET: WalTarget = WalTarget { salts: quire_vfs::format::wal::Salts([1; 8]), frame: FrameNo(2) };
@@ -226,7 +193,7 @@ mod tests {
         let begun = begin_commit(&database).await;
         database.fence(&mut database.state(), "for a test");
         hand_over(&database, logged(&database, 2, Piece::Whole));
-        database.take_term(2);
+        database.begin_term(2);
         let outcome = begun.outcome.await.unwrap();
         assert!(
             matches!(&outcome, Outcome::Unknown(why) if why.contains("committed at index 2")),
@@ -245,7 +212,7 @@ mod tests {
                 let table = HeadTable { term: 1, decided: 9, heads, ..HeadTable::default() };
                 *database.context.heads() = Heads::new(1, table, 9);
             }
-            database.take_term(2);
+            database.begin_term(2);
             let outcome = begun.outcome.await.unwrap();
             assert_eq!(matches!(outcome, Outcome::Refused(_)), !has_snapshot, "{outcome:?}");
         }

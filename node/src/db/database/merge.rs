@@ -5,88 +5,70 @@
 //! one only. So transactions of this node's apps are never merged: an app may ask for the outcome of its own by that
 //! record.
 
+use super::worker::Worker;
 use crate::db::DbError;
-use crate::db::database::publish::{Commit, Unpublished};
-use crate::db::database::{Database, State, Work};
+use crate::db::apply::commit::{Commit, Unpublished};
 use crate::db::storage::side_file::Record;
-use quire_vfs::format::transaction::{Piece, Transaction};
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// No further transaction joins once a batch has this many bytes: the database's state is locked while they are hashed.
 const MAX_BYTES: usize = 1 << 20;
 
-impl Database {
-    /// Publishes a transaction together with those behind it, on the worker. False: it has to be published by itself.
-    pub(in crate::db) fn publish_merged(self: &Arc<Self>, first: &Commit) -> bool {
-        let mut state = self.state();
-        let is_usual = state.fenced.is_none() && state.applied.found.is_none();
-        let has_company = self.can_merge(first) && self.is_next_mergeable(&state);
-        if !(is_usual && has_company && matches!(self.gate_lock.try_lock(), Ok(true))) {
+impl Worker {
+    /// Publishes a transaction together with those behind it. False: it has to be published by itself.
+    pub(super) fn publish_merged(&self, first: &Commit) -> bool {
+        let mut state = self.database.state();
+        let is_usual = !state.health.is_fenced() && state.applied.offline_change().is_none();
+        let node = self.database.context.node_id;
+        let has_successor = first.is_mergeable(node) && state.apply.is_next_mergeable(node);
+        if !(is_usual && has_successor && matches!(self.database.storage.try_lock_gate(), Ok(true))) {
             return false;
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut advanced = (first.logged.position.index, self.advance_by(&mut state, first));
+        let mut advanced = (first.index(), state.advance_by(&self.database.storage, first));
         // A transaction that the files have already, or that fails, ends the batch. It is handled once the batch is visible.
         let last = loop {
             let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
-            bytes += entry.body.len();
+            bytes += entry.body().len();
             batch.push(entry);
-            let goes_on = bytes < MAX_BYTES && self.is_next_mergeable(&state);
-            let Some(Work::Commit(next)) = goes_on.then(|| state.queue.pop(false)).flatten() else {
+            let Some(next) = (bytes < MAX_BYTES).then(|| state.apply.pop_mergeable(node)).flatten() else {
                 break None;
             };
-            advanced = (next.logged.position.index, self.advance_by(&mut state, &next));
+            advanced = (next.index(), state.advance_by(&self.database.storage, &next));
         };
-        self.queue_changed(&mut state);
+        self.database.update_backlog(&mut state);
         drop(state);
         let written =
-            batch.split_last().map(|(newest, older)| (newest.index, self.apply_merged(older, newest)));
-        self.unlock_gate();
-        let mut state = self.state();
+            batch.split_last().map(|(newest, older)| (newest.index(), self.apply_merged(older, newest)));
+        self.database.storage.unlock_gate();
+        let mut state = self.database.state();
         if let Some((index, written)) = written {
-            self.settle_applied(&mut state, index, written);
+            self.database.settle_applied(&mut state, index, written);
         }
         if let Some((index, advanced)) = last {
-            self.admitted(&mut state, index, advanced);
+            self.database.settle_advanced(&mut state, index, advanced);
         }
         true
     }
 
-    fn can_merge(&self, Commit { logged, .. }: &Commit) -> bool {
-        logged.head.origin != self.context.node_id
-            && Transaction::decode(&logged.body).is_ok_and(|txn| txn.piece() == Piece::Whole)
-    }
-
-    fn is_next_mergeable(&self, state: &State) -> bool {
-        matches!(state.queue.iter().next(), Some(Work::Commit(next)) if self.can_merge(next))
-    }
-
     /// With the gate lock: writes the pages that the transactions leave into the WAL, and publishes them.
     fn apply_merged(&self, older: &[Unpublished], newest: &Unpublished) -> Result<Record, DbError> {
-        let db_size = self.decode(&newest.body)?.db_size();
-        let (mut pages, mut frames) = (BTreeMap::new(), 0);
-        for entry in older.iter().chain([newest]) {
-            let txn = self.decode(&entry.body)?;
-            frames += txn.page_count();
-            pages.extend(txn.pages().filter(|(page, _)| page.0 <= db_size));
-        }
-        self.state().growth.merged += (frames - pages.len()) as u64;
-        let mut files = self.files();
-        let prepared =
-            files.wal.prepare(&self.holder, pages.iter().map(|(page, data)| (*page, *data)), db_size)?;
-        self.show(files, newest, prepared)
+        let batch = self.database.applier().merge(older, newest)?;
+        self.database.state().growth.add_merged_frames(batch.saved_frames());
+        self.unhide_wal(self.database.applier().apply_merged(&batch)?)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::core::command::{DbId, TransactionHead};
     use crate::db::apply::entry::Logged;
+    use crate::db::apply::queue::Work;
+    use crate::db::database::Database;
     use crate::db::database::regressions::{at, created, hand_over, hashes, pages};
     use quire_vfs::format::PageNo;
     use quire_vfs::format::transaction::{TxnId, encode_head};
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
     use std::sync::mpsc::sync_channel;
 
     /// A transaction: its node, its base, the size that it leaves, and its pages, each filled with its own index.
@@ -137,8 +119,8 @@ mod tests {
             [(2, 1, 4, &[1, 2, 3, 4]), (3, 2, 4, &[2]), (2, 3, 2, &[1]), (2, 4, 3, &[3])];
         let (_dir, database) = apply(&written, None).await;
         assert_eq!(seen(&database), (vec![4, 3, 5], 3));
-        assert_eq!((database.dealt_with(), database.fenced()), (5, None));
-        assert_eq!(database.state().growth.merged, 4, "they count towards the next checkpoint");
+        assert_eq!((database.processed_index(), database.fenced()), (5, None));
+        assert_eq!(database.state().growth.merged_frames(), 4, "they count towards the next checkpoint");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +129,7 @@ mod tests {
             [(2, 1, 2, &[1, 2]), (2, 2, 2, &[2]), (1, 3, 2, &[2]), (1, 4, 2, &[2]), (2, 5, 2, &[2])];
         let (_dir, database) = apply(&written, None).await;
         let recorded: Vec<_> =
-            database.state().recent.iter().map(|record| record.publication.index).collect();
+            database.state().apply.recent().map(|record| record.publication.index).collect();
         assert_eq!((recorded, seen(&database)), (vec![3, 4, 5, 6], (vec![2, 6], 5)));
     }
 

@@ -1,21 +1,21 @@
 //! Opens a database: takes its locks, recovers its WAL after a crash, and checks its file.
 
+use super::{Database, State};
 use crate::core::boot::Boot;
 use crate::core::command::Described;
 use crate::core::holds;
 use crate::core::recovery::{self, WalPlan};
 use crate::db::DbError;
+use crate::db::apply::ApplyState;
 use crate::db::apply::applied::Applied;
-use crate::db::apply::parts::Large;
-use crate::db::apply::queue::Queue;
 use crate::db::context::Context;
-use crate::db::database::external::Placement;
-use crate::db::database::install::install_into_file;
-use crate::db::database::lag::{Behind, behind_path};
-use crate::db::database::recovering::Remembered;
-use crate::db::database::{Database, Files, State};
+use crate::db::repair::Health;
+use crate::db::repair::external::ExternalWrites;
 use crate::db::repair::fence::Fence;
+use crate::db::repair::install::install_into_file;
 use crate::db::repair::offline::inspection::{FileCondition, Inspection};
+use crate::db::storage::Storage;
+use crate::db::storage::behind::behind_path;
 use crate::db::storage::growth::Growth;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::{Contents, RING_LEN, Record, SideFile};
@@ -27,7 +27,6 @@ use quire_vfs::gate::lock::GateLock;
 use quire_vfs::holder::{Holder, IndexLock};
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -40,7 +39,7 @@ impl Database {
         let gate_lock = GateLock::open(path, true).map_err(DbError::io(path, "opening the gate file"))?;
         // SAFETY: the functions are those of the SQLite that is linked into this program.
         let holder = unsafe { Holder::open(&crate::db::sql::api(), path)? };
-        hold(&holder)?;
+        take_node_locks(&holder)?;
         let (mut side, contents) = SideFile::open(path, id, page_size)?;
         let Contents { mut durable, records, scrub, mut hashes } = contents;
         // A state that can't be read may have been acknowledged, so the database is served only once it has
@@ -62,7 +61,7 @@ impl Database {
             recovery::plan(attached && !is_recovered, header.as_ref(), durable.position.index, &publications);
         // If another node's state is waiting, or apps have the files open, the log alone doesn't define the
         // right state.
-        let is_logs =
+        let is_defined_by_log =
             plan == WalPlan::Rebuild && !attached && incoming.is_none() && !is_behind && fenced.is_none();
         let index = header.filter(|_| attached);
         let is_wal_in_use = plan == WalPlan::Rebuild && index.is_some_and(|index| index.max_frame.0 > 0);
@@ -73,10 +72,14 @@ impl Database {
         let files =
             Inspection { holder: &holder, boot, side: &mut side, durable: &mut durable, hashes: &hashes };
         let (mut found, mut unproven) = (None, None);
-        match if is_logs { files.look(&records)? } else { files.verify(&records, index.as_ref(), plan)? } {
+        match if is_defined_by_log {
+            files.inspect(&records)?
+        } else {
+            files.verify(&records, index.as_ref(), plan)?
+        } {
             FileCondition::AsLeft => {}
             FileCondition::Changed(change) => found = Some(change),
-            FileCondition::Damaged(why) => fenced = fenced.or(Some(why)),
+            FileCondition::Corrupt(why) => fenced = fenced.or(Some(why)),
             FileCondition::Unproven(history) => unproven = Some(history),
         }
         if plan == WalPlan::Rebuild {
@@ -169,60 +172,45 @@ impl Database {
                 records.into_iter().filter(|r| r.publication.index <= published).collect()
             }
         };
-        let mut state = State {
-            applied: Applied::new(durable, hashes, published, served.max(durable.target).max(published)),
-            remembered: Remembered { transactions, stranded: None },
-            queue: Queue::default(),
-            is_long: false,
-            stuck: None,
-            behind: is_behind.then_some(Behind { last: 0, is_recorded: true }),
-            running: false,
-            head: None,
+        let mut applied = Applied::new(durable, hashes, published, served.max(durable.target).max(published));
+        if let Some(incoming) = incoming {
+            // A snapshot may bring the state that the file has already.
+            let is_redundant =
+                incoming.pages().len() == 0 && incoming.hashes.checksum() == applied.hashes().checksum();
+            if has_state {
+                applied.install(&incoming);
+            } else if durable.position.index == incoming.target.position.index && !is_redundant {
+                fenced = Some("a repair was cut short".to_owned());
+            }
+        }
+        applied.set_doubts(found, unproven);
+        if let Some(why) = &fenced {
+            context.repair_stats.record_fence(id, why);
+        }
+        let (index, settings) = (applied.last(), context.settings);
+        let state = State {
             write: WritePath::new(
                 database.clone(),
                 context.node_id,
                 context.first_token(),
                 context.lease_timeouts(),
             ),
-            publishing: None,
-            large: Large::default(),
-            recent,
-            fenced: fenced.map(Fence::from),
-            verifications: VecDeque::new(),
-            growth: Growth::default(),
-            transfer: None,
-            scrub,
+            apply: ApplyState::new(recent, is_behind),
+            applied,
+            health: Health::new(fenced.map(Fence::from), scrub, transactions),
+            growth: Growth::new(page_size, settings.checkpoint_bytes, settings.checkpoint_idle),
         };
-        if let Some(incoming) = incoming {
-            // A snapshot may bring the state that the file has already.
-            let is_redundant = incoming.pages().len() == 0
-                && incoming.hashes.checksum() == state.applied.hashes().checksum();
-            if has_state {
-                state.applied.take_over(&incoming);
-            } else if durable.position.index == incoming.target.position.index && !is_redundant {
-                state.fenced = Some(Fence::from("a repair was cut short".to_owned()));
-            }
-        }
-        (state.applied.found, state.applied.unproven) = (found, unproven);
-        if let Some(fence) = &state.fenced {
-            context.repair_stats.record_fence(id, &fence.why);
-        }
-        let index = state.applied.last();
         Ok(Arc::new(Database {
             id,
             name: name.to_owned(),
             page_size,
+            storage: Storage::new(database, (holder, gate_lock), (wal, side), context.repairs.clone()),
             context,
-            holder,
-            gate_lock,
             state: Mutex::new(state),
-            changed: Condvar::new(),
-            files: Mutex::new(Files { wal, side }),
+            app_returned: Condvar::new(),
             progress: watch::Sender::new(index),
-            dropped: AtomicBool::new(false),
-            placement: Placement::of(path),
-            checkpointing: Mutex::new(()),
-            asking: tokio::sync::Semaphore::new(super::MAX_LEASE_REQUESTS),
+            external: ExternalWrites::default(),
+            lease_requests: tokio::sync::Semaphore::new(super::MAX_LEASE_REQUESTS),
             transfers: Arc::default(),
         }))
     }
@@ -230,9 +218,9 @@ impl Database {
 
 /// Takes the locks that only the node may have. A stock writer may have begun a transaction before the node
 /// started; it gets some time to end it.
-fn hold(holder: &Holder) -> Result<(), DbError> {
-    const PATIENCE: Duration = Duration::from_secs(10);
-    let deadline = Instant::now() + PATIENCE;
+fn take_node_locks(holder: &Holder) -> Result<(), DbError> {
+    const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     for lock in [IndexLock::Write, IndexLock::Checkpoint] {
         while !holder.try_lock(lock)? {
             if Instant::now() >= deadline {

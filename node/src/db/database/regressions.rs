@@ -1,17 +1,20 @@
 //! One test for each bug that was found in how databases are opened, installed and given up, named after it.
 
+use super::{Database, scrub};
 use crate::core::command::{DbId, Described, TransactionHead};
 use crate::core::lease::Lease;
 use crate::db::DbError;
+use crate::db::apply::applied::Applied;
 use crate::db::apply::entry::{Entry, Logged};
+use crate::db::apply::queue::Work;
 use crate::db::context::Context;
-use crate::db::database::install::{InstallError, Received};
-use crate::db::database::lag::behind_path;
-use crate::db::database::scrub;
-use crate::db::database::{Database, Work};
 use crate::db::registry::{Keep, Registry};
+use crate::db::repair::install::{InstallError, Received};
+use crate::db::storage::behind::behind_path;
+use crate::db::storage::feed_watermark::{FeedWatermark, SHORT_FEED_TIMEOUT};
 use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
-use crate::db::storage::side_file::{Durable, SideFile, Stamp};
+use crate::db::storage::side_file::{Durable, SideFile};
+use crate::db::storage::stamp::Stamp;
 use crate::db::storage::wal::{Wal, wal_path};
 use crate::node::machine::Machine;
 use quire_raft::LogPosition;
@@ -27,10 +30,11 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
 
 const SIZE: PageSize = PageSize::DEFAULT;
 
-pub(in crate::db) fn at(index: u64) -> LogPosition {
+pub(super) fn at(index: u64) -> LogPosition {
     LogPosition { term: 1, leader: 1, index }
 }
 
@@ -40,13 +44,13 @@ fn context() -> Arc<Context> {
 }
 
 /// Two pages: a database header with this user version, and anything.
-pub(in crate::db) fn pages(path: &Path, version: u8) -> [(PageNo, Vec<u8>); 2] {
+pub(super) fn pages(path: &Path, version: u8) -> [(PageNo, Vec<u8>); 2] {
     let mut head = std::fs::read(path).unwrap()[..SIZE.bytes()].to_vec();
     (head[31], head[63]) = (2, version);
     [(PageNo(1), head), (PageNo(2), vec![version; SIZE.bytes()])]
 }
 
-pub(in crate::db) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
+pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
     let mut hashes = PageHashes::new(SIZE);
     hashes.apply(&PageHashes::delta(
         pages.len() as u32,
@@ -56,7 +60,7 @@ pub(in crate::db) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 }
 
 /// A registry with a database that was created by entry 1.
-pub(in crate::db) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
+pub(super) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
     let keep = Keep { most: 16, idle: Duration::from_secs(60) };
     let registry = Arc::new(Registry::new(dir, context(), keep).unwrap());
     assert!(registry.create(at(1), "x", SIZE).unwrap());
@@ -94,8 +98,8 @@ fn open(path: &Path) -> Result<Arc<Database>, DbError> {
 async fn incomplete(dir: &Path) -> Arc<Database> {
     let (registry, database) = created(dir).await;
     let path = database.path().to_owned();
-    let durable = database.state().applied.durable;
-    database.record(Durable { target: 20, ..durable }).unwrap();
+    let durable = database.state().applied.durable();
+    database.update_durable(|_| Durable { target: 20, ..durable }).unwrap();
     drop(registry);
     close(database).await;
     open(&path).unwrap()
@@ -116,7 +120,7 @@ async fn install(database: &Arc<Database>, pages: &[(PageNo, Vec<u8>)]) {
 }
 
 /// The same, with the fields of [`Received`].
-pub(in crate::db) async fn install_with(
+pub(super) async fn install_with(
     database: &Arc<Database>,
     pages: &[(PageNo, Vec<u8>)],
     since: u64,
@@ -135,7 +139,7 @@ fn take(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
 }
 
 /// Hands over the transaction at an entry, on top of another one.
-pub(in crate::db) fn take_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
+pub(super) fn take_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     take_some(database, index, base, pages, pages.len());
 }
 
@@ -144,15 +148,15 @@ fn take_some(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, 
     let checksum = hashes(pages).checksum();
     let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1 };
     let body = transaction(index, &pages[..written], pages.len()).into();
-    database.take(Entry::Transaction(Logged { position: at(index), head, body }), None);
+    database.dispatch(Entry::Transaction(Logged { position: at(index), head, body }), None);
 }
 
 /// Has the database's head decide an entry, and hands it over.
-pub(in crate::db) fn hand_over(database: &Arc<Database>, logged: Logged) {
+pub(super) fn hand_over(database: &Arc<Database>, logged: Logged) {
     let body = logged.body.clone();
     let entry = Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
     let head = database.context.heads().current(database.id);
-    database.take(entry, head);
+    database.dispatch(entry, head);
 }
 
 fn transaction(index: u64, pages: &[(PageNo, Vec<u8>)], size: usize) -> Vec<u8> {
@@ -174,16 +178,16 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
 
     install(&database, &old).await;
 
-    database.files().wal.fail();
+    database.storage.files().wal_mut().fail();
     take(&database, 10, &new);
     database.settled().await;
     assert!(database.fenced().is_some());
-    database.files().wal = Wal::open(&path, SIZE).unwrap();
+    *database.storage.files().wal_mut() = Wal::open(&path, SIZE).unwrap();
     let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
+    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
     assert!(database.fenced().is_some(), "that is for the repair to end");
-    let durable = database.state().applied.durable;
+    let durable = database.state().applied.durable();
     assert_eq!((durable.position, durable.target), (at(10), 20));
 
     // And should the node be started again before the repair has ended, its log has what is missing.
@@ -191,7 +195,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     close(database).await;
     let database = open(&path).unwrap();
     assert_eq!(database.fenced(), None);
-    assert_eq!((database.dealt_with(), database.consistent_from()), (10, 20));
+    assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 20));
     take(&database, 10, &new);
     database.settled().await;
     assert_eq!(database.fenced(), None);
@@ -199,7 +203,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     assert_eq!(view.hashes, hashes(&new).as_slice());
     let mut image = vec![0; SIZE.bytes()];
     for (page, expected) in &new {
-        assert!(view.is_sound(*page, &mut image).unwrap() && image == *expected);
+        assert!(view.read_verified(*page, &mut image).unwrap() && image == *expected);
     }
 }
 
@@ -214,7 +218,7 @@ async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
     database.leave_behind(30, "for a test".into()).await.unwrap();
 
     let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
+    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
     assert_eq!(database.stored().position, at(10));
     assert!(database.fenced().is_some() && behind_path(&path).exists(), "that is for the repair to end");
@@ -235,17 +239,20 @@ async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_mea
     let turn = database.transfers.clone().lock_owned().await;
     let received = Received { incoming, since: 1, read: true, _turn: turn };
     database.enqueue_before_held(Work::Install { received, done });
-    until("the worker waits for the app", || database.state().lagging().is_some()).await;
+    until("the worker waits for the app", || database.has_stalled_app()).await;
     // More than may wait for an app that stands still.
     let large: Vec<_> = (1..=300).map(|page| (PageNo(page), vec![7; SIZE.bytes()])).collect();
     take(&database, 1, &large);
-    until("entries are given up", || database.state().behind.is_some_and(|behind| behind.is_recorded)).await;
+    until("entries are given up", || {
+        database.state().apply.behind().is_some_and(|behind| behind.is_recorded)
+    })
+    .await;
     app.unlock().unwrap();
     let result = installed.await.unwrap();
     assert!(matches!(result, Err(InstallError::Behind(20))), "{result:?}");
     database.settled().await;
     assert!(database.fenced().is_some() && behind_path(&path).exists());
-    assert_eq!(database.state().applied.position, at(1));
+    assert_eq!(database.state().applied.position(), at(1));
 }
 
 /// A state that had been received before entries were given up, and was completed at the next start, took the mark away
@@ -298,7 +305,10 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
 
     std::fs::remove_dir(&in_the_way).unwrap();
     let database = open(&path).unwrap();
-    assert_eq!((database.fenced(), database.dealt_with(), database.consistent_from()), (None, 1, 20));
+    assert_eq!(
+        (database.fenced(), database.processed_index(), database.with_applied(Applied::consistent_from)),
+        (None, 1, 20)
+    );
 }
 
 /// A node that was killed with a state of another node reads older entries of its log once more: after those, the database
@@ -312,11 +322,14 @@ async fn an_entry_that_comes_again_does_not_make_a_database_older() {
     drop(registry);
     close(database).await;
     let database = open(&path).unwrap();
-    assert_eq!((database.dealt_with(), database.consistent_from()), (10, 10));
+    assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 10));
     take_at(&database, 5, 1, &pages(&path, 5));
     database.settled().await;
     assert_eq!((database.fenced(), database.unreadable()), (None, None));
-    assert!(database.dealt_with() >= database.consistent_from(), "that is what an open waits for");
+    assert!(
+        database.processed_index() >= database.with_applied(Applied::consistent_from),
+        "that is what an open waits for"
+    );
 }
 
 /// A database whose checkpoint was cut short waits for an entry before it can be read. The node's own connections had to wait
@@ -404,16 +417,16 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     assert_eq!(std::fs::read(&path).unwrap(), [new[0].1.as_slice(), &new[1].1].concat());
 
     let database = open(&path).unwrap();
-    assert!(database.is_changed() && database.fenced().is_none());
+    assert!(database.has_offline_change() && database.fenced().is_none());
     assert!(database.unreadable().is_some(), "the file is ahead of what has been applied");
     take(&database, 1, &new);
     database.settled().await;
-    assert_eq!((database.is_changed(), database.unreadable()), (false, None));
+    assert_eq!((database.has_offline_change(), database.unreadable()), (false, None));
     let ours = database.clone();
     assert!(tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap());
     close(database).await;
     let database = open(&path).unwrap();
-    assert_eq!((database.fenced(), database.unreadable(), database.dealt_with()), (None, None, 20));
+    assert_eq!((database.fenced(), database.unreadable(), database.processed_index()), (None, None, 20));
 }
 
 /// What the log can't account for is a change, also where the log writes the same pages once more. It can be kept as a file.
@@ -435,8 +448,8 @@ async fn what_a_stock_program_has_written_is_a_change() {
             take(&database, 1, &head);
             database.settled().await;
         }
-        assert!(database.is_changed() && database.unreadable().is_some());
-        let kept = database.keep_found().unwrap().unwrap();
+        assert!(database.has_offline_change() && database.unreadable().is_some());
+        let kept = database.keep_offline_change().unwrap().unwrap();
         let kept = rusqlite::Connection::open(kept).unwrap();
         assert_eq!(kept.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(77));
     }
@@ -508,7 +521,7 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     // The checkpoint waits for the log between its snapshot and the copy.
     let ours = database.clone();
     let checkpoint = tokio::task::spawn_blocking(move || ours.checkpoint());
-    until("the checkpoint has its snapshot", || database.state().applied.dirty.is_empty()).await;
+    until("the checkpoint has its snapshot", || database.state().applied.dirty().is_empty()).await;
     take_at(&database, 20, 10, &new);
     database.settled().await;
     flushed.send_replace(20);
@@ -539,7 +552,7 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
         staging.seal(Target { position: at(10), as_of: 10, base: 1, checksum }, 2, base).unwrap();
         let durable = database.stored();
         let stamp = if is_blank { Stamp::default() } else { durable.stamp };
-        database.record(Durable { target, stamp, ..durable }).unwrap();
+        database.update_durable(|_| Durable { target, stamp, ..durable }).unwrap();
         drop(registry);
         close(database).await;
         edit_offline(&path);
@@ -566,11 +579,11 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     let database = open(&path).unwrap();
     take_at(&database, 10, 1, &state);
     database.settled().await;
-    assert!(database.is_changed());
+    assert!(database.has_offline_change());
     install_with(&database, &state, 10, true).await;
     assert_eq!(database.unreadable(), None);
     let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.settle_installed()).await.unwrap().unwrap();
+    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
     assert!(database.stored().is_exact());
 }
 
@@ -580,11 +593,11 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
 async fn a_retired_index_is_not_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
-    database.retire("for a test");
-    database.renew(1).unwrap();
-    database.enqueue(Work::Tidy);
+    database.storage.retire("for a test");
+    database.rebuild(1).unwrap();
+    database.enqueue(Work::RepairIndex);
     database.settled().await;
-    assert!(wal_index::is_retired(database.holder.region(0).unwrap()));
+    assert!(wal_index::is_retired(database.storage.holder().region(0).unwrap()));
     assert_eq!(database.fenced(), None);
 }
 
@@ -594,8 +607,31 @@ async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     database.write_path(|path| path.insert_proposal(TxnId([1; 16])));
-    let error = database.renew_by(1, Instant::now()).unwrap_err();
+    let error = database.rebuild_by(1, Instant::now()).unwrap_err();
     assert!(error.to_string().contains("has not reached Raft"), "{error}");
     database.write_path(|path| path.mark_sent(1));
-    assert_eq!(database.renew_by(1, Instant::now()).unwrap(), None);
+    assert_eq!(database.rebuild_by(1, Instant::now()).unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_takes_away_nothing_that_the_feed_has_not_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    let context = database.context.clone();
+    context.fed.set(FeedWatermark::new(vec!["x".into()])).unwrap();
+    take_at(&database, 10, 1, &pages(database.path(), 10));
+    database.settled().await;
+    let checkpoint = async || {
+        let ours = database.clone();
+        spawn_blocking(move || ours.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10))
+            .await
+            .unwrap()
+            .unwrap()
+    };
+    let (before, size) = (database.stored(), database.path().metadata().unwrap().len());
+    assert!(!checkpoint().await, "the feed has read nothing");
+    assert_eq!((database.stored(), database.path().metadata().unwrap().len()), (before, size));
+    context.fed.get().unwrap().moved_to(10);
+    assert!(checkpoint().await);
+    assert_eq!(database.stored().position.index, 10);
 }

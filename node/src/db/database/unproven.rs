@@ -5,11 +5,9 @@
 //! all its pages with their hashes. Until then it admits no writer, serves no fresh read, and records only blank
 //! stamps, so that the next start verifies it again.
 
-use crate::core::blocking;
+use super::{Database, scrub};
 use crate::core::boot::Boot;
 use crate::db::DbError;
-use crate::db::database::Database;
-use crate::db::database::scrub;
 use crate::db::repair::offline::inspection::keep_file;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::storage::side_file::Durable;
@@ -26,7 +24,7 @@ impl Database {
     /// that does the check finds it only there.
     pub(in crate::db) fn request_file_check(&self) {
         let applied = &self.state().applied;
-        if applied.found.is_some() || applied.unproven.is_some() {
+        if applied.offline_change().is_some() || applied.unproven().is_some() {
             let _ = self.context.changed.send(self.id);
         }
     }
@@ -34,61 +32,63 @@ impl Database {
     /// Whether the replica waits for its verification.
     pub(crate) fn is_unproven(&self) -> bool {
         let state = self.state();
-        state.applied.unproven.is_some() && state.fenced.is_none()
+        state.applied.unproven().is_some() && !state.health.is_fenced()
     }
 
     /// Whether its file may have entries that this node doesn't know to be committed: a program has written it after
     /// a reboot, perhaps by a checkpoint of commits whose records were lost.
     pub(crate) fn may_be_ahead(&self) -> bool {
-        let is_written = self.state().applied.unproven == Some(FileHistory::Written);
+        let is_written = self.state().applied.unproven() == Some(FileHistory::Written);
         is_written && self.is_unproven() && self.context.boot.get().is_some_and(Boot::is_other)
     }
 
     /// Reads all pages of an unproven replica. Afterwards it is served, or fenced.
     pub(crate) async fn prove(self: &Arc<Self>) {
-        while self.is_unproven() && !self.is_dropped() && self.retired().is_none() {
+        while self.is_unproven() && !self.is_dropped() && self.storage.retired().is_none() {
             let is_replayed = self.state().applied.lacks().is_none();
             if is_replayed {
                 match self.try_prove().await {
                     Ok(()) => return,
-                    Err(why) => debug!(database = self.name, "not verified yet: {why}"),
+                    Err(error) => debug!(database = self.name, "not verified yet: {error}"),
                 }
             }
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
-    async fn try_prove(self: &Arc<Self>) -> Result<(), String> {
+    async fn try_prove(self: &Arc<Self>) -> Result<(), DbError> {
         // Taken first, so that it doesn't cover a write during the verification.
-        let stamp = self.stamp().map_err(|error| error.to_string())?;
+        let stamp = self.storage.stamp()?;
         scrub::all(self).await?;
         let ours = self.clone();
-        self.context.on_thread(move || ours.finish_proof(stamp)).await.map_err(|error| error.to_string())
+        self.context.on_thread(move || ours.finish_proof(stamp)).await.map_err(DbError::from)
     }
 
     fn finish_proof(self: &Arc<Self>, stamp: Stamp) {
-        let _no_checkpoint = blocking::lock(&self.checkpointing);
+        let _no_checkpoint = self.storage.lock_checkpoints();
         {
             let state = &mut *self.state();
-            if state.fenced.is_some() || state.applied.unproven.take().is_none() {
+            if state.health.is_fenced() || state.applied.take_unproven().is_none() {
                 return;
             }
             info!(database = self.name, "all pages match the log");
-            self.holder.admit_readers();
+            self.storage.holder().admit_readers();
             self.step(state, |path| path.poll());
         }
         // Without the stamp, the next start only verifies the file again.
-        if let Err(error) = self.put_on_record(|durable| Durable { stamp, ..durable }) {
+        if let Err(error) = self.update_durable(|durable| Durable { stamp, ..durable }) {
             warn!(database = self.name, "{error}");
         }
     }
 
     /// Sets the file of an unproven replica aside, as it may be its owner's work. Blocks.
-    pub(in crate::db) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
-        let history = self.state().applied.unproven;
+    pub(super) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
+        let history = self.state().applied.unproven();
         match history {
             None | Some(FileHistory::Unwritten) => Ok(None),
-            Some(FileHistory::Written | FileHistory::Unknown) => keep_file(&self.holder, self.page_size),
+            Some(FileHistory::Written | FileHistory::Unknown) => {
+                keep_file(self.storage.holder(), self.page_size)
+            }
         }
     }
 }

@@ -3,37 +3,37 @@
 //! Each view holds an ordinary read transaction of the node's SQLite. Its reader slot keeps the frames and pages of its
 //! snapshot from being overwritten. The view reads the pages itself, past SQLite, from the WAL and the file.
 
+use super::Database;
 use crate::core::blocking;
-use crate::core::lock::try_lock;
-use crate::db::DbError;
-use crate::db::database::{Database, Work};
-use crate::db::sql;
+use crate::db::apply::queue::Work;
+use crate::db::storage::export::{JournalMode, set_journal};
+use crate::db::storage::pages::FrameRange;
 use crate::db::storage::wal::wal_path;
+use crate::db::{DbError, sql};
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
-use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
-use quire_vfs::format::{FrameNo, PageNo, PageSize};
+use quire_vfs::format::{PageNo, PageSize};
 use rusqlite::Connection;
 use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
+use tracing::{debug, warn};
 
 /// How long to wait until the worker is idle.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Makes SQLite take a snapshot, and read nothing but the database header: a damaged schema must be no hindrance.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Makes SQLite take a snapshot, and read nothing but the database header: a corrupt schema must not get in the way.
 const READ: &str = "PRAGMA user_version";
 
-/// A read transaction that has just taken its snapshot, and with it what must not move before the caller has taken
-/// down what belongs to it: the worker rests, and there is no checkpoint.
-pub(in crate::db) struct Rest<'a> {
+/// A read transaction that has just taken its snapshot. Until the caller has noted the state that belongs to it,
+/// the worker is paused, and there is no checkpoint.
+pub(super) struct PausedRead<'a> {
     pub reader: Connection,
     pub checkpointing: MutexGuard<'a, ()>,
     /// Dropped to let the worker continue.
-    pub go_on: SyncSender<()>,
+    pub resume_worker: SyncSender<()>,
 }
 
 /// A database at one entry.
@@ -60,46 +60,37 @@ pub struct View {
     frames: FrameRange,
 }
 
-/// The frames of the WAL that pages are read from.
-#[derive(Clone, Copy, Default)]
-pub(in crate::db) struct FrameRange {
-    /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
-    /// damage there has to be found although the WAL still has them.
-    pub copied: FrameNo,
-    pub last: FrameNo,
-}
-
 impl Database {
     /// Pauses the database for a moment. With `wait`, waits for a running checkpoint first. `None`: it can't
     /// be paused now; try again later.
-    pub(in crate::db) fn rest(self: &Arc<Self>, wait: bool) -> Result<Option<Rest<'_>>, DbError> {
+    pub(super) fn pause(self: &Arc<Self>, wait: bool) -> Result<Option<PausedRead<'_>>, DbError> {
         if wait {
-            drop(blocking::lock(&self.checkpointing));
-        } else if try_lock(&self.checkpointing).is_none() {
+            drop(self.storage.lock_checkpoints());
+        } else if self.storage.try_lock_checkpoints().is_none() {
             return Ok(None);
         }
         let sql_error = sql::error(self.path(), "taking a snapshot");
         let reader = sql::checkpointer(self.path())?;
-        self.still_there()?;
+        self.storage.ensure_present()?;
         // Done by the worker itself, as it is never idle under load.
-        let (paused, at_rest) = sync_channel(1);
-        let (go_on, resume) = sync_channel::<()>(1);
+        let (paused, is_paused) = sync_channel(1);
+        let (resume_worker, resume) = sync_channel::<()>(1);
         self.enqueue_before_held(Work::Pause { paused, resume });
-        if blocking::receive(&at_rest, PATIENCE).is_err() {
+        if blocking::receive(&is_paused, PAUSE_TIMEOUT).is_err() {
             return Ok(None);
         }
         // Taken only now, as the worker's present task may need it.
-        let Some(checkpointing) = try_lock(&self.checkpointing) else { return Ok(None) };
+        let Some(checkpointing) = self.storage.try_lock_checkpoints() else { return Ok(None) };
         reader.execute_batch("BEGIN").map_err(&sql_error)?;
         reader.query_row(READ, [], |_| Ok(())).map_err(&sql_error)?;
-        Ok(Some(Rest { reader, checkpointing, go_on }))
+        Ok(Some(PausedRead { reader, checkpointing, resume_worker }))
     }
 
     /// A view of the present state, with the hashes of `count` pages from `first` on. Blocks. `None`: it
     /// isn't possible now; try again later.
     fn view(self: &Arc<Self>, first: PageNo, count: u32) -> Result<Option<View>, DbError> {
-        let Some(rest) = self.rest(true)? else { return Ok(None) };
-        let region0 = self.holder.region(0)?;
+        let Some(paused) = self.pause(true)? else { return Ok(None) };
+        let region0 = self.storage.holder().region(0)?;
         // Read before the header, as a writer may restart the WAL in between.
         let copied = wal_index::backfilled(region0);
         let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
@@ -111,11 +102,11 @@ impl Database {
         let filled = copied >= header.max_frame;
         let path = wal_path(self.path());
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
-        self.still_there()?;
+        self.storage.ensure_present()?;
         let state = self.state();
         Ok(Some(View {
             database: self.clone(),
-            position: state.applied.position,
+            position: state.applied.position(),
             checksum: state.applied.hashes().checksum(),
             consistent: state.applied.is_consistent(),
             comparable: state.applied.is_comparable(),
@@ -130,64 +121,19 @@ impl Database {
                 .take(count as usize)
                 .copied()
                 .collect(),
-            dirty: state.applied.dirty.iter().copied().collect(),
+            dirty: state.applied.dirty().iter().copied().collect(),
             wal,
             frames: if filled {
                 FrameRange::default()
             } else {
                 FrameRange { copied, last: header.max_frame }
             },
-            _reader: rest.reader,
+            _reader: paused.reader,
         }))
     }
 }
 
-impl Database {
-    pub fn has_pages(&self, pages: &[(PageNo, u64)]) -> Vec<bool> {
-        let state = self.state();
-        let hashes = state.applied.hashes();
-        pages.iter().map(|(page, hash)| hashes.get(*page) == Some(*hash)).collect()
-    }
-
-    /// The hashes of all pages, and the last entry in them.
-    pub fn hashes(&self) -> (u64, Vec<u64>) {
-        let state = self.state();
-        (state.applied.last(), state.applied.hashes().as_slice().to_vec())
-    }
-
-    /// Reads consecutive pages without a lock or a wait. While others write or checkpoint, a page may be
-    /// older, newer or torn, which the caller has to check.
-    pub fn read_as_found(&self, first: PageNo, out: &mut [u8]) -> Result<(), DbError> {
-        let region0 = self.holder.region(0)?;
-        let last = wal_index::read_header(region0).map_or(FrameNo(0), |header| header.max_frame);
-        let frames = FrameRange { last, ..FrameRange::default() };
-        let path = wal_path(self.path());
-        let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
-        for (n, page) in (0..).zip(out.chunks_exact_mut(self.page_size.bytes())) {
-            self.read_at(&wal, frames, PageNo(first.0.saturating_add(n)), page)?;
-        }
-        Ok(())
-    }
-
-    /// Reads a page from these frames of the WAL, or else from the file.
-    pub(in crate::db) fn read_at(
-        &self,
-        wal: &File,
-        frames: FrameRange,
-        page: PageNo,
-        out: &mut [u8],
-    ) -> Result<(), DbError> {
-        let newest = wal_index::find(&self.holder, page, frames.last).map_err(DbError::index(self.path()))?;
-        match newest.filter(|frame| *frame > frames.copied) {
-            None => Ok(self.holder.read_page(page, self.page_size, out)?),
-            Some(frame) => {
-                let at = frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64;
-                let read = wal.read_exact_at(out, at);
-                read.map_err(DbError::io(&wal_path(self.path()), "reading a frame"))
-            }
-        }
-    }
-}
+impl Database {}
 
 impl View {
     pub fn page_size(&self) -> PageSize {
@@ -196,11 +142,11 @@ impl View {
 
     /// Reads a page from where SQLite reads it.
     pub fn read(&self, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
-        self.database.read_at(&self.wal, self.frames, page, out)
+        self.database.storage.read_at(&self.wal, self.frames, page, out)
     }
 
     /// Reads a page, and checks it against its hash.
-    pub fn is_sound(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
+    pub fn read_verified(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
         self.read(page, out)?;
         let at = page.0.checked_sub(self.first.0);
         Ok(at.and_then(|at| self.hashes.get(at as usize)) == Some(&page_hash(page, out)))
@@ -208,13 +154,16 @@ impl View {
 }
 
 /// Repeats an attempt while it isn't possible.
-pub fn patiently<T>(mut attempt: impl FnMut() -> Result<Option<T>, DbError>) -> Result<Option<T>, DbError> {
+pub fn retry_while_busy<T>(
+    mut attempt: impl FnMut() -> Result<Option<T>, DbError>,
+) -> Result<Option<T>, DbError> {
     const ATTEMPTS: usize = 20;
+    const RETRY_DELAY: Duration = Duration::from_millis(50);
     for _ in 0..ATTEMPTS {
         if let Some(done) = attempt()? {
             return Ok(Some(done));
         }
-        blocking::sleep(Duration::from_millis(50));
+        blocking::sleep(RETRY_DELAY);
     }
     Ok(None)
 }
@@ -227,8 +176,69 @@ impl Database {
 
     /// The same with the hashes of some pages.
     pub fn wait_view_of(self: &Arc<Self>, first: PageNo, count: u32) -> Result<View, DbError> {
-        let view = patiently(|| self.view(first, count))?;
+        let view = retry_while_busy(|| self.view(first, count))?;
         let busy = || io::Error::from(io::ErrorKind::ResourceBusy);
         view.ok_or_else(|| DbError::io(self.path(), "taking a view of it")(busy()))
+    }
+}
+
+/// A copy failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error(transparent)]
+    Db(#[from] DbError),
+    #[error(
+        "page {page} of {name} is damaged on this node; it is being repaired, take the backup from another node"
+    )]
+    Damaged { name: String, page: PageNo },
+    #[error("{0}")]
+    Receiver(#[from] io::Error),
+}
+
+impl View {
+    pub fn file_size(&self) -> u64 {
+        u64::from(self.pages) * u64::from(self.page_size().get())
+    }
+
+    pub fn write_file(
+        &self,
+        database: &Arc<Database>,
+        journal: JournalMode,
+        out: &mut impl Write,
+    ) -> Result<(), ExportError> {
+        let mut image = vec![0; self.page_size().bytes()];
+        for page in (1..=self.pages).map(PageNo) {
+            if !self.read_verified(page, &mut image)? {
+                database.report_corrupt_page(page, self.position.index);
+                return Err(ExportError::Damaged { name: database.name.clone(), page });
+            }
+            if page == PageNo(1) {
+                set_journal(&mut image, journal);
+            }
+            out.write_all(&image)?;
+        }
+        Ok(())
+    }
+}
+
+impl View {
+    /// The actual hashes of its pages; 0 for an unreadable page.
+    pub fn read_hashes(&self) -> Vec<u64> {
+        let mut page = vec![0; self.page_size().bytes()];
+        let mut hashes = Vec::with_capacity(self.hashes.len());
+        let mut corrupt = 0;
+        for number in (1..=self.pages).map(PageNo) {
+            let hash = match self.read(number, &mut page) {
+                Ok(()) => page_hash(number, &page),
+                Err(error) => {
+                    warn!(database = self.database.name, page = number.0, "can't be read: {error}");
+                    0
+                }
+            };
+            corrupt += u32::from(self.hashes[number.0 as usize - 1] != hash);
+            hashes.push(hash);
+        }
+        debug!(database = self.database.name, corrupt, pages = self.pages, "read all pages");
+        hashes
     }
 }

@@ -1,12 +1,13 @@
 //! Runs the write path ([`crate::db::write`]): gives it the replica's position and the time, and performs its actions.
 //! Events that concern the apply queue as well have methods of their own here.
 
-use super::{Database, State, Work};
+use super::{Database, State};
 use crate::core::clock;
 use crate::core::lease::{Lease, SessionId, Sign};
 use crate::core::rule::Candidate;
 use crate::core::run::LastPart;
 use crate::db::apply::parts;
+use crate::db::apply::queue::Work;
 use crate::db::process;
 use crate::db::write::{
     ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Transition,
@@ -34,24 +35,24 @@ impl Database {
     }
 
     /// As [`Database::write_path`], for a caller that has the lock.
-    pub(in crate::db) fn step<T>(
+    pub(super) fn step<T>(
         self: &Arc<Self>,
         state: &mut State,
         events: impl FnOnce(&mut Transition<'_>) -> T,
     ) -> T {
-        let is_idle = state.is_quiet();
+        let is_idle = state.apply.is_idle();
         let replica = ReplicaPosition {
             last: state.applied.last(),
             pages: state.applied.pages(),
-            head: state.head,
-            queued: state.queue.len(),
+            head: state.apply.head(),
+            queued: state.apply.queued(),
             is_idle,
-            publisher: state.publishing.as_ref().map(|it| (it.session, it.since)),
-            is_unproven: state.applied.unproven.is_some(),
-            divergence: state.head.filter(|_| is_idle).and_then(|head| self.divergence(state, &head)),
-            fenced: state.fenced.as_ref().map(|fence| fence.why.as_str().into()),
+            publisher: state.apply.publisher(),
+            is_unproven: state.applied.unproven().is_some(),
+            divergence: state.apply.head().filter(|_| is_idle).and_then(|head| self.divergence(state, &head)),
+            fenced: state.health.fence().map(|fence| fence.why().into()),
             is_dropped: self.is_dropped(),
-            retired: self.retired(),
+            retired: self.storage.retired(),
         };
         let (result, actions) = state.write.step(replica, &*self.context, clock::now(), events);
         actions.into_iter().for_each(|action| self.perform(state, action));
@@ -107,8 +108,8 @@ impl Database {
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
         let Lease { head: base, term, .. } = route.lease;
         let entry = Candidate { index: u64::MAX, term, base, lease_term: term };
-        let is_complete = |last| state.head.is_some_and(|at| at.head.runs.is_complete(&entry, &last));
-        let before = state.large.before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
+        let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
+        let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
         let before = before.ok_or(ProposalError::RunIncomplete)?;
         // The VFS sends every page by which the database grew, all but the lock-byte page.
         let pages = txn.before().pages as usize + txn.page_count();
@@ -133,7 +134,7 @@ impl Database {
         let delta = PageHashes::delta(txn.db_size(), txn.pages());
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
-        let before = match state.head.and_then(|at| at.head.runs.open().copied()) {
+        let before = match state.apply.head().and_then(|at| at.head.runs.open().copied()) {
             _ if sequence == 0 => 0,
             Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
             _ => return Err(ProposalError::RunInterrupted),
@@ -158,7 +159,7 @@ impl Database {
     pub fn disconnect(self: &Arc<Self>, session: SessionId) {
         let state = &mut *self.state();
         if self.step(state, |path| path.disconnect(session)) {
-            state.queue.push(Work::Tidy);
+            state.apply.push(Work::RepairIndex);
             self.wake(state);
         }
         self.end_publishing(state, session);
@@ -167,9 +168,7 @@ impl Database {
 
     /// Notes that a session has finished publishing, or is gone.
     fn end_publishing(self: &Arc<Self>, state: &mut State, session: SessionId) {
-        let Some(publishing) = state.publishing.as_mut().filter(|p| p.session == session) else { return };
-        publishing.ended = true;
-        if !self.see_published(state) {
+        if state.apply.end_publishing(session) && !self.confirm_publication(state) {
             self.wake(state);
         }
     }
@@ -193,13 +192,13 @@ impl Database {
         id: TxnId,
     ) -> Resolution {
         let state = &mut *self.state();
-        let published = state.recent.iter().find(|r| r.txn == id).map(|record| record.publication.index);
-        let processed = self.dealt_with();
+        let published = state.apply.recent().find(|r| r.txn == id).map(|record| record.publication.index);
+        let processed = self.processed_index();
         let resolution =
             self.step(state, |path| path.resolve(session, (id, base, target), published, processed));
         if !matches!(resolution, Resolution::Known(_)) {
             // The worker may be waiting for the gate lock that this app holds.
-            self.changed.notify_all();
+            self.app_returned.notify_all();
         }
         resolution
     }

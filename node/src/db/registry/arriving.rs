@@ -11,9 +11,13 @@ use crate::core::blocking;
 use crate::core::command::{DbId, Described};
 use crate::core::lock::lock;
 use crate::db::DbError;
-use crate::db::database::{Database, Progress, database_path};
+use crate::db::database::Database;
 use crate::db::registry::tombstone;
-use crate::db::storage::creation::{create_files, has_files};
+use crate::db::repair::Health;
+use crate::db::repair::Progress;
+use crate::db::repair::rebuild::has_files;
+use crate::db::storage::creation::create_files;
+use crate::db::storage::database_path;
 use quire_raft::LogPosition;
 use std::collections::BTreeSet;
 use std::io;
@@ -126,7 +130,7 @@ impl Registry {
             slots.arriving().map(|(_, it)| (it.database.name.clone(), it.files.clone())).collect()
         };
         let progress = |files| match files {
-            Files::Open(database) => database.state().transfer,
+            Files::Open(database) => database.with_health(Health::transfer),
             _ => None,
         };
         all.into_iter().map(|(name, files)| (name, progress(files))).collect()

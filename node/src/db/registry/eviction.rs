@@ -5,7 +5,7 @@ use super::slots::{Moving, Open, Slot, Slots, Step};
 use crate::core::clock;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
-use crate::db::database::checkpoint::BRIEF;
+use crate::db::storage::feed_watermark::SHORT_FEED_TIMEOUT;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
@@ -60,12 +60,12 @@ impl Registry {
         let Some(database) = self.get(id) else { return };
         // The next attempt may succeed. The change feed may wait for the database that this one makes room
         // for.
-        match database.checkpoint_if_fed(BRIEF / 10) {
+        match database.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10) {
             Ok(true) => {}
             Ok(false) => return,
             Err(error) => return warn!(database = database.name, "checkpoint: {error}"),
         }
-        let database = {
+        let mut database = {
             let mut slots = lock(&self.slots);
             let Some(Slot::Open(open)) = slots.get(id) else { return };
             // One reference is the registry's, one is this one.
@@ -77,7 +77,7 @@ impl Registry {
             let Some(Slot::Open(Open { database, used })) = slots.remove(id) else { return };
             match Arc::try_unwrap(database) {
                 Ok(database) => {
-                    slots.put(id, Slot::Moving(Moving::new(database.summary(), Step::Busy)));
+                    slots.put(id, Slot::Moving(Moving::new(database.summary().into(), Step::Busy)));
                     database
                 }
                 Err(database) => {
@@ -86,12 +86,13 @@ impl Registry {
                 }
             }
         };
-        match database.close() {
-            Ok(()) => {
-                self.context.heads().shrink(id, REMEMBERED_WHILE_CLOSED);
-                self.is_closed(id);
-            }
-            Err(database) => self.is_open(id, Arc::from(database), false),
+        if database.storage.close() {
+            // Its locks have to be released before another thread may open the files.
+            drop(database);
+            self.context.heads().shrink(id, REMEMBERED_WHILE_CLOSED);
+            self.is_closed(id);
+        } else {
+            self.is_open(id, Arc::new(database), false);
         }
     }
 

@@ -6,6 +6,7 @@ use super::slots::{Slot, Slots};
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::database::Database;
+use crate::db::repair::Health;
 use crate::db::storage::side_file::ScrubMark;
 use std::sync::Arc;
 
@@ -26,7 +27,9 @@ impl Registry {
             Slot::Closed(it) => Some(Scrubbable { id: it.database.id, is_closed: true, mark: it.scrub }),
             _ => None,
         };
-        self.all(closed, |it| Some(Scrubbable { id: it.id, is_closed: false, mark: it.scrub_mark() }))
+        self.all(closed, |it| {
+            Some(Scrubbable { id: it.id, is_closed: false, mark: it.with_health(Health::scrub_mark) })
+        })
     }
 
     /// As [`Registry::open`], but for the scrub. To be returned by [`Registry::put_back`]. Also `None` while

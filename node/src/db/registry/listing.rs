@@ -6,9 +6,11 @@ use crate::core::command::{DbId, Described};
 use crate::core::head::UNVERIFIED;
 use crate::core::heads::Fate;
 use crate::core::lock::lock;
-use crate::db::database::{Database, DatabaseStatus, Verification};
+use crate::db::apply::applied::Applied;
+use crate::db::database::{Database, DatabaseStatus};
 use crate::db::registry::closed::Closed;
 use crate::db::repair::offline::kept;
+use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::Durable;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::TxnId;
@@ -158,7 +160,9 @@ impl Registry {
             let found = verifications.iter().find(|found| found.index == index).cloned();
             Some((database.name.clone(), database.id, found))
         };
-        let mut all = self.all(unopened, |db| Some((db.name.clone(), db.id, db.verification(index))));
+        let mut all = self.all(unopened, |db| {
+            Some((db.name.clone(), db.id, db.with_health(|health| health.verification(index))))
+        });
         all.retain(|(_, id, _)| id.0 <= index);
         all.sort_by_key(|(_, id, _)| *id);
         all
@@ -184,7 +188,7 @@ impl Registry {
     /// The last entry of each replica.
     pub fn last_entries(&self) -> Vec<(DbId, u64)> {
         let unopened = |slot: &Slot| slot.unopened().map(|it| (it.database.id, it.durable.position.index));
-        self.all(unopened, |database| Some((database.id, database.last())))
+        self.all(unopened, |database| Some((database.id, database.with_applied(Applied::last))))
     }
 
     /// The names of the databases whose heads aren't verified yet.

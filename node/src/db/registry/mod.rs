@@ -5,7 +5,7 @@
 //! however long ago: a node with few databases never closes any.
 
 mod arriving;
-pub(super) mod closed;
+mod closed;
 mod dropped;
 mod eviction;
 mod for_scrub;
@@ -27,9 +27,11 @@ use crate::db::DbError;
 use crate::db::apply::entry::Entry;
 use crate::db::apply::parts;
 use crate::db::context::Context;
-use crate::db::database::{Database, database_path};
+use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
-use crate::db::storage::creation::{create_files, empty, has_files};
+use crate::db::repair::rebuild::has_files;
+use crate::db::storage::creation::{create_files, empty_state};
+use crate::db::storage::database_path;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
@@ -206,7 +208,7 @@ impl Registry {
         if let Some(database) = slots.take(id) {
             slots.is_used(id);
             drop(slots);
-            return database.take(entry, head);
+            return database.dispatch(entry, head);
         }
         let can_stay_closed = |closed: &mut Closed| closed.trouble.is_none() && closed.matches(head);
         if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.knows(&entry)) {
@@ -225,8 +227,8 @@ impl Registry {
     }
 
     /// Notes that the next entry is the first of this term.
-    pub fn take_term(&self, term: u64) {
-        self.open_ones().iter().for_each(|database| database.take_term(term));
+    pub fn begin_term(&self, term: u64) {
+        self.open_ones().iter().for_each(|database| database.begin_term(term));
     }
 
     /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
@@ -286,7 +288,7 @@ impl Registry {
             };
             match self.open_files(&database) {
                 Ok(database) => self.is_open(id, database, true),
-                Err(error) => self.has_not_opened(id, &error),
+                Err(error) => self.fail_open(id, &error),
             }
         }
     }
@@ -300,17 +302,14 @@ impl Registry {
             return self.finish_drop(id);
         };
         if is_new {
-            database.resume(moving.closed);
+            database.resume(moving.closed.verifications, moving.closed.large);
         }
         let Waiting { entries, has_lost, .. } = moving.waiting;
-        entries.into_iter().for_each(|entry| database.take(entry, None));
+        entries.into_iter().for_each(|entry| database.dispatch(entry, None));
         if has_lost {
-            database.fence(
-                &mut database.state(),
-                "it could not be opened for so long that not all entries were kept for it",
-            );
+            database.fence_now("it could not be opened for so long that not all entries were kept for it");
         } else if database.fenced().is_some() {
-            database.ask_repair();
+            database.storage.request_repair();
         }
         database.sync_head();
         database.request_file_check();
@@ -318,7 +317,7 @@ impl Registry {
         slots.put(id, Slot::Open(Open { database, used }));
     }
 
-    fn has_not_opened(self: &Arc<Self>, id: DbId, error: &DbError) {
+    fn fail_open(self: &Arc<Self>, id: DbId, error: &DbError) {
         let why = format!("it can't be opened: {error}");
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.moving(id) else {
@@ -361,7 +360,7 @@ impl Registry {
                         .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
                     open.request_file_check();
                     if open.fenced().is_some() {
-                        open.ask_repair();
+                        open.storage.request_repair();
                     }
                 }
                 Err(error) => {
@@ -410,7 +409,7 @@ impl Registry {
     ) -> Result<bool, DbError> {
         let exists = self.register(position, name, page_size)?;
         if exists {
-            let (.., Durable { checksum, .. }) = empty(position, page_size);
+            let (.., Durable { checksum, .. }) = empty_state(position, page_size);
             self.context.heads().create(position, checksum);
             self.sync_head(DbId(position.index));
         }

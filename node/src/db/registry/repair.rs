@@ -8,9 +8,10 @@ use crate::core::command::{DbId, Described};
 use crate::core::files::beside;
 use crate::core::lock::lock;
 use crate::db::DbError;
-use crate::db::database::{Database, database_path};
+use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
-use crate::db::repair::on_open::{is_of_side_file, mend, renew_side_file};
+use crate::db::repair::on_open::{is_of_side_file, rebuild_side_file, repair_files};
+use crate::db::storage::database_path;
 use crate::db::storage::side_file::SideFile;
 use quire_raft::LogPosition;
 use std::sync::Arc;
@@ -25,10 +26,10 @@ impl Registry {
         let &Described { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
         let open = || Database::open(self.context.clone(), &path, described);
-        let mut missing = mend(&path, page_size)?;
+        let mut missing = repair_files(&path, page_size)?;
         let mut database = match open() {
             Err(error) if is_of_side_file(&path, &error) => {
-                missing = renew_side_file(&path, id, page_size, &error)?.or(missing);
+                missing = rebuild_side_file(&path, id, page_size, &error)?.or(missing);
                 open()?
             }
             opened => opened?,
@@ -37,16 +38,16 @@ impl Registry {
         if let Some(why) = database.displaced() {
             warn!(database = name, "{why}; it gets new files");
             let old = database;
-            old.retire(&why);
-            let lost = old.renew(0)?;
+            old.storage.retire(&why);
+            let lost = old.rebuild(0)?;
             drop(old);
             database = open()?;
             if let Some(lost) = lost {
-                database.fence(&mut database.state(), format!("{why}: {lost}"));
+                database.fence_now(format!("{why}: {lost}"));
             }
         }
         if let Some(why) = missing {
-            database.lacks_pages(why);
+            database.fence_for_missing_pages(why);
         }
         Ok(database)
     }
@@ -64,7 +65,7 @@ impl Registry {
     }
 
     /// Gives a database new files if the old ones were removed or replaced. Blocks.
-    pub fn renew(self: &Arc<Self>, id: DbId) {
+    pub fn rebuild(self: &Arc<Self>, id: DbId) {
         let Some(database) = self.get(id) else { return };
         let Some(why) = database.displaced().filter(|_| !database.is_dropped()) else { return };
         // From here on, entries and callers wait.
@@ -73,8 +74,8 @@ impl Registry {
             if !matches!(slots.get(id), Some(Slot::Open(open)) if Arc::ptr_eq(&open.database, &database)) {
                 return;
             }
-            database.retire(&why);
-            let closed = Closed { trouble: Some(why.clone()), ..database.summary() };
+            database.storage.retire(&why);
+            let closed = Closed { trouble: Some(why.clone()), ..database.summary().into() };
             let described = closed.database.clone();
             let moving = Moving { lacks_entries: true, ..Moving::new(closed, Step::Busy) };
             slots.put(id, Slot::Moving(moving));
@@ -84,7 +85,7 @@ impl Registry {
         database.poll_writers();
         let mut said = String::new();
         let missing = loop {
-            match database.renew(last) {
+            match database.rebuild(last) {
                 Ok(missing) => break missing,
                 Err(error) => {
                     let error = error.to_string();
@@ -110,11 +111,11 @@ impl Registry {
         match self.open_files(&described) {
             Ok(new) => {
                 if let Some(missing) = missing {
-                    new.fence(&mut new.state(), format!("{why}: {missing}"));
+                    new.fence_now(format!("{why}: {missing}"));
                 }
                 self.is_open(id, new, true);
             }
-            Err(error) => self.has_not_opened(id, &error),
+            Err(error) => self.fail_open(id, &error),
         }
     }
 
@@ -133,7 +134,7 @@ impl Registry {
 
     /// Opens closed databases whose files were changed, and those that couldn't be opened before. Checks only
     /// some of them each time. Blocks.
-    pub fn look_at_closed(self: &Arc<Self>) {
+    pub fn check_closed(self: &Arc<Self>) {
         let some: Vec<_> = {
             let mut slots = lock(&self.slots);
             let all: Vec<_> = slots
@@ -144,13 +145,13 @@ impl Registry {
                 })
                 .collect();
             let after =
-                slots.looked_at.filter(|last| all.last().is_some_and(|closed| closed.database.id > *last));
+                slots.last_checked.filter(|last| all.last().is_some_and(|closed| closed.database.id > *last));
             let closed =
                 all.into_iter().filter(|closed| after.is_none_or(|after| closed.database.id > after));
             let stamp = |it: &Closed| it.trouble.is_none().then_some(it.durable.stamp);
             let some: Vec<_> =
                 closed.take(LOOK).map(|it| (it.database.id, it.database.name.clone(), stamp(it))).collect();
-            slots.looked_at = some.last().map(|(id, ..)| *id);
+            slots.last_checked = some.last().map(|(id, ..)| *id);
             some
         };
         for (id, name, stamp) in some {

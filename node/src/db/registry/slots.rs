@@ -119,7 +119,7 @@ pub(super) struct Slots {
     /// The log entries that each one still needs.
     pub needs: Needs,
     /// The closed database that was checked last (`mending.rs`).
-    pub looked_at: Option<DbId>,
+    pub last_checked: Option<DbId>,
     /// The database that is only open for the scrub (`for_scrub.rs`).
     pub for_scrub: Option<DbId>,
     /// Bytes of all entries that wait for moving databases (`waiting.rs`).

@@ -18,16 +18,13 @@
 use crate::core::command::DbId;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::db::DbError;
-use crate::db::database::lag::behind_path;
-use crate::db::database::{Database, Work};
+use crate::db::storage::behind::behind_path;
 use crate::db::storage::incoming::incoming_path;
 use crate::db::storage::side_file::{SideFile, side_path};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tracing::{debug, info, warn};
 
 /// Between a database's path and its id in the name of a tombstone.
@@ -40,42 +37,8 @@ pub struct Tombstone {
     path: PathBuf,
 }
 
-impl Database {
-    pub fn is_dropped(&self) -> bool {
-        self.dropped.load(Ordering::SeqCst)
-    }
-
-    /// Fails if it was dropped, or its file was removed. To be called after a file was opened by its name,
-    /// and before it is read, as another database may have that name by now.
-    pub(crate) fn still_there(&self) -> Result<(), DbError> {
-        if self.is_dropped() {
-            let gone = io::Error::new(io::ErrorKind::NotFound, "the database was dropped");
-            return Err(DbError::io(self.path(), "using it")(gone));
-        }
-        self.in_place().map_err(DbError::io(self.path(), "using it"))
-    }
-
-    /// Marks it as dropped. Its writers are told once everything before has been done.
-    pub fn mark_dropped(self: &Arc<Self>) {
-        self.dropped.store(true, Ordering::SeqCst);
-        let mut state = self.state();
-        // No entry waits for a repair any more.
-        state.queue.hold = None;
-        state.queue.push(Work::Drop);
-        self.wake(&mut state);
-    }
-
-    /// All earlier work is done.
-    pub(in crate::db) fn end(self: &Arc<Self>) {
-        let mut state = self.state();
-        self.step(&mut state, |path| path.refuse_pending(&format!("{} was dropped", self.name)));
-        state.fenced = None;
-        self.step(&mut state, |path| path.poll());
-    }
-}
-
 /// Removes a database's files, except for the tombstone.
-pub(in crate::db) fn bury(database: &Path, id: DbId) -> Result<Tombstone, DbError> {
+pub(super) fn bury(database: &Path, id: DbId) -> Result<Tombstone, DbError> {
     let tombstone = Tombstone { id, path: tombstone_path(database, id) };
     let side = side_path(database);
     match std::fs::rename(&side, &tombstone.path) {
@@ -91,7 +54,7 @@ pub(in crate::db) fn bury(database: &Path, id: DbId) -> Result<Tombstone, DbErro
 }
 
 /// Finds the tombstone of a dropped database, and removes files that a crash may have left.
-pub(in crate::db) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbError> {
+pub(super) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbError> {
     let path = tombstone_path(database, id);
     if !path.exists() {
         return Ok(None);
@@ -104,7 +67,7 @@ pub(in crate::db) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>
 }
 
 /// Removes the tombstones of databases that no manifest names.
-pub(in crate::db) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+pub(super) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbError> {
     for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -119,7 +82,7 @@ pub(in crate::db) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(
 
 impl Tombstone {
     /// No restart needs it any more.
-    pub(in crate::db) fn remove(&self) {
+    pub(super) fn remove(&self) {
         debug!(path = %self.path.display(), "no manifest names it any more");
         // If it stays, the next start tries again.
         if let Err(error) = std::fs::remove_file(&self.path) {

@@ -2,17 +2,17 @@
 //! them open. If that is impossible, the database opens fenced, and gets its pages from another node. Until
 //! then, the database file stays unchanged.
 
+use super::rebuild;
 use crate::core::command::DbId;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::db::DbError;
-use crate::db::database::lag;
-use crate::db::repair::rebuild;
-use crate::db::storage::creation::{empty, move_aside};
-use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
+use crate::db::storage::behind;
+use crate::db::storage::creation::{empty_state, move_aside};
+use crate::db::storage::side_file::{Durable, SideFile, side_path};
+use crate::db::storage::stamp::Stamp;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{PageHashes, page_hash};
-use quire_vfs::format::wal_index;
-use quire_vfs::format::{PageNo, PageSize};
+use quire_vfs::format::{PageNo, PageSize, wal_index};
 use quire_vfs::holder::used_by_others;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
@@ -23,9 +23,9 @@ use tracing::warn;
 
 /// Makes a database ready to be opened, and returns what it lacks. To be called while none of its files is
 /// open.
-pub fn mend(database: &Path, page_size: PageSize) -> Result<Option<String>, DbError> {
+pub fn repair_files(database: &Path, page_size: PageSize) -> Result<Option<String>, DbError> {
     rebuild::complete(database)?;
-    part_from_others(database)?;
+    detach_stale_apps(database)?;
     // Apps may still have a retired index mapped.
     let mut head = [0; 4];
     let index = File::open(beside(database, "-shm")).and_then(|file| file.read_exact_at(&mut head, 0));
@@ -53,7 +53,7 @@ pub fn mend(database: &Path, page_size: PageSize) -> Result<Option<String>, DbEr
         side.set_durable(&Durable { stamp: Stamp::default().corrupt(), ..contents.durable })?;
     }
     // SQLite is to open it, so that it can be filled.
-    let (image, ..) = empty(LogPosition::default(), page_size);
+    let (image, ..) = empty_state(LogPosition::default(), page_size);
     let written = File::create(database).and_then(|mut file| {
         file.write_all(&image)?;
         file.sync_all()
@@ -64,7 +64,7 @@ pub fn mend(database: &Path, page_size: PageSize) -> Result<Option<String>, DbEr
 
 /// Apps that have outlived their node may have the database open. If the database file or its index has been
 /// replaced since, they use other files than the node will.
-fn part_from_others(database: &Path) -> Result<(), DbError> {
+fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
     /// SQLite takes one lock after the other.
     const ATTEMPTS: u32 = 10;
     let io = |what| DbError::io(database, what);
@@ -114,7 +114,7 @@ pub fn is_of_side_file(database: &Path, error: &DbError) -> bool {
 }
 
 /// Replaces a missing or damaged side file. Returns what the database lacks then, if anything.
-pub fn renew_side_file(
+pub fn rebuild_side_file(
     database: &Path,
     id: DbId,
     page_size: PageSize,
@@ -135,10 +135,10 @@ pub fn renew_side_file(
         replace(&Durable { target, stamp: Stamp::default(), ..durable }, &hashes)?;
         return Ok(None);
     }
-    lag::record(database).map_err(DbError::io(&lag::behind_path(database), "writing it"))?;
+    behind::record(database).map_err(DbError::io(&behind::behind_path(database), "writing it"))?;
     // The state of a new database.
     let position = LogPosition { index: id.0, ..LogPosition::default() };
-    let (_, hashes, durable) = empty(position, page_size);
+    let (_, hashes, durable) = empty_state(position, page_size);
     replace(&durable, &hashes)?;
     Ok(Some(error.to_string()))
 }

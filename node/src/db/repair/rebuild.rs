@@ -14,12 +14,15 @@
 //! Lost pages come from another node, as for any fenced database. Pages that only the WAL had are in the log,
 //! too: the durable entry stays the same, so that a restart can read them again.
 
+use crate::core::command::DbId;
 use crate::core::files::{beside, remove_if_there, sync_dir};
-use crate::core::{blocking, clock};
 use crate::db::DbError;
-use crate::db::database::{Database, Files};
-use crate::db::storage::creation::{empty, move_aside};
-use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
+use crate::db::storage::Storage;
+use crate::db::storage::creation::{empty_state, move_aside};
+use crate::db::storage::side_file::{Durable, SideFile, side_path};
+use crate::db::storage::stamp::Stamp;
+use bytes::Bytes;
+use quire_raft::LogPosition;
 use quire_vfs::fault;
 use quire_vfs::format::checksum::{PageHashes, page_hash};
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
@@ -27,18 +30,13 @@ use quire_vfs::format::transaction::Transaction;
 use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tracing::{info, warn};
-
-/// Limit for applying the entries that were handed to the old files, as an app may keep the gate lock.
-const PATIENCE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(5);
+use tracing::warn;
 
 /// The ending of the new file, and of that while it isn't complete.
 const RENEWED: &str = "-renewed";
@@ -47,43 +45,30 @@ const RENEWING: &str = "-renewing";
 /// The frames of the WAL that may have a page, oldest first.
 type Frames = BTreeMap<PageNo, Vec<FrameNo>>;
 
-impl Database {
-    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns the page that they lack, if
-    /// any; entries that they lack show when they are compared with the head. Blocks; only the caller may have the database opened meanwhile.
-    pub(in crate::db) fn renew(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
-        self.renew_by(last, clock::now() + PATIENCE)
-    }
+/// What new files are to hold, and the old ones from which they are written. No checkpoint may run meanwhile.
+pub struct Rebuild<'a> {
+    pub storage: &'a Storage,
+    pub id: DbId,
+    /// The last applied entry, and the hashes after it.
+    pub position: LogPosition,
+    pub hashes: PageHashes,
+    /// What is on record of the old database file.
+    pub durable: Durable,
+    /// The pages that no checkpoint has copied.
+    pub dirty: BTreeSet<PageNo>,
+    /// A committed transaction that its app may not have published.
+    pub unpublished: Option<Bytes>,
+}
 
-    pub(in crate::db) fn renew_by(
-        self: &Arc<Self>,
-        last: u64,
-        deadline: Instant,
-    ) -> Result<Option<String>, DbError> {
-        let is_drained =
-            || self.is_idle() && self.dealt_with() >= last && !self.state().write.has_unsent_proposal();
-        while !is_drained() && clock::now() < deadline {
-            blocking::sleep(POLL);
-        }
-        // The next lessor would not know that proposal, and its barriers could overtake it.
-        if self.state().write.has_unsent_proposal() {
-            let busy = io::Error::new(io::ErrorKind::ResourceBusy, "a proposal has not reached Raft yet");
-            return Err(DbError::io(self.path(), "writing new files")(busy));
-        }
-        let _no_checkpoint = blocking::lock(&self.checkpointing);
-        let (position, hashes, durable, dirty, unpublished) = {
-            let mut state = self.state();
-            let why = "the files of the database were touched by somebody, and are being written anew";
-            self.step(&mut state, |path| path.report_unknown(why));
-            let unpublished = state.publishing.as_ref().map(|publishing| publishing.entry.clone());
-            let applied = &state.applied;
-            let (hashes, dirty) = (applied.hashes().clone(), applied.dirty.clone());
-            (applied.position, hashes, applied.durable, dirty, unpublished)
-        };
-        let (path, part) = (beside(self.path(), RENEWED), beside(self.path(), RENEWING));
+impl Rebuild<'_> {
+    /// Writes the new files, and replaces the old ones. Returns the lost pages, and whether the log has them all.
+    pub fn run(self) -> Result<(Vec<PageNo>, bool), DbError> {
+        let Rebuild { position, durable, ref hashes, ref dirty, ref unpublished, .. } = self;
+        let (path, part) = (beside(self.storage.path(), RENEWED), beside(self.storage.path(), RENEWING));
         let frames = self.frames()?;
-        let body = unpublished.as_ref().and_then(|entry| Transaction::decode(&entry.body).ok());
-        let untold: BTreeMap<PageNo, &[u8]> = body.iter().flat_map(Transaction::pages).collect();
-        let missing = self.write_pages(&part, &hashes, &frames, &untold)?;
+        let body = unpublished.as_ref().and_then(|body| Transaction::decode(body).ok());
+        let unpublished_pages: BTreeMap<PageNo, &[u8]> = body.iter().flat_map(Transaction::pages).collect();
+        let missing = self.write_pages(&part, hashes, &frames, &unpublished_pages)?;
 
         // Pages that only the WAL had can be read from the log again, as after an interrupted checkpoint.
         let in_log = !missing.is_empty() && missing.iter().all(|page| dirty.contains(page));
@@ -93,49 +78,42 @@ impl Database {
             old.resize(durable.pages as usize, 0);
             let target = durable.target.max(index);
             let durable = Durable { target, stamp: Stamp::default(), ..durable };
-            (durable, PageHashes::from_hashes(self.page_size, old))
+            (durable, Cow::Owned(PageHashes::from_hashes(self.storage.page_size(), old)))
         } else {
             let stamp = if missing.is_empty() { Stamp::default() } else { Stamp::default().corrupt() };
-            (Durable { stamp, ..Durable::of(position, index, &hashes) }, hashes)
+            (Durable { stamp, ..Durable::of(position, index, hashes) }, Cow::Borrowed(hashes))
         };
         SideFile::create(&path, self.id, &durable, &hashes)?;
         sync_dir(&path).map_err(DbError::io(&path, "syncing its directory"))?;
         std::fs::rename(&part, &path).map_err(DbError::io(&path, "completing it"))?;
-        if self.in_place().is_err() && !missing.is_empty() {
-            put_aside(self.path())?;
+        if self.storage.ensure_in_place().is_err() && !missing.is_empty() {
+            put_aside(self.storage.path())?;
         }
-        if let Ok(region0) = self.holder.region(0)
-            && !self.holder.has_lost_index()
+        if let Ok(region0) = self.storage.holder().region(0)
+            && !self.storage.holder().has_lost_index()
         {
             wal_index::retire(region0);
         }
         sync_dir(&path).map_err(DbError::io(&path, "syncing its directory"))?;
         fault::point("renewal.written");
-        complete(self.path())?;
-        let pages = self.pages();
-        info!(database = self.name, index, pages, missing = missing.len(), "has new files");
-        // Nobody may use them any more, even with a reference.
-        self.state().applied.discard_hashes(self.page_size);
-        Ok(missing.first().map(|page| match in_log {
-            true => format!("page {page} was only in its WAL; a restart of the node reads it from the log"),
-            false => format!("page {page} was lost"),
-        }))
+        complete(self.storage.path())?;
+        Ok((missing, in_log))
     }
 
     /// Lists the frames of the WAL, also of transactions that don't count, as the hashes show which are
     /// valid.
     fn frames(&self) -> Result<Frames, DbError> {
-        let files = self.files();
-        let file = files.wal.file();
-        let io = || DbError::io(self.path(), "reading its WAL");
+        let files = self.storage.files();
+        let file = files.wal_file();
+        let io = || DbError::io(self.storage.path(), "reading its WAL");
         let len = file.metadata().map_err(io())?.len();
         let mut frames = Frames::new();
         for frame in (1..).map(FrameNo) {
             let mut page = [0; 4];
-            if frame_offset(FrameNo(frame.0 + 1), self.page_size) > len {
+            if frame_offset(FrameNo(frame.0 + 1), self.storage.page_size()) > len {
                 break;
             }
-            file.read_exact_at(&mut page, frame_offset(frame, self.page_size)).map_err(io())?;
+            file.read_exact_at(&mut page, frame_offset(frame, self.storage.page_size())).map_err(io())?;
             frames.entry(PageNo(u32::from_be_bytes(page))).or_default().push(frame);
         }
         Ok(frames)
@@ -147,43 +125,43 @@ impl Database {
         path: &Path,
         hashes: &PageHashes,
         frames: &Frames,
-        untold: &BTreeMap<PageNo, &[u8]>,
+        unpublished_pages: &BTreeMap<PageNo, &[u8]>,
     ) -> Result<Vec<PageNo>, DbError> {
         let io = |what| DbError::io(path, what);
         let file = File::create(path).map_err(io("creating it"))?;
         let mut out = BufWriter::with_capacity(1 << 20, &file);
-        let files = self.files();
-        let Files { wal, .. } = &*files;
+        let files = self.storage.files();
+
         // The owner may have restored the right file. It isn't the one that the node has locked, so opening
         // and closing it drops no locks.
-        let placed = self.in_place().err().and_then(|_| File::open(self.path()).ok());
-        let (mut missing, mut image) = (Vec::new(), vec![0; self.page_size.bytes()]);
+        let placed = self.storage.ensure_in_place().err().and_then(|_| File::open(self.storage.path()).ok());
+        let (mut missing, mut image) = (Vec::new(), vec![0; self.storage.page_size().bytes()]);
         for page in (1..=hashes.len()).map(PageNo) {
-            let is_it = |image: &[u8]| hashes.get(page) == Some(page_hash(page, image));
+            let is_valid = |image: &[u8]| hashes.get(page) == Some(page_hash(page, image));
             let of_wal = frames.get(&page).into_iter().flatten().rev().any(|frame| {
-                let at = frame_offset(*frame, self.page_size) + FRAME_HEADER_SIZE as u64;
-                wal.file().read_exact_at(&mut image, at).is_ok() && is_it(&image)
+                let at = frame_offset(*frame, self.storage.page_size()) + FRAME_HEADER_SIZE as u64;
+                files.wal_file().read_exact_at(&mut image, at).is_ok() && is_valid(&image)
             });
             if !of_wal {
-                match untold.get(&page).filter(|untold| is_it(untold)) {
-                    Some(untold) => image.copy_from_slice(untold),
-                    None => self.holder.read_page(page, self.page_size, &mut image)?,
+                match unpublished_pages.get(&page).filter(|unpublished_pages| is_valid(unpublished_pages)) {
+                    Some(unpublished_pages) => image.copy_from_slice(unpublished_pages),
+                    None => self.storage.holder().read_page(page, self.storage.page_size(), &mut image)?,
                 }
             }
-            if !is_it(&image)
+            if !is_valid(&image)
                 && let Some(placed) = &placed
             {
                 let mut other = vec![0; image.len()];
-                let read = placed.read_exact_at(&mut other, self.page_size.offset_of(page));
-                if read.is_ok() && is_it(&other) {
+                let read = placed.read_exact_at(&mut other, self.storage.page_size().offset_of(page));
+                if read.is_ok() && is_valid(&other) {
                     image = other;
                 }
             }
-            if !is_it(&image) {
+            if !is_valid(&image) {
                 missing.push(page);
-                if page == PageNo(1) && !is_header(&image, self.page_size) {
+                if page == PageNo(1) && !is_header(&image, self.storage.page_size()) {
                     // SQLite is to open it, so that the others can be compared.
-                    image = empty(Default::default(), self.page_size).0;
+                    image = empty_state(Default::default(), self.storage.page_size()).0;
                 }
             }
             out.write_all(&image).map_err(io("writing it"))?;
@@ -200,7 +178,7 @@ pub(in crate::db) fn is_header(page: &[u8], size: PageSize) -> bool {
     DatabaseHeader::decode(page).is_ok_and(|header| header.page_size == size && header.wal_mode)
 }
 
-/// Completes an interrupted [`Database::renew`], or removes its incomplete files. To be called before the
+/// Completes an interrupted [`Rebuild`], or removes its incomplete files. To be called before the
 /// database is opened.
 pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
     let path = beside(database, RENEWED);
@@ -242,6 +220,12 @@ fn put_aside(database: &Path) -> Result<(), DbError> {
     let aside = move_aside(database)?;
     warn!("{} was put there by somebody; it is kept as {}", database.display(), aside.display());
     Ok(())
+}
+
+/// Whether a database's files exist, including new ones that will replace them.
+pub fn has_files(path: &Path, id: DbId, page_size: PageSize) -> Result<bool, DbError> {
+    complete(path)?;
+    Ok(SideFile::identify(path)? == Some((id, page_size)) && path.exists())
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Creates the files of a new database: an empty one, or one that was restored from an archive.
 
+use super::database_path;
 use crate::core::command::{DbId, Described};
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::db::DbError;
-use crate::db::database::database_path;
 use crate::db::storage::export::{JournalMode, set_journal};
 use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
 use quire_raft::LogPosition;
@@ -17,14 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;
 
-/// Whether a database's files exist, including new ones that will replace them.
-pub fn has_files(path: &Path, id: DbId, page_size: PageSize) -> Result<bool, DbError> {
-    crate::db::repair::rebuild::complete(path)?;
-    Ok(SideFile::identify(path)? == Some((id, page_size)) && path.exists())
-}
-
 /// An empty database: its only page, the hashes, and its durable state without the file's stamp.
-pub fn empty(position: LogPosition, page_size: PageSize) -> (Vec<u8>, PageHashes, Durable) {
+pub fn empty_state(position: LogPosition, page_size: PageSize) -> (Vec<u8>, PageHashes, Durable) {
     let image = empty_database(page_size);
     let mut hashes = PageHashes::new(page_size);
     hashes.apply(&PageHashes::delta(1, [(PageNo(1), image.as_slice())]));
@@ -34,7 +28,7 @@ pub fn empty(position: LogPosition, page_size: PageSize) -> (Vec<u8>, PageHashes
 
 /// Writes the files of an empty database. Other files with its names are renamed.
 pub fn create_files(path: &Path, position: LogPosition, page_size: PageSize) -> Result<Durable, DbError> {
-    let (image, hashes, mut durable) = empty(position, page_size);
+    let (image, hashes, mut durable) = empty_state(position, page_size);
     put_aside(path, &image)?;
     let mut file = File::create(path).map_err(DbError::io(path, "creating it"))?;
     file.write_all(&image).map_err(DbError::io(path, "writing it"))?;
@@ -174,6 +168,6 @@ fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
     aside(path)?;
     aside(&crate::db::storage::wal::wal_path(path))?;
     aside(&crate::db::storage::incoming::incoming_path(path))?;
-    aside(&crate::db::database::lag::behind_path(path))?;
+    aside(&super::behind::behind_path(path))?;
     aside(&side_path(path))
 }

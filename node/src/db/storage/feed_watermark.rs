@@ -2,22 +2,23 @@
 //!
 //! The feed computes a transaction's changes from the database file and the log entries after the durable
 //! one. So a checkpoint waits until the feed has read and synced what it is about to copy. If the feed takes
-//! too long, the checkpoint goes ahead, and the feed notices that and begins anew.
+//! too long, the checkpoint goes ahead, and the feed notices that and starts over.
 
 use crate::core::lock::lock;
-use crate::db::database::checkpoint::BRIEF;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 /// The longest time that checkpoints wait for the feed.
-const LATE: Duration = Duration::from_secs(60);
+const MAX_LAG: Duration = Duration::from_secs(60);
+/// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
+pub const SHORT_FEED_TIMEOUT: Duration = Duration::from_millis(100);
 /// The name that means all databases.
 const ALL: &str = "*";
 
 /// The feed of a node.
 #[derive(Debug)]
-pub struct Fed {
+pub struct FeedWatermark {
     names: Mutex<Vec<String>>,
     synced: watch::Sender<u64>,
     asked: Notify,
@@ -25,10 +26,10 @@ pub struct Fed {
     late: Mutex<Option<(Instant, u64)>>,
 }
 
-impl Fed {
+impl FeedWatermark {
     /// A feed of these databases that hasn't read anything yet.
-    pub fn new(names: Vec<String>) -> Fed {
-        Fed {
+    pub fn new(names: Vec<String>) -> FeedWatermark {
+        FeedWatermark {
             names: Mutex::new(names),
             synced: watch::Sender::default(),
             asked: Notify::new(),
@@ -71,21 +72,22 @@ impl Fed {
     /// Waits until it has synced everything up to `index`. Also true if checkpoints have waited for too long.
     /// A checkpoint that blocks writers doesn't wait if the feed hasn't even reached the entry that the last
     /// one needed.
-    pub async fn wait(&self, index: u64, patience: Duration) -> bool {
+    pub async fn wait(&self, index: u64, timeout: Duration) -> bool {
         let late = || lock(&self.late);
         let there = self.synced();
         if there >= index {
             *late() = None;
             return true;
         }
-        let is_late = |late: Option<(Instant, u64)>| late.is_some_and(|(since, _)| since.elapsed() >= LATE);
+        let is_late =
+            |late: Option<(Instant, u64)>| late.is_some_and(|(since, _)| since.elapsed() >= MAX_LAG);
         let is_behind = |late: Option<(Instant, u64)>| late.is_some_and(|(_, index)| there < index);
         let last = *late();
-        let is_vain = is_late(last) || patience <= BRIEF && is_behind(last);
-        let patience = if is_vain { Duration::ZERO } else { patience };
+        let is_futile = is_late(last) || timeout <= SHORT_FEED_TIMEOUT && is_behind(last);
+        let timeout = if is_futile { Duration::ZERO } else { timeout };
         let mut synced = self.synced.subscribe();
         self.asked.notify_one();
-        let waited = tokio::time::timeout(patience, synced.wait_for(|at| *at >= index)).await;
+        let waited = tokio::time::timeout(timeout, synced.wait_for(|at| *at >= index)).await;
         let is_there = matches!(waited, Ok(Ok(_)));
         let mut late = late();
         let since = late.map_or_else(Instant::now, |(since, _)| since);
@@ -97,33 +99,11 @@ impl Fed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::database::regressions::{created, pages, take_at};
-    use tokio::task::spawn_blocking;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_checkpoint_takes_away_nothing_that_the_feed_has_not_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let (_registry, database) = created(dir.path()).await;
-        let context = database.context.clone();
-        context.fed.set(Fed::new(vec!["x".into()])).unwrap();
-        take_at(&database, 10, 1, &pages(database.path(), 10));
-        database.settled().await;
-        let checkpoint = async || {
-            let ours = database.clone();
-            spawn_blocking(move || ours.checkpoint_if_fed(BRIEF / 10)).await.unwrap().unwrap()
-        };
-        let (before, size) = (database.stored(), database.path().metadata().unwrap().len());
-        assert!(!checkpoint().await, "the feed has read nothing");
-        assert_eq!((database.stored(), database.path().metadata().unwrap().len()), (before, size));
-        context.fed.get().unwrap().moved_to(10);
-        assert!(checkpoint().await);
-        assert_eq!(database.stored().position.index, 10);
-    }
 
     #[tokio::test]
     async fn a_checkpoint_waits_for_the_feed_but_not_for_ever() {
-        let fed = Fed::new(vec!["app".into()]);
-        assert!(fed.has("app") && !fed.has("shop") && Fed::new(vec!["*".into()]).has("shop"));
+        let fed = FeedWatermark::new(vec!["app".into()]);
+        assert!(fed.has("app") && !fed.has("shop") && FeedWatermark::new(vec!["*".into()]).has("shop"));
         let brief = Duration::from_millis(1);
         assert!(!fed.wait(7, brief).await);
         fed.asked().await;
@@ -131,7 +111,7 @@ mod tests {
         fed.moved_to(6);
         assert!(fed.wait(7, brief).await && !fed.wait(8, brief).await);
         // A machine that is up for less can't tell.
-        let Some(before) = Instant::now().checked_sub(LATE) else { return };
+        let Some(before) = Instant::now().checked_sub(MAX_LAG) else { return };
         *fed.late.lock().unwrap() = Some((before, 8));
         assert!(fed.wait(8, brief).await);
     }
@@ -139,11 +119,11 @@ mod tests {
     /// A feed that was behind for a minute took a fifth of it from the writers.
     #[tokio::test(start_paused = true)]
     async fn writers_wait_once_for_a_feed_that_is_behind() {
-        let fed = Fed::new(vec!["app".into()]);
+        let fed = FeedWatermark::new(vec!["app".into()]);
         let waits = async |index| {
             let began = tokio::time::Instant::now();
-            assert!(!fed.wait(index, BRIEF).await);
-            began.elapsed() >= BRIEF
+            assert!(!fed.wait(index, SHORT_FEED_TIMEOUT).await);
+            began.elapsed() >= SHORT_FEED_TIMEOUT
         };
         assert!(waits(7).await && !waits(8).await);
         fed.moved_to(7);

@@ -1,123 +1,125 @@
-//! Keeps the WAL short: requests checkpoints, copies all of a long WAL so that the next writer can restart
-//! it, and names readers that prevent that.
+//! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer can
+//! restart it, and when to report a reader that prevents that. No I/O.
 
-use crate::core::clock;
-use crate::core::lock::try_lock;
-use crate::db::database::{Database, State, Work};
-use quire_vfs::format::FrameNo;
-use quire_vfs::format::wal::frame_offset;
-use quire_vfs::format::wal_index::{self, WalIndex};
-use quire_vfs::holder::IndexLock;
-use std::sync::Arc;
+use quire_vfs::format::wal_index::IndexHeader;
+use quire_vfs::format::{FrameNo, PageSize};
 use std::time::{Duration, Instant};
-use tracing::warn;
 
+/// A WAL with this many times the checkpoint threshold is checkpointed on the worker.
+const FULL_CHECKPOINT_FACTOR: u64 = 4;
+/// The least time between two such checkpoints.
+const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// If a WAL has this many times the size at which it should restart, a reader prevents that.
-const LONG_WAL: u64 = 2;
+const LONG_WAL_FACTOR: u64 = 2;
 
-/// Earlier steps against a long WAL.
-#[derive(Debug, Default)]
-pub(in crate::db) struct Growth {
-    checkpoint_asked: bool,
+/// Bytes of pages in the WAL from which it is checkpointed on the worker.
+pub fn wal_limit(checkpoint_bytes: u64) -> u64 {
+    FULL_CHECKPOINT_FACTOR * checkpoint_bytes
+}
+
+/// The checkpoint that a WAL needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckpointKind {
+    /// Beside commits: the database file lacks much.
+    Background,
+    /// On the worker, while nobody publishes: the file lacks little, but the WAL is too long.
+    Full,
+}
+
+/// The checkpoint policy of one database, and its earlier steps against a long WAL.
+#[derive(Debug)]
+pub struct Growth {
+    page_size: PageSize,
+    checkpoint_bytes: u64,
+    idle_timeout: Option<Duration>,
+    is_checkpoint_requested: bool,
     /// Frames that merging has saved since the last checkpoint. They count towards the next one, as the log keeps them
     /// until then.
-    pub(in crate::db) merged: u64,
+    merged_frames: u64,
     /// When the worker last copied all of the WAL.
-    closed_at: Option<Instant>,
-    /// Bytes of the WAL when the log last named a reader.
-    reported: u64,
+    last_full_checkpoint: Option<Instant>,
+    /// Bytes of the WAL when a reader was last reported.
+    reported_bytes: u64,
     /// The database's last entry, and since when it has been seen as the last.
-    quiet: Option<(u64, Instant)>,
+    idle: Option<(u64, Instant)>,
 }
 
 impl Growth {
-    pub(in crate::db) fn checkpoint_begins(&mut self) {
-        (self.checkpoint_asked, self.merged) = (false, 0);
-    }
-}
-
-impl Database {
-    /// Acts on a long WAL: requests a checkpoint if the database file lacks much. If the file lacks little,
-    /// but the WAL as a whole is too long, the worker copies the rest while nobody publishes, so that the
-    /// next writer can restart the WAL.
-    pub(in crate::db) fn watch_wal(self: &Arc<Self>, state: &mut State) {
-        const CLOSE_EVERY: Duration = Duration::from_millis(500);
-        let Ok(region0) = self.holder.region(0) else { return };
-        let Some(header) = wal_index::read_header(region0) else { return };
-        let lacking = header.max_frame.0.saturating_sub(wal_index::backfilled(region0).0);
-        let bytes = |frames: u64| frames * u64::from(self.page_size.get());
-        let settings = &self.context.settings;
-        // As after an import. Programs that see only the file would take it for empty.
-        let has_doubled = settings.checkpoint_idle.is_some()
-            && lacking > 0
-            && header.pages / 2 >= state.applied.durable.pages.max(1);
-        if has_doubled || bytes(u64::from(lacking) + state.growth.merged) >= settings.checkpoint_bytes {
-            if !state.growth.checkpoint_asked {
-                state.growth.checkpoint_asked = self.context.checkpoints.send(self.id).is_ok();
-            }
-        } else if lacking > 0
-            && bytes(header.max_frame.0.into()) >= self.wal_limit()
-            && state.growth.closed_at.is_none_or(|at| clock::since(at) >= CLOSE_EVERY)
-        {
-            state.growth.closed_at = Some(clock::now());
-            state.queue.push(Work::Checkpoint);
-            self.wake(state);
+    pub fn new(page_size: PageSize, checkpoint_bytes: u64, idle_timeout: Option<Duration>) -> Growth {
+        Growth {
+            page_size,
+            checkpoint_bytes,
+            idle_timeout,
+            is_checkpoint_requested: false,
+            merged_frames: 0,
+            last_full_checkpoint: None,
+            reported_bytes: 0,
+            idle: None,
         }
     }
 
-    /// Whether its file lacks commits, and none has come for a while. To be called regularly. True once for each
-    /// such pause.
-    pub fn needs_idle_checkpoint(&self) -> bool {
-        let Some(idle) = self.context.settings.checkpoint_idle else { return false };
-        let state = &mut *self.state();
-        let (last, now) = (state.applied.last(), clock::now());
-        if last <= state.applied.durable.position.index {
+    pub fn begin_checkpoint(&mut self) {
+        (self.is_checkpoint_requested, self.merged_frames) = (false, 0);
+    }
+
+    pub fn add_merged_frames(&mut self, frames: u64) {
+        self.merged_frames += frames;
+    }
+
+    #[cfg(test)]
+    pub fn merged_frames(&self) -> u64 {
+        self.merged_frames
+    }
+
+    /// The checkpoint to start for a WAL with this header, of which a database file of `file_pages` has the frames up
+    /// to `backfilled`.
+    pub fn poll(
+        &mut self,
+        header: &IndexHeader,
+        backfilled: FrameNo,
+        file_pages: u32,
+        now: Instant,
+    ) -> Option<CheckpointKind> {
+        let lacking = header.max_frame.0.saturating_sub(backfilled.0);
+        let bytes = |frames: u64| frames * u64::from(self.page_size.get());
+        // As after an import. Programs that see only the file would take it for empty.
+        let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
+        if has_doubled || bytes(u64::from(lacking) + self.merged_frames) >= self.checkpoint_bytes {
+            let was_requested = std::mem::replace(&mut self.is_checkpoint_requested, true);
+            return (!was_requested).then_some(CheckpointKind::Background);
+        }
+        let is_due = |at| now.saturating_duration_since(at) >= FULL_CHECKPOINT_INTERVAL;
+        let is_long = lacking > 0 && bytes(header.max_frame.0.into()) >= wal_limit(self.checkpoint_bytes);
+        (is_long && self.last_full_checkpoint.is_none_or(is_due)).then(|| {
+            self.last_full_checkpoint = Some(now);
+            CheckpointKind::Full
+        })
+    }
+
+    /// Whether the file, at entry `durable`, lacks commits, and none has followed `last` for a while. True once for
+    /// each such pause.
+    pub fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
+        let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
+        let (_, since) =
+            *self.idle.insert(self.idle.filter(|(seen, _)| *seen == last).unwrap_or((last, now)));
+        self.idle.take_if(|_| now.saturating_duration_since(since) >= timeout).is_some()
+    }
+
+    /// Whether a WAL has this length only if a reader keeps it from restarting.
+    pub fn is_overlong(&self, wal_bytes: u64) -> bool {
+        wal_bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
+    }
+
+    /// Whether a reader of a WAL of this length is to be reported: once it is overlong, and each time it has doubled.
+    pub fn poll_report(&mut self, wal_bytes: u64) -> bool {
+        if !self.is_overlong(wal_bytes) {
+            self.reported_bytes = 0;
             return false;
         }
-        let quiet = &mut state.growth.quiet;
-        let (_, since) = *quiet.insert(quiet.filter(|(seen, _)| *seen == last).unwrap_or((last, now)));
-        quiet.take_if(|_| now.saturating_duration_since(since) >= idle).is_some()
+        wal_bytes >= 2 * self.reported_bytes
     }
 
-    pub(in crate::db) fn wal_bytes(&self, frames: FrameNo) -> u64 {
-        if frames.0 == 0 { 0 } else { frame_offset(FrameNo(frames.0 + 1), self.page_size) }
-    }
-
-    /// Whether a reader keeps a WAL of this length from restarting.
-    pub(in crate::db) fn is_kept_by_reader(&self, wal_bytes: u64) -> bool {
-        wal_bytes >= LONG_WAL * self.wal_limit() && self.is_read()
-    }
-
-    /// Whether somebody reads at this moment: an app, a stock reader, a backup.
-    fn is_read(&self) -> bool {
-        match self.holder.try_lock(IndexLock::AllReaders) {
-            Ok(true) => {
-                self.holder.unlock(IndexLock::AllReaders);
-                false
-            }
-            Ok(false) => true,
-            Err(_) => false,
-        }
-    }
-
-    /// Logs when a reader makes the WAL grow, and again each time that its length has doubled. To be called
-    /// regularly.
-    pub fn watch_readers(&self) {
-        // A checkpoint reads, too, and logs its own waits.
-        if try_lock(&self.checkpointing).is_none() {
-            return;
-        }
-        let header = self.holder.region(0).ok().and_then(wal_index::read_header);
-        let bytes = header.map_or(0, |header| self.wal_bytes(header.max_frame));
-        if bytes < LONG_WAL * self.wal_limit() {
-            self.state().growth.reported = 0;
-        } else if bytes >= 2 * self.state().growth.reported && self.is_read() {
-            warn!(
-                database = self.name,
-                wal_mib = bytes >> 20,
-                "its WAL grows: a reader of an old state on this node keeps it from starting anew"
-            );
-            self.state().growth.reported = bytes;
-        }
+    pub fn mark_reported(&mut self, wal_bytes: u64) {
+        self.reported_bytes = wal_bytes;
     }
 }

@@ -17,10 +17,10 @@
 //! begun beyond entry `base`, and that which readers saw at the database's last entry by then. So the records lead to
 //! the new state from either.
 
-use super::DbError;
 use super::side_file::{u32_at, u64_at};
 use crate::core::command::DbId;
 use crate::core::files::{beside, remove_if_there, sync_dir};
+use crate::db::DbError;
 use memmap2::{Mmap, UncheckedAdvice};
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};

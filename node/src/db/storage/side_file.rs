@@ -31,12 +31,12 @@
 //! scrub mark: a scrub that lost it reads some pages once more. Of publications that are void (frame all 1s) only the
 //! index counts.
 
-use super::DbError;
 use super::stamp::FileMark;
 pub use super::stamp::Stamp;
 use crate::core::command::DbId;
 use crate::core::files::beside;
 use crate::core::recovery::Publication;
+use crate::db::DbError;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
 use quire_vfs::format::transaction::TxnId;

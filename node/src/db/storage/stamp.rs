@@ -10,8 +10,8 @@
 //!
 //! A stamp is *blank* while the node itself writes the file, as its times prove nothing then.
 
-use super::DbError;
 use crate::core::files::beside;
+use crate::db::DbError;
 use quire_vfs::format::checksum::DbChecksum;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;

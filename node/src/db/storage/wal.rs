@@ -1,11 +1,11 @@
-//! The applier: writes a committed transaction's pages into this node's live WAL, with this node's own salts and
+//! Writes a committed transaction's pages into this node's live WAL, with this node's own salts and
 //! checksums, beside any number of readers. Frames come first, then hash tables, then the header; see
 //! [`quire_vfs::format::append`].
 //!
 //! The caller holds the gate lock, which keeps all other users of the VFS from writing the WAL. A process
 //! that bypasses the VFS ignores that lock. So the applier remembers the header that the index should have.
 //! If it finds another one, it restores the right one, appends nothing, and the database is fenced
-//! ([`Wal::tidy`]).
+//! ([`Wal::repair_index`]).
 
 use crate::core::files::beside;
 use crate::db::DbError;
@@ -107,7 +107,7 @@ impl Wal {
     }
 
     /// Writes the hidden header to the file. Returns whether it was hidden.
-    pub fn show(&mut self) -> Result<bool, DbError> {
+    pub fn unhide(&mut self) -> Result<bool, DbError> {
         let Some(header) = self.hidden else { return Ok(false) };
         fault::point("takeover.published");
         // There is no frame yet, and the writer of the first one writes the header, too.
@@ -129,7 +129,7 @@ impl Wal {
     }
 
     /// Notes the header that an app has published.
-    pub fn saw(&mut self, header: IndexHeader) {
+    pub fn record_header(&mut self, header: IndexHeader) {
         self.shown = Some(header);
     }
 
@@ -171,7 +171,11 @@ impl Wal {
     /// and the count of backfilled frames, if it stopped within a restart of the log. `told` is what an app
     /// may have published since the last call. Fails if another program has changed the index, which is
     /// restored then.
-    pub fn tidy(&self, holder: &Holder, told: Option<(Salts, FrameNo)>) -> Result<IndexHeader, DbError> {
+    pub fn repair_index(
+        &self,
+        holder: &Holder,
+        told: Option<(Salts, FrameNo)>,
+    ) -> Result<IndexHeader, DbError> {
         let region0 = holder.region(0)?;
         let index = |reason: String| DbError::Index { path: holder.path().to_owned(), reason };
         let header = wal_index::recover_header(region0);
@@ -242,7 +246,7 @@ impl Wal {
         db_size: u32,
         feed: impl FnOnce(&mut TakePage<'_>) -> Result<(), DbError>,
     ) -> Result<IndexHeader, DbError> {
-        let header = self.tidy(holder, None)?;
+        let header = self.repair_index(holder, None)?;
         let header = self.restart(holder, header)?;
         let fresh = if header.salts == Salts::default() {
             let mut salts = Salts::default();

@@ -39,7 +39,7 @@ pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 pub(super) struct Writers {
     pub last_ticket: u64,
     /// Sessions that wait to be admitted.
-    pub waiters: BTreeMap<SessionId, Waiter>,
+    pub waiters: BTreeMap<SessionId, WaitingSession>,
     received: Option<ReceivedLease>,
     admitted: Option<Admitted>,
     /// The next lease of a session that writes one transaction after the other.
@@ -51,7 +51,7 @@ pub(super) struct Writers {
 
 /// A session that waits for its turn.
 #[derive(Debug)]
-pub(super) struct Waiter {
+pub(super) struct WaitingSession {
     /// Identifies the current attempt.
     pub ticket: u64,
     /// Failed attempts before this one.
@@ -118,7 +118,7 @@ impl Writers {
     }
 
     /// A waiting session, if this is still its current attempt.
-    fn waiter(&mut self, session: SessionId, ticket: u64) -> Option<&mut Waiter> {
+    fn waiter(&mut self, session: SessionId, ticket: u64) -> Option<&mut WaitingSession> {
         self.waiters.get_mut(&session).filter(|waiter| waiter.ticket == ticket)
     }
 
@@ -158,7 +158,8 @@ impl Transition<'_> {
         let min_timeout = if self.writers.is_reserved() { 10 * RESERVATION_TTL } else { Duration::ZERO };
         let deadline = self.now + timeout.max(min_timeout);
         let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
-        let waiter = Waiter { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
+        let waiter =
+            WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
         self.writers.waiters.insert(session, waiter);
         self.request_lease(session);
         self.poll();
@@ -231,7 +232,8 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// Requests the lease from this node, if it leads by now and the session still waits in this attempt.
     pub fn request_locally(&mut self, session: SessionId, ticket: u64) -> LocalRequest {
-        let Some(&mut Waiter { attempts, deadline, .. }) = self.writers.waiter(session, ticket) else {
+        let Some(&mut WaitingSession { attempts, deadline, .. }) = self.writers.waiter(session, ticket)
+        else {
             return LocalRequest::Handled;
         };
         match self.queue_request(Who { node: self.node, session }, (ticket, attempts), deadline) {
@@ -452,7 +454,7 @@ impl Transition<'_> {
         // There is no grace period while the replica lags, as writers on other nodes would have to wait.
         let next = self.writers.received.filter(|received| received.route.lease.head == self.replica.last);
         let next = next.map(|received| received.session);
-        let is_expired = |(session, waiter): &(&SessionId, &Waiter)| {
+        let is_expired = |(session, waiter): &(&SessionId, &WaitingSession)| {
             let grace_period = match (next == Some(**session), waiter.is_requested) {
                 (true, _) => ADMISSION_GRACE_PERIOD,
                 (false, true) => RESPONSE_GRACE_PERIOD,
@@ -469,7 +471,7 @@ impl Transition<'_> {
     }
 
     fn refuse_waiter(&mut self, session: SessionId) {
-        if let Some(Waiter { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
+        if let Some(WaitingSession { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
             let refusal = refusal.unwrap_or_else(|| self.busy());
             self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
         }

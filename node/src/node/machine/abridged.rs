@@ -23,7 +23,7 @@ impl PageSource for Arc<Database> {
     }
 
     fn read(&self, first: PageNo, out: &mut [u8]) -> bool {
-        self.read_as_found(first, out).is_ok()
+        self.storage.read_unlocked(first, out).is_ok()
     }
 }
 
@@ -38,7 +38,7 @@ impl Machine {
         let pages: Vec<_> = txn.pages().map(|(page, image)| (page, page_hash(page, image))).collect();
         let sample: Vec<_> = pages.iter().step_by(pages.len().div_ceil(SAMPLE)).copied().collect();
         let half_of = |database: &Database, pages: &[(PageNo, u64)]| {
-            let has = database.has_pages(pages);
+            let has = database.with_applied(|applied| applied.has_pages(pages));
             (2 * has.iter().filter(|has| **has).count() >= has.len()).then_some(has)
         };
         let all = self.registry.open_ones();

@@ -3,7 +3,7 @@
 //!
 //! 1. Databases that it doesn't name are dropped. Those that it names, and that this node doesn't have yet, are *arriving*
 //!    from then on, as `/status` and `/readyz` say (`db/registry/arriving.rs`).
-//! 2. One after the other gets its state, and installs it as a repair does it ([`crate::db::database::install`]). For one that arrives,
+//! 2. One after the other gets its state, and installs it as a repair does it (`db/database/install.rs`). For one that arrives,
 //!    files are created first. So a node that gets thousands of databases has no more of them open than any other.
 //! 3. With its state, a database is this node's: apps may open it, and entries are handed to it. Not before: they would find
 //!    it empty.
@@ -13,7 +13,7 @@
 //! it is in a synced file until it is in the database's own.
 //!
 //! One database doesn't delay the others, or this node's vote. If it can't get its state, because of a
-//! stalled app or of damage, it is left behind: fenced, and repaired later (`db::lag`).
+//! stalled app or of damage, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
 
 use super::Machine;
 use crate::core::blocking;
@@ -25,10 +25,11 @@ use crate::core::head_table::HeadTable;
 use crate::core::lock::lock;
 use crate::core::settings::{ClusterSettings, Epoch};
 use crate::db::DbError;
-use crate::db::database::install::InstallError;
-use crate::db::database::lag;
-use crate::db::database::{Database, database_path};
+use crate::db::database::Database;
+use crate::db::repair::install::InstallError;
+use crate::db::storage::behind;
 use crate::db::storage::creation::RestoredFile;
+use crate::db::storage::database_path;
 use crate::node::manifest::Manifest;
 use crate::transfer::{self, TransferError};
 use bytes::Bytes;
@@ -153,7 +154,7 @@ impl Machine {
         self.registry.admit(id);
         // A database that was fenced earlier asks for its repair again.
         if let Some(database) = self.registry.get(id).filter(|database| database.fenced().is_some()) {
-            database.ask_repair();
+            database.storage.request_repair();
         }
         let mut fetches = lock(&self.fetches);
         fetches.failing.remove(&id);
@@ -212,7 +213,7 @@ impl Machine {
     ) -> Result<u64, FetchError> {
         const ATTEMPTS: usize = 20;
         for _ in 0..ATTEMPTS {
-            let at_least = at_least.max(database.dealt_with());
+            let at_least = at_least.max(database.processed_index());
             match transfer::get(consensus, database, from, at_least, transfer::Purpose::Snapshot).await {
                 Ok(as_of) => {
                     // So that the database can be closed, and needs no second installation.
@@ -241,7 +242,7 @@ impl Machine {
         }
         // It can't be opened, and is fenced when it can.
         let path = database_path(self.registry.directory(), name);
-        let recorded = self.context.on_thread(move || lag::record(&path)).await;
+        let recorded = self.context.on_thread(move || behind::record(&path)).await;
         recorded.map_err(io::Error::other)?
     }
 
@@ -328,7 +329,7 @@ impl Machine {
         state.manifest = manifest;
         self.restore_heads(&state);
         self.taken.send_replace(state.taken.map(|p| p.index));
-        state.taken.iter().for_each(|at| self.take_term(at.term));
+        state.taken.iter().for_each(|at| self.begin_term(at.term));
         Ok(())
     }
 }

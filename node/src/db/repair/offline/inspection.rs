@@ -1,15 +1,15 @@
 //! Inspects the files of a database that is being opened: whether they differ from what the node left, and what
 //! proves who changed them. Records the result in the side file before anything else touches them.
 
-use super::Found;
+use super::OfflineChange;
 use super::frames::{WalCommits, ends_on_record, index_ends_on_record};
 use super::kept::{self, KeptFile};
 use crate::core::boot::Boot;
 use crate::core::recovery::{Publication, WalPlan};
 use crate::db::DbError;
-use crate::db::database::checkpoint;
-use crate::db::database::scrub;
+use crate::db::repair::compare::{first_difference, has_stamp};
 use crate::db::storage::export::{JournalMode, VERSIONS, set_journal};
+use crate::db::storage::pages::stamp_of;
 use crate::db::storage::side_file::{Durable, Record, SideFile};
 use crate::db::storage::stamp::{FileHistory, FileMark, Stamp};
 use crate::db::storage::wal::wal_path;
@@ -30,9 +30,9 @@ pub enum FileCondition {
     /// Unchanged, or without a relevant change.
     AsLeft,
     /// Another program has changed it.
-    Changed(Found),
+    Changed(OfflineChange),
     /// It needs a repair.
-    Damaged(String),
+    Corrupt(String),
     /// Only the replayed log can tell ([`super::unproven`]).
     Unproven(FileHistory),
 }
@@ -58,11 +58,11 @@ pub struct Inspection<'a> {
 
 impl Inspection<'_> {
     /// Checks files that nobody else has open, and whose state the log alone defines.
-    pub fn look(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
+    pub fn inspect(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
         let (path, size) = (self.holder.path(), self.hashes.page_size());
         let Durable { position, target, stamp, .. } = *self.durable;
         let publications = publications(records);
-        let is_unchanged = scrub::bears(self.holder, size, &stamp)?;
+        let is_unchanged = has_stamp(self.holder, size, &stamp)?;
         if is_unchanged && ends_on_record(path, size, publications.clone())? {
             return Ok(FileCondition::AsLeft);
         }
@@ -86,7 +86,7 @@ impl Inspection<'_> {
                 FileHistory::Written | FileHistory::Unknown => true,
             };
         let corrupt = match is_settled && !is_changed && !is_unchanged {
-            true => scrub::first_difference(self.holder, self.hashes)?,
+            true => first_difference(self.holder, self.hashes)?,
             false => stamp.is_corrupt().then(|| STILL_MARKED.to_owned()),
         };
         if !is_changed && foreign.is_none() {
@@ -130,7 +130,8 @@ impl Inspection<'_> {
                 Some(wal) if is_settled && !is_changed && corrupt.is_none() => wal.on_top_of(self.hashes),
                 _ => hash_file(self.holder, size)?,
             };
-            let found = Found { hashes, checkpointed: self.hashes.clone(), base, proposed, is_known: false };
+            let found =
+                OfflineChange { hashes, checkpointed: self.hashes.clone(), base, proposed, is_known: false };
             let differing: Vec<_> = found.differing(self.hashes).collect();
             if differing.is_empty() && proposed.is_none() {
                 // Bytes after the last page don't belong to any page.
@@ -174,7 +175,7 @@ impl Inspection<'_> {
             WalPlan::Rebuild => publications(records).map(|p| p.index).max().unwrap_or(0),
         };
 
-        let is_unchanged = stamp.mark.is_none() && scrub::bears(self.holder, size, &stamp)?;
+        let is_unchanged = stamp.mark.is_none() && has_stamp(self.holder, size, &stamp)?;
         if is_unchanged {
             return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::AsLeft) };
         }
@@ -190,7 +191,7 @@ impl Inspection<'_> {
         }
         warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
         let mut why = match target <= position.index {
-            true => scrub::first_difference(self.holder, self.hashes)?,
+            true => first_difference(self.holder, self.hashes)?,
             false => Some(STILL_MARKED.to_owned()),
         };
         if let Some(why) = &mut why
@@ -269,9 +270,9 @@ impl Inspection<'_> {
 
     /// Records the file's present stamp, with a mark if it is corrupt.
     fn conclude(&mut self, corrupt: Option<String>) -> Result<FileCondition, DbError> {
-        let stamp = checkpoint::stamp(self.holder, self.hashes.page_size())?;
+        let stamp = stamp_of(self.holder, self.hashes.page_size())?;
         self.record(if corrupt.is_some() { stamp.corrupt() } else { stamp })?;
-        Ok(corrupt.map_or(FileCondition::AsLeft, FileCondition::Damaged))
+        Ok(corrupt.map_or(FileCondition::AsLeft, FileCondition::Corrupt))
     }
 
     fn record(&mut self, stamp: Stamp) -> Result<(), DbError> {

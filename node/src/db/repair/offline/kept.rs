@@ -4,7 +4,7 @@
 use super::frames::WalCommits;
 use crate::core::files::{beside, remove_if_there, sync_dir};
 use crate::db::DbError;
-use crate::db::database::scrub;
+use crate::db::repair::compare::is_corruption;
 use crate::db::storage::export::{JournalMode, set_journal};
 use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
@@ -68,7 +68,7 @@ pub(crate) fn list(directory: &Path) -> BTreeMap<String, Vec<KeptFile>> {
 
 /// Keeps the first `pages` of the database file, without the WAL, as `NAME.db.found-TAG`, unless that exists.
 /// `None`: they are corrupt.
-pub(super) fn keep(
+pub fn keep(
     holder: &Holder,
     size: PageSize,
     pages: u32,
@@ -100,7 +100,7 @@ fn keep_copy(
 }
 
 /// Whether the first `pages` of the database file pass the integrity check.
-pub(super) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
+pub fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
     let part = beside(holder.path(), &format!(".found-check{PART}"));
     Ok(with_checked_copy(&part, |part| copy(holder, size, pages, None, part), |_| Ok(()))?
         == Integrity::Intact)
@@ -177,7 +177,7 @@ fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
             // SQLite reports faults of b-trees first, under this heading.
             Ok(verdict) if verdict.starts_with("*** in database") => Ok(Some(Integrity::Corrupt)),
             Ok(_) => Ok(Some(Integrity::Doubtful)),
-            Err(error) if scrub::is_damage(&error) => Ok(Some(Integrity::Corrupt)),
+            Err(error) if is_corruption(&error) => Ok(Some(Integrity::Corrupt)),
             // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
             Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(None),
             Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),

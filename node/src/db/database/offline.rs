@@ -1,0 +1,79 @@
+//! Resolves a change that was made to the database file while no node had it open ([`crate::db::repair::offline`]):
+//! provides its pages for a proposal, or sets it aside.
+
+use super::Database;
+use crate::db::DbError;
+use crate::db::apply::applied::Applied;
+use crate::db::repair::offline::kept;
+use crate::db::storage::side_file::Durable;
+use crate::db::storage::stamp::Stamp;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::page_hash;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+impl Database {
+    /// Whether a change was found that isn't resolved yet. Until then, the database can't be read.
+    pub(crate) fn has_offline_change(&self) -> bool {
+        let state = self.state();
+        state.applied.offline_change().is_some() && !state.health.is_fenced()
+    }
+
+    /// Records that the change is about to be proposed, so that a restart recognizes its entry. Blocks.
+    pub(crate) fn record_proposal(&self) -> Result<(), DbError> {
+        let mark = {
+            let mut state = self.state();
+            let Some(found) = state.applied.offline_change_mut() else { return Ok(()) };
+            Some(found.mark_proposed())
+        };
+        self.update_durable(|durable| Durable { stamp: Stamp { mark, ..durable.stamp }, ..durable })
+    }
+
+    /// Records that the log has accounted for the change: the file has pages of entries up to the last one, as after
+    /// an interrupted checkpoint. Blocks.
+    pub(super) fn record_resolved(&self) -> Result<(), DbError> {
+        let (last, stamp) = (self.with_applied(Applied::last), self.storage.stamp()?);
+        self.update_durable(|durable| Durable { target: durable.target.max(last), stamp, ..durable })
+    }
+
+    pub(crate) fn read_changed_page(&self, page: PageNo, image: &mut [u8]) -> Result<(), DbError> {
+        self.storage.holder().read_page(page, self.page_size, image)?;
+        let hash = self.state().applied.offline_change().and_then(|found| found.hashes().get(page));
+        match hash == Some(page_hash(page, image)) {
+            true => Ok(()),
+            false => Err(DbError::io(self.path(), "reading what was found")(io::Error::other(format!(
+                "page {page} is another one by now"
+            )))),
+        }
+    }
+
+    /// Whether the changed state, if there is one, passes the integrity check. Blocks.
+    pub(crate) fn is_offline_change_intact(&self) -> Result<bool, DbError> {
+        self.with_applied(Applied::unresolved_size)
+            .map_or(Ok(true), |(pages, _)| kept::is_intact(self.storage.holder(), self.page_size, pages))
+    }
+
+    /// Sets the changed state aside. `None`: there is no change, or it is corrupt. Blocks.
+    pub(crate) fn keep_offline_change(&self) -> Result<Option<PathBuf>, DbError> {
+        let Some((pages, checksum)) = self.with_applied(Applied::unresolved_size) else { return Ok(None) };
+        // The same state gets the same name at the next start.
+        kept::keep(self.storage.holder(), self.page_size, pages, checksum)
+    }
+
+    /// Fences the database, as the change in its file can't be taken over.
+    pub(crate) fn reject_offline_change(self: &Arc<Self>, why: &str) {
+        let mut state = self.state();
+        let page = match state.applied.offline_change() {
+            Some(found) if !found.is_known() => found.differing(state.applied.hashes()).next(),
+            _ => return,
+        };
+        if !state.health.is_fenced() {
+            let page = page.map_or(0, |page| page.0);
+            self.fence(
+                &mut state,
+                format!("page {page} of the file was changed while the node was down; {why}"),
+            );
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Describes a database for `/status`.
+
+use super::Database;
+use crate::db::repair::Progress;
+use crate::db::repair::fence::Fence;
+use crate::db::repair::offline::kept::KeptFile;
+use crate::db::repair::stats::RepairStats;
+use crate::db::write::LongWriter;
+use quire_vfs::format::wal_index::{self, WalIndex};
+use std::sync::Arc;
+
+/// A database in `/status`.
+#[derive(Clone, Debug, Default, serde::Serialize)]
+pub struct DatabaseStatus {
+    pub id: u64,
+    pub name: String,
+    pub page_size: u32,
+    /// Whether this node has it open. Unused databases are closed.
+    pub open: bool,
+    pub pages: u32,
+    /// Last entry applied.
+    pub index: u64,
+    /// Last entry in the database file.
+    pub durable_index: u64,
+    /// Checksum at `index`.
+    pub checksum: String,
+    pub wal_frames: u32,
+    /// Frames that are also in the database file.
+    pub wal_backfilled: u32,
+    /// Bytes of the WAL that are in use.
+    pub wal_bytes: u64,
+    /// Whether a reader on this node keeps a long WAL from restarting.
+    pub wal_kept_by_reader: bool,
+    /// Parts of an unfinished large transaction.
+    pub unfinished_parts: u32,
+    /// Entries that wait to be applied here.
+    pub queued: usize,
+    /// The app that keeps this node from applying them, if one does.
+    pub lagging: Option<String>,
+    /// Waiting writers: on the leader those of all nodes, otherwise those of this node.
+    pub waiting: usize,
+    /// A writer that has had the lease for a second or more: on the leader that of any node, otherwise only
+    /// an app of this node.
+    pub writer: Option<LongWriter>,
+    /// Why the database is not served, if it isn't.
+    pub fenced: Option<String>,
+    /// Why it can't be read, if so: it is fenced, or incomplete after a start.
+    pub unreadable: Option<String>,
+    /// What is being received from another node.
+    pub transfer: Option<Progress>,
+    /// The page that the background scrub has reached; 0 between two scrubs.
+    pub scrub_page: u32,
+    /// When a background scrub last ended, in seconds since 1970; 0: never.
+    pub scrubbed_at: u64,
+    /// Copies that were set aside for the owner. Only the registry's list has them.
+    pub kept: Vec<KeptFile>,
+    /// Only the registry's list has them.
+    pub repairs: RepairStats,
+}
+
+impl Database {
+    pub fn status(self: &Arc<Self>) -> DatabaseStatus {
+        let region0 = self.storage.holder().region(0).ok();
+        let header = region0.and_then(wal_index::read_header);
+        let backfilled = region0.map_or(0, |region| wal_index::backfilled(region).0);
+        let wal_bytes = header.map_or(0, |header| self.storage.wal_bytes(header.max_frame));
+        let unreadable = self.unreadable();
+        let state = &mut *self.state();
+        let writer = self.step(state, |path| path.long_writer());
+        DatabaseStatus {
+            id: self.id.0,
+            name: self.name.clone(),
+            page_size: self.page_size.get(),
+            open: true,
+            pages: state.applied.pages(),
+            index: state.applied.last(),
+            durable_index: state.applied.durable().position.index,
+            checksum: state.applied.hashes().checksum().to_string(),
+            wal_frames: header.map_or(0, |header| header.max_frame.0),
+            wal_backfilled: backfilled,
+            wal_bytes,
+            wal_kept_by_reader: state.growth.is_overlong(wal_bytes) && self.storage.has_readers(),
+            unfinished_parts: state.apply.run().parts(),
+            queued: state.apply.queued() + usize::from(state.apply.is_worker_running()),
+            lagging: state.apply.stalled_for().map(|stalled| {
+                let seconds = stalled.as_secs();
+                format!("an app on this node stopped in the middle of a transaction {seconds} s ago")
+            }),
+            waiting: state.write.waiting(),
+            writer,
+            fenced: state.health.fence().map(Fence::to_string),
+            unreadable,
+            transfer: state.health.transfer(),
+            scrub_page: state.health.scrub_mark().next.map_or(0, |page| page.0),
+            scrubbed_at: state.health.scrub_mark().ended,
+            ..DatabaseStatus::default()
+        }
+    }
+}
