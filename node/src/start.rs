@@ -260,7 +260,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(repair::watch(node.clone()));
     tokio::spawn(takeover::run(node.clone(), asked.changed));
     // Databases that were found changed or damaged when they were opened.
-    for database in node.registry().open_ones().iter().filter(|database| database.fenced().is_some()) {
+    for database in node.registry().open_databases().iter().filter(|database| database.fenced().is_some()) {
         warn!(database = database.name, "fenced: {}", database.fenced().unwrap_or_default());
     }
     tokio::spawn(checkpointer::run(node.clone(), asked.checkpoints));
@@ -354,7 +354,7 @@ pub async fn stop(node: &Arc<Node>) {
     if node.raft().diverged().is_some() {
         // Its files are the only copy of their history: no checkpoint, purge or upload. A start rebuilds the
         // WALs from the log, which must be complete for the owner to find all commits.
-        let databases = node.registry().open_ones();
+        let databases = node.registry().open_databases();
         let replayed = futures_util::future::join_all(databases.iter().map(|database| database.caught_up()));
         let _ = timeout(SETTLE, replayed).await;
         let _ = std::fs::remove_file(node.socket_path());
@@ -363,7 +363,7 @@ pub async fn stop(node: &Arc<Node>) {
     let ours = node.clone();
     let _ = spawn_blocking(move || {
         let deadline = Instant::now() + CHECKPOINT_AT_STOP;
-        for database in ours.registry().open_ones() {
+        for database in ours.registry().open_databases() {
             // A checkpoint that is under way would keep this one from being made.
             database.storage.await_checkpoint(deadline);
             let _ = checkpoint(&database);
@@ -420,7 +420,7 @@ async fn follow_leadership(node: Arc<Node>) {
             if state == ServerState::Leader {
                 node.claims.begin(term, members == 1);
             }
-            node.registry().open_ones().iter().for_each(|database| database.poll_writers());
+            node.registry().open_databases().iter().for_each(|database| database.poll_writers());
         }
     }
 }
@@ -434,7 +434,7 @@ async fn become_ready(node: Arc<Node>) {
     if let Some(index) = status.committed_index {
         node.wait_taken(index).await;
     }
-    for database in node.registry().open_ones() {
+    for database in node.registry().open_databases() {
         // An app that holds the gate lock may be paused, or wait inside COMMIT for this node to be ready.
         let stuck = async {
             while !database.is_blocked_by_app() {

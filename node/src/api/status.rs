@@ -115,7 +115,7 @@ async fn in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
     node.wait_taken(index).await;
     // A closed database has all its entries.
     for id in node.registry().in_use() {
-        if let Some(database) = node.registry().open(id).await? {
+        if let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? {
             database.caught_up().await;
         }
     }

@@ -249,7 +249,7 @@ fn removed(node: &Arc<Node>, by: &str) {
     error!(leader = by, "{why}");
     node.raft().stand_for_election(false);
     node.leadership().set_removed(Some(why));
-    node.registry().open_ones().iter().for_each(|database| database.poll_writers());
+    node.registry().open_databases().iter().for_each(|database| database.poll_writers());
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ pub(super) async fn serve(
 /// On the leader: stops transactions that apps of this node have begun. Those that Raft has when this returns
 /// may still commit; apps can repeat the others.
 async fn end_leases(node: &Arc<Node>, other: NodeId) {
-    for database in node.registry().open_ones() {
+    for database in node.registry().open_databases() {
         if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
             let _ = timeout(SENDING, sent).await;
         }
@@ -222,7 +222,7 @@ impl Claim {
 
     /// Waits until readers find everything that is in this node's log.
     async fn caught_up(&self) {
-        for database in self.node.registry().open_ones() {
+        for database in self.node.registry().open_databases() {
             database.caught_up().await;
         }
     }

@@ -114,7 +114,8 @@ pub(crate) fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
 
 /// Waits until this node's log has everything that was proposed before now.
 async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), String> {
-    let database = node.registry().open(database).await?.ok_or("it was dropped")?;
+    let database =
+        node.registry().open(database).await.map_err(|error| error.to_string())?.ok_or("it was dropped")?;
     let index = leases::settle(node, &database, None, id).await?;
     node.wait_taken(index).await;
     Ok(())

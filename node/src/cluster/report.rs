@@ -89,13 +89,13 @@ pub(crate) fn verification(node: &Node, index: u64) -> Value {
                 json!({ "name": name, "id": id.0, "error": fault })
             }
             Some(found) => {
-                complete &= found.scrubbed != Scrubbed::Underway && found.file != Hashed::Underway;
+                complete &= found.scrubbed != Scrubbed::InProgress && found.file != Hashed::InProgress;
                 let (sha256, mut fault) = match found.file {
-                    Hashed::No | Hashed::Underway => (None, None),
+                    Hashed::NotRequested | Hashed::InProgress => (None, None),
                     Hashed::Sha256(hash) => (Some(hash), None),
                     Hashed::Failed(why) => (None, Some(why)),
                 };
-                if let Scrubbed::Damaged(why) = found.scrubbed {
+                if let Scrubbed::Corrupt(why) = found.scrubbed {
                     fault = Some(why);
                 }
                 json!({

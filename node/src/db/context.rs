@@ -89,7 +89,7 @@ pub struct Settings {
 
 /// The receivers of requests from databases.
 #[derive(Debug)]
-pub struct Chores {
+pub struct MaintenanceRequests {
     pub checkpoints: mpsc::UnboundedReceiver<DbId>,
     pub repairs: mpsc::UnboundedReceiver<DbId>,
     /// Databases with changes that a start has found.
@@ -116,7 +116,7 @@ impl Context {
 
 impl Context {
     /// The context of a node that starts on the current runtime.
-    pub fn new(node_id: u64, settings: Settings) -> (Context, Chores) {
+    pub fn new(node_id: u64, settings: Settings) -> (Context, MaintenanceRequests) {
         let (checkpoints, to_checkpoint) = mpsc::unbounded_channel();
         let (repairs, to_repair) = mpsc::unbounded_channel();
         let (changed, to_take_over) = mpsc::unbounded_channel();
@@ -141,7 +141,10 @@ impl Context {
             #[cfg(test)]
             sim: Default::default(),
         };
-        (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
+        (
+            context,
+            MaintenanceRequests { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over },
+        )
     }
 
     pub(crate) fn set_lease_timeout(&self, timeout: Option<Duration>) {

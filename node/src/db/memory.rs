@@ -4,7 +4,7 @@
 //! values at the same time take turns: a thread that called [`take_turns`] waits inside SQLite's allocator
 //! until the long values of this process fit into `BUDGET`. A thread that holds one gets more without
 //! waiting, up to `MAX_HELD`; otherwise two could wait for each other. A client that receives its value
-//! slowly delays the others by `PATIENCE` at most, and many clients by `MAX_WAIT`: after that the limit is
+//! slowly delays the others by `SLOW_CLIENT_TIMEOUT` at most, and many clients by `MAX_WAIT`: after that the limit is
 //! `CEILING`.
 //!
 //! SQLite would call its allocator under a lock of the whole process to keep statistics of memory. [`install`] turns them
@@ -27,11 +27,11 @@ const CEILING: usize = 1 << 30;
 /// Bytes of long values that one thread may hold: a value of 256 MiB and one that SQL computes from it.
 const MAX_HELD: usize = 520 << 20;
 /// How long a client that receives its value slowly delays others.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long many clients delay others. Shorter than the usual `timeout` of a request.
 const MAX_WAIT: Duration = Duration::from_secs(15);
-/// Pause between two checks whether a waiting request has ended.
-const LOOK: Duration = Duration::from_millis(50);
+/// The time between two checks whether a waiting request has ended.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why SQLite didn't get memory.
 pub const EXHAUSTED: &str = "out of memory: the long values of one statement may take 520 MiB at a time";
 
@@ -119,18 +119,18 @@ impl Drop for Turns {
     }
 }
 
-/// Whether a thread that has waited since `began` has to wait longer.
-fn is_patient(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
+/// Whether `BUDGET` still applies to a thread that has waited since `began`.
+fn keeps_budget(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
     let progress = freed.map_or(began, |freed| freed.max(began));
-    now - progress < PATIENCE && now - began < MAX_WAIT
+    now - progress < SLOW_CLIENT_TIMEOUT && now - began < MAX_WAIT
 }
 
 /// Whether a thread may allocate this much more. `None`: not yet.
-fn may_have(bytes: usize, held: usize, total: usize, is_patient: bool) -> Option<bool> {
+fn may_have(bytes: usize, held: usize, total: usize, keeps_budget: bool) -> Option<bool> {
     if held > 0 {
         return Some(held + bytes <= MAX_HELD);
     }
-    let limit = if is_patient { BUDGET } else { CEILING };
+    let limit = if keeps_budget { BUDGET } else { CEILING };
     (total == 0 || total + bytes <= limit).then_some(true)
 }
 
@@ -139,18 +139,21 @@ fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     let mut total = lock(&TOTAL);
     let began = Instant::now();
     loop {
-        let is_patient = fault::is_patient() || is_patient(Instant::now(), began, total.freed);
+        let keeps_budget = fault::is_patient() || keeps_budget(Instant::now(), began, total.freed);
         let may = IS_OVER.try_with(|is_over| match &*is_over.borrow() {
             None => Some(true),
             Some(is_over) => {
-                may_have(bytes, HELD.get(), total.bytes, is_patient).or_else(|| is_over().then_some(false))
+                may_have(bytes, HELD.get(), total.bytes, keeps_budget).or_else(|| is_over().then_some(false))
             }
         });
         // The thread is ending, and takes no turns any more.
         match may.unwrap_or(Some(true)) {
             Some(true) => return Some(total),
             Some(false) => return None,
-            None => total = FREED.wait_timeout(total, LOOK).unwrap_or_else(PoisonError::into_inner).0,
+            None => {
+                total =
+                    FREED.wait_timeout(total, CANCEL_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
+            }
         }
     }
 }
@@ -242,9 +245,9 @@ mod tests {
     fn a_queue_of_fast_clients_keeps_to_the_budget() {
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
-        assert!(is_patient(after(4), began, None) && !is_patient(after(5), began, None));
-        assert!(is_patient(after(9), began, Some(after(5))), "one has just gone");
-        assert!(!is_patient(after(15), began, Some(after(14))), "there are too many");
-        assert!(is_patient(after(4), began, Some(began - PATIENCE)), "that was before");
+        assert!(keeps_budget(after(4), began, None) && !keeps_budget(after(5), began, None));
+        assert!(keeps_budget(after(9), began, Some(after(5))), "one has just gone");
+        assert!(!keeps_budget(after(15), began, Some(after(14))), "there are too many");
+        assert!(keeps_budget(after(4), began, Some(began - SLOW_CLIENT_TIMEOUT)), "that was before");
     }
 }

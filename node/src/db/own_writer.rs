@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long a writer waits for its turn before it checks whether its clients still wait.
-const ATTEMPT: Duration = Duration::from_millis(100);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The gate's answers to a writer.
 #[derive(Debug, Default)]
@@ -29,16 +29,16 @@ pub type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
 #[derive(Clone, Default)]
 pub struct GateLog {
     answers: Arc<Mutex<Answers>>,
-    question: Arc<Mutex<Option<BeforeProposal>>>,
+    before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
 }
 
 impl GateLog {
     /// Calls this before each later transaction is proposed.
-    pub fn ask_first(&self, question: Option<BeforeProposal>) {
-        *lock(&self.question) = question;
+    pub fn ask_first(&self, hook: Option<BeforeProposal>) {
+        *lock(&self.before_proposal) = hook;
     }
 
-    fn note(&self, outcome: &Outcome) {
+    fn record(&self, outcome: &Outcome) {
         let mut answers = lock(&self.answers);
         if let Outcome::Committed(index) = outcome {
             answers.committed = Some(*index);
@@ -74,7 +74,7 @@ impl Gate for WatchedGate {
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
         // Connections that write for clients have no busy handler, and try again for as long as the clients
         // wait.
-        let answer = self.inner.acquire(wait.max(ATTEMPT));
+        let answer = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
         lock(&self.gate_log.answers).refusal = answer.as_ref().err().cloned();
         answer
     }
@@ -82,18 +82,18 @@ impl Gate for WatchedGate {
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), String> {
         let answer = self.inner.part(grant, message);
         if let Err(why) = &answer {
-            self.gate_log.note(&Outcome::Refused(why.clone()));
+            self.gate_log.record(&Outcome::Refused(why.clone()));
         }
         answer
     }
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
-        let answer = lock(&self.gate_log.question).as_mut().map_or(Ok(()), |question| question(id));
+        let answer = lock(&self.gate_log.before_proposal).as_mut().map_or(Ok(()), |hook| hook(id));
         let outcome = match answer {
             Ok(()) => self.inner.commit(grant, id, target, message),
             Err(why) => Outcome::Refused(why),
         };
-        self.gate_log.note(&outcome);
+        self.gate_log.record(&outcome);
         outcome
     }
 
@@ -121,11 +121,11 @@ mod tests {
     #[test]
     fn a_commit_is_remembered_whatever_comes_after_it() {
         let gate_log = GateLog::default();
-        gate_log.note(&Outcome::Committed(7));
-        gate_log.note(&Outcome::Refused("the leader has changed".into()));
-        let said = gate_log.take();
-        assert_eq!(said.committed, Some(7));
-        assert!(matches!(said.outcome, Some(Outcome::Refused(_))));
+        gate_log.record(&Outcome::Committed(7));
+        gate_log.record(&Outcome::Refused("the leader has changed".into()));
+        let answers = gate_log.take();
+        assert_eq!(answers.committed, Some(7));
+        assert!(matches!(answers.outcome, Some(Outcome::Refused(_))));
         assert_eq!(gate_log.take().committed, None);
     }
 }

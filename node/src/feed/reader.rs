@@ -279,7 +279,11 @@ impl Reader {
         let has_feed = registry
             .name_of(id)
             .is_some_and(|name| self.node.context().fed.get().is_some_and(|fed| fed.has(&name)));
-        let database = if has_feed { Handle::current().block_on(registry.open(id))? } else { None };
+        let database = if has_feed {
+            Handle::current().block_on(registry.open(id)).map_err(|error| error.to_string())?
+        } else {
+            None
+        };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
             None => _ = self.without.insert(id),

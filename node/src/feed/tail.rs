@@ -66,7 +66,9 @@ impl Tail {
         id: DbId,
         index: u64,
     ) -> Result<Option<Tail>, String> {
-        let Some(database) = node.registry().open(id).await? else { return Ok(None) };
+        let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? else {
+            return Ok(None);
+        };
         if database.poll_installed() {
             return Err("the database has just come from another node".into());
         }

@@ -111,14 +111,14 @@ pub(crate) async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
                 Some(ids) => ids.into_iter().filter_map(|id| node.registry().get(id)).collect(),
                 None => return,
             },
-            _ = all.tick() => node.registry().open_ones(),
+            _ = all.tick() => node.registry().open_databases(),
             _ = look.tick() => {
-                for database in node.registry().open_ones() {
+                for database in node.registry().open_databases() {
                     database.watch_readers();
                     database.watch_recovery(node.taken());
                 }
                 let durable = node.machine().durable().map_or(0, |position| position.index);
-                let mut due = node.registry().open_ones();
+                let mut due = node.registry().open_databases();
                 if node.raft().bytes_after(durable) <= MAX_REPLAY {
                     due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE).collect();
                 }
@@ -180,7 +180,7 @@ fn read(node: &Node) -> u64 {
 /// The error names the first database that was left out. Blocks.
 pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), String> {
     let mut result = Ok(());
-    for database in node.registry().open_ones() {
+    for database in node.registry().open_databases() {
         let name = &database.name;
         result = result.and(match database.checkpoint_by(deadline) {
             Ok(true) => Ok(()),

@@ -273,7 +273,7 @@ pub async fn watch(node: Arc<Node>) {
         look.tick().await;
         let registry = node.registry().clone();
         let looked = node.context().on_thread(move || {
-            registry.open_ones().iter().for_each(|database| database.watch_files());
+            registry.open_databases().iter().for_each(|database| database.watch_files());
             registry.check_closed();
         });
         if let Err(error) = looked.await {

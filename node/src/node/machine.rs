@@ -242,10 +242,10 @@ impl Machine {
                     }
                     let logged = Logged { position, head, body: body.clone() };
                     self.registry
-                        .hand(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
+                        .dispatch(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
                 }
                 Ok(Command::Void { database, transaction }) => {
-                    self.registry.hand(database, state.taken, |heads| {
+                    self.registry.dispatch(database, state.taken, |heads| {
                         heads.void(position, database, transaction);
                         Entry::Void { index: position.index }
                     });
@@ -300,7 +300,7 @@ impl Machine {
         }
         let index = manifest.position.map_or(0, |position| position.index);
         manifest.store(&self.manifest_path)?;
-        self.registry.manifest_names(&manifest.ids());
+        self.registry.prune_tombstones(&manifest.ids());
         let mut state = lock(&self.state);
         // The manifest has the newest membership at or below the position, so older ones aren't needed.
         state.memberships.retain(|(at, _)| *at > index);
@@ -354,7 +354,7 @@ impl StateMachine for Machine {
     fn remembered(&self) -> Vec<u64> {
         let published = |database: &Arc<Database>| database.with_health(|it| it.published_before().to_vec());
         let mut all: Vec<_> =
-            self.registry.open_ones().iter().flat_map(published).map(|(index, _)| index).collect();
+            self.registry.open_databases().iter().flat_map(published).map(|(index, _)| index).collect();
         all.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
         all
     }

@@ -47,7 +47,7 @@ pub(super) fn entry(world: &World, entry: &Entry) {
 pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
     let taken = live.node.taken();
-    for database in live.node.registry().open_ones().into_iter().filter(|database| is_served(database)) {
+    for database in live.node.registry().open_databases().into_iter().filter(|database| is_served(database)) {
         let (name, last) = (&database.name, database.with_applied(Applied::last));
         let model = world.model();
         let history = model.history(database.id);
@@ -88,7 +88,7 @@ pub(super) async fn audit(world: Arc<World>) {
         for node in world.live_nodes() {
             step(&world, node);
             let Some(live) = world.live(node) else { continue };
-            for database in live.node.registry().open_ones() {
+            for database in live.node.registry().open_databases() {
                 if !is_served(&database) || database.displaced().is_some() {
                     continue;
                 }

@@ -120,7 +120,7 @@ impl World {
             _lock: start::lock(&dir.join("lock")).map_err(|e| text(&e))?,
         });
         start::begin(&node);
-        for database in node.registry().open_ones() {
+        for database in node.registry().open_databases() {
             if let Some(why) = database.fenced() {
                 check::fence(self, id, &database, &why);
             }
@@ -156,7 +156,7 @@ impl World {
             std::fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
         for path in entries.filter(|path| path.extension().is_some_and(|it| it == "db")) {
             let Ok(Some((id, size))) = SideFile::identify(&path) else { continue };
-            if let Ok((durable, published, _)) = SideFile::glance(&path, id, size) {
+            if let Ok((durable, published, _)) = SideFile::read_summary(&path, id, size) {
                 if durable.target > durable.position.index {
                     self.saw(Visit::Begun);
                 }
@@ -190,7 +190,7 @@ impl World {
     async fn watch(&self, id: u64, node: Arc<Node>) {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            for database in node.registry().open_ones() {
+            for database in node.registry().open_databases() {
                 if let Some(why) = database.fenced() {
                     check::fence(self, id, &database, &why);
                 }

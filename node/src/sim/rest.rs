@@ -52,7 +52,7 @@ fn state(world: &World, id: u64) -> Option<State> {
         return None;
     }
     let mut databases = Vec::new();
-    for database in live.node.registry().open_ones() {
+    for database in live.node.registry().open_databases() {
         let status = database.status();
         if !database.is_idle() {
             return None;
@@ -81,7 +81,7 @@ pub(crate) fn describe(world: &World) {
         for (name, why) in live.node.registry().faults() {
             note!(world, "node {id}: {name}: {why}");
         }
-        for database in live.node.registry().open_ones() {
+        for database in live.node.registry().open_databases() {
             if database.name == MAIN {
                 note!(world, "node {id}: {}", database.debug());
             }

@@ -52,7 +52,7 @@ async fn give(
     let refused = move |why: String| TransferError::Refused { peer: here, why };
     let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
     let ask = TransferRequest::decode(ask).map_err(refused)?;
-    let database = registry.open(ask.database).await.map_err(refused)?;
+    let database = registry.open(ask.database).await.map_err(|error| refused(error.to_string()))?;
     let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
     // Hashes of pages that this node's copy doesn't have are ignored.
     let ours = database.pages() as usize;

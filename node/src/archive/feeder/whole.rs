@@ -85,7 +85,7 @@ impl Feeder<'_> {
     /// without a gap. `None`: it was dropped.
     async fn view(&self, id: DbId) -> Result<Option<(Arc<Database>, View)>, String> {
         let ready = async {
-            let database = self.node.registry().open(id).await?;
+            let database = self.node.registry().open(id).await.map_err(|error| error.to_string())?;
             if let Some(database) = &database {
                 database.fresh().await;
             }

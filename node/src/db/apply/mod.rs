@@ -300,7 +300,7 @@ impl ApplyState {
 
     /// Releases the hold if too many bytes would wait for the repair with this transaction.
     pub fn limit_hold(&mut self, commit: &Commit) {
-        self.queue.make_room(commit.index(), commit.bytes());
+        self.queue.limit_hold(commit.index(), commit.bytes());
     }
 
     pub fn behind(&self) -> Option<Behind> {

@@ -128,7 +128,7 @@ impl Queue {
 
     /// Prepares for an entry of this many bytes. If too many wait for a repair, they are skipped instead, and
     /// the next attempt at a repair requests a newer state.
-    pub fn make_room(&mut self, index: u64, bytes: usize) {
+    pub fn limit_hold(&mut self, index: u64, bytes: usize) {
         if self.hold.is_some_and(|hold| index > hold) && self.bytes + bytes > MAX_HELD {
             self.hold = None;
         }

@@ -2,10 +2,10 @@
 //! and workers may be slower. While more than `--queue-mib` wait in all databases together, the node stops reading
 //! entries from the log.
 //!
-//! It waits only for workers that can make progress. For a worker that a stalled app blocks, it waits only a
-//! moment, as the other databases must continue; entries beyond the bound are then discarded (`crate::db::database::lag`).
+//! It waits only for workers that can make progress. For a worker that a stalled app blocks, it waits only
+//! briefly, as the other databases must continue; entries beyond the bound are then discarded (`super::lag`).
 //! A fenced database skips its entries, or keeps them for the repair up to a bound of its own
-//! (`crate::db::database::publish`). Everything else that a worker waits for ends without further entries: the disk, a
+//! (`crate::db::apply::queue`). Everything else that a worker waits for ends without further entries: the disk, a
 //! checkpoint, a snapshot, and the sync of the log.
 
 use super::{Database, State};
@@ -140,8 +140,8 @@ mod tests {
     /// How long anything may take. Other programs may keep the machine busy.
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Hands over entries as the log does, until there has been no room for so long; returns the next one.
-    async fn hand_over(
+    /// Dispatches entries as the log does, until there has been no capacity for `limit`; returns the next one.
+    async fn dispatch_many(
         context: &Context,
         database: &Arc<Database>,
         mut next: u64,
@@ -175,16 +175,16 @@ mod tests {
             let _ = released.recv();
         });
         is_locked.recv().unwrap();
-        let next = hand_over(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
+        let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
         assert!(next < 3 + MANY, "all {MANY} transactions were taken");
         assert_eq!(busy.processed_index(), 1);
         drop(release);
         disk.join().unwrap();
-        // It has room again, without a look from time to time.
+        // The worker has freed capacity.
         timeout(LONG, context.wait_for_capacity()).await.unwrap();
         let mut next = next;
         while next < 3 + MANY {
-            next = hand_over(&context, &busy, next, next - 1, LONG).await;
+            next = dispatch_many(&context, &busy, next, next - 1, LONG).await;
         }
         busy.settled().await;
         assert_eq!((busy.fenced(), busy.processed_index()), (None, next - 1));
@@ -196,7 +196,7 @@ mod tests {
         assert!(next < 3 + MANY, "all {MANY} transactions were taken");
         assert_eq!(busy.fenced(), None);
         timeout(LONG, context.wait_for_capacity()).await.unwrap();
-        let last = hand_over(context, busy, next, next - 1, LONG).await;
+        let last = dispatch_many(context, busy, next, next - 1, LONG).await;
         assert_eq!(last, next + MANY, "an app that stands still holds up the log");
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
@@ -211,7 +211,7 @@ mod tests {
         let (_registry, context, busy, other) = two(dir.path()).await;
         let app = GateLock::open(busy.path(), false).unwrap();
         assert!(app.try_lock().unwrap());
-        let next = hand_over(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
+        let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
         others_continue(&context, &busy, &other, next).await;
         app.unlock().unwrap();
         busy.settled().await;
@@ -234,7 +234,7 @@ mod tests {
             None,
         );
         assert!(matches!(begun.outcome.await, Ok(Outcome::Committed(3))));
-        let next = hand_over(&context, &busy, 4, 3, 3 * POLL_INTERVAL).await;
+        let next = dispatch_many(&context, &busy, 4, 3, 3 * POLL_INTERVAL).await;
         assert!(busy.is_blocked_by_app());
         others_continue(&context, &busy, &other, next).await;
         assert!(busy.status().lagging.is_some());

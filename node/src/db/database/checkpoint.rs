@@ -3,7 +3,7 @@
 //! A checkpoint may copy only what this node's log has on disk: a committed entry can still be unsynced
 //! here, and a file that is ahead of the log could not be rebuilt from it. So:
 //!
-//! 1. with the worker paused for a moment, so that nobody publishes, a reader takes a snapshot at entry `I`: its read mark keeps
+//! 1. with the worker paused briefly, so that nobody publishes, a reader takes a snapshot at entry `I`: its read mark keeps
 //!    SQLite from copying anything newer;
 //! 2. wait until the log is on disk up to `I`; put the *target* `I` on record, synced;
 //! 3. `PRAGMA wal_checkpoint(PASSIVE)`, beside readers and writers;
@@ -25,7 +25,7 @@
 //! Under steady load, such a checkpoint never reaches the WAL's end, which the WAL needs to restart. So a WAL
 //! far beyond the limit gets a second, short checkpoint on the worker, while nobody publishes
 //! (`checkpoint_all`). A writer without pauses would still keep the WAL from restarting, as it takes its read
-//! mark before that checkpoint ends. So the VFS lets it wait a moment (`Connection::await_checkpoint`).
+//! mark before that checkpoint ends. So the VFS lets it wait briefly (`Connection::await_checkpoint`).
 
 use super::view::PausedRead;
 use super::worker::Worker;
@@ -152,7 +152,7 @@ impl Database {
     }
 
     /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
-    /// lifted the fence, and an unproven or touched file gets no stamp.
+    /// lifted the fence, and an unproven or externally written file gets no stamp.
     pub(super) fn update_durable(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
         let mut files = self.storage.files();
         let (before, is_fenced, is_unproven) = {
@@ -365,7 +365,7 @@ pub(super) fn try_until(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::database::regressions::{created, install_with, pages, take_at};
+    use crate::db::database::regressions::{created, dispatch_at, install_with, pages};
     use crate::db::storage::incoming::incoming_path;
 
     /// SQLite skips the pages that the repair has written again, so the file has neither image of them.
@@ -374,7 +374,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
         let state = pages(database.path(), 10);
-        take_at(&database, 10, 1, &state);
+        dispatch_at(&database, 10, 1, &state);
         database.settled().await;
         let (ours, runtime, repaired) = (database.clone(), tokio::runtime::Handle::current(), state.clone());
         let checkpoints = move || {

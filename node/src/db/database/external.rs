@@ -22,7 +22,6 @@ use tracing::{info, warn};
 
 /// Limit for applying the entries that were handed to the old files, as an app may keep the gate lock.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
@@ -180,12 +179,12 @@ mod tests {
 
     /// The stamp was taken after the read, so it vouched for a page that was written behind the reader.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_write_during_the_read_of_a_touched_file_is_not_stamped() {
+    async fn a_write_during_the_scan_of_an_externally_written_file_is_not_stamped() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
         let reads = move || {
             let stored =
-                || SideFile::glance(database.path(), database.id, database.page_size).unwrap().0.stamp;
+                || SideFile::read_summary(database.path(), database.id, database.page_size).unwrap().0.stamp;
             for is_written in [true, false] {
                 database.external.request_scan();
                 assert!(database.external.claim_scan());
@@ -210,7 +209,7 @@ mod tests {
 
     /// A larger file that was copied over the database was truncated before any of it had been read.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_touched_file_is_truncated_only_after_a_complete_read() {
+    async fn an_externally_written_file_is_truncated_only_after_a_complete_scan() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
         let reads = move || {

@@ -116,7 +116,7 @@ impl Database {
                 warn!(database = self.name, "this replica differs from the cluster's; it is kept as {kept}");
                 Ok(())
             }
-            Err(ExportError::Damaged { .. }) => Ok(()),
+            Err(ExportError::Corrupt { .. }) => Ok(()),
             Err(ExportError::Db(error)) => Err(error),
             Err(ExportError::Receiver(error)) => Err(DbError::io(&path, "writing it")(error)),
         }
@@ -131,7 +131,7 @@ mod tests {
     use crate::core::head_table::HeadTable;
     use crate::core::heads::Heads;
     use crate::db::apply::entry::{Entry, Logged};
-    use crate::db::database::regressions::{admit, at, created, hand_over, hashes, pages};
+    use crate::db::database::regressions::{admit, at, created, decide_and_dispatch, hashes, pages};
     use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
     use quire_vfs::format::{FrameNo, PageNo};
     use quire_vfs::gate::proto::{Outcome, WalTarget};
@@ -171,7 +171,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
         miss(&database, logged(&database, 2, Piece::Part { sequence: 0 }));
-        hand_over(&database, logged(&database, 3, Piece::Last(Before { parts: 1, pages: 1, fills: 0 })));
+        decide_and_dispatch(
+            &database,
+            logged(&database, 3, Piece::Last(Before { parts: 1, pages: 1, fills: 0 })),
+        );
         database.fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("entry 3 commits a large transaction")));
     }
@@ -192,7 +195,7 @@ mod tests {
         let (_registry, database) = created(dir.path()).await;
         let begun = begin_commit(&database).await;
         database.fence(&mut database.state(), "for a test");
-        hand_over(&database, logged(&database, 2, Piece::Whole));
+        decide_and_dispatch(&database, logged(&database, 2, Piece::Whole));
         database.begin_term(2);
         let outcome = begun.outcome.await.unwrap();
         assert!(

@@ -86,12 +86,12 @@ impl Database {
         Ok(())
     }
 
-    /// Whether an app keeps the worker from publishing, even for a moment.
+    /// Whether an app keeps the worker from publishing, however briefly.
     pub fn is_blocked_by_app(&self) -> bool {
         self.state().apply.blocked_since().is_some()
     }
 
-    /// Whether an app has kept the worker from publishing for longer than a moment.
+    /// Whether an app has kept the worker from publishing for so long that it counts as stalled.
     pub(crate) fn has_stalled_app(&self) -> bool {
         self.state().apply.stalled_for().is_some()
     }

@@ -64,7 +64,7 @@ mod tests {
     use crate::db::apply::entry::Logged;
     use crate::db::apply::queue::Work;
     use crate::db::database::Database;
-    use crate::db::database::regressions::{at, created, hand_over, hashes, pages};
+    use crate::db::database::regressions::{at, created, decide_and_dispatch, hashes, pages};
     use quire_vfs::format::PageNo;
     use quire_vfs::format::transaction::{TxnId, encode_head};
     use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ mod tests {
                 all = after;
             }
             let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin };
-            hand_over(&database, Logged { position: at(index), head, body: body.into() });
+            decide_and_dispatch(&database, Logged { position: at(index), head, body: body.into() });
         }
         drop(go_on);
         database.settled().await;

@@ -90,7 +90,7 @@ impl Database {
             // database open.
             if holder.exclude_readers()? {
                 if !holder.others_attached()? {
-                    Wal::put_away(path)?;
+                    Wal::discard(path)?;
                 }
                 holder.admit_readers();
             }

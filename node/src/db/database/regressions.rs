@@ -134,17 +134,23 @@ pub(super) async fn install_with(
 }
 
 /// Hands over the transaction at entry 20, on top of another one.
-fn take(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
-    take_at(database, 20, base, pages);
+fn dispatch(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
+    dispatch_at(database, 20, base, pages);
 }
 
 /// Hands over the transaction at an entry, on top of another one.
-pub(super) fn take_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
-    take_some(database, index, base, pages, pages.len());
+pub(super) fn dispatch_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
+    dispatch_some(database, index, base, pages, pages.len());
 }
 
 /// The same for a transaction that writes only the first `written` of the database's pages.
-fn take_some(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)], written: usize) {
+fn dispatch_some(
+    database: &Arc<Database>,
+    index: u64,
+    base: u64,
+    pages: &[(PageNo, Vec<u8>)],
+    written: usize,
+) {
     let checksum = hashes(pages).checksum();
     let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1 };
     let body = transaction(index, &pages[..written], pages.len()).into();
@@ -152,7 +158,7 @@ fn take_some(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, 
 }
 
 /// Has the database's head decide an entry, and hands it over.
-pub(super) fn hand_over(database: &Arc<Database>, logged: Logged) {
+pub(super) fn decide_and_dispatch(database: &Arc<Database>, logged: Logged) {
     let body = logged.body.clone();
     let entry = Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
     let head = database.context.heads().current(database.id);
@@ -179,7 +185,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     install(&database, &old).await;
 
     database.storage.files().wal_mut().fail();
-    take(&database, 10, &new);
+    dispatch(&database, 10, &new);
     database.settled().await;
     assert!(database.fenced().is_some());
     *database.storage.files().wal_mut() = Wal::open(&path, SIZE).unwrap();
@@ -196,7 +202,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     let database = open(&path).unwrap();
     assert_eq!(database.fenced(), None);
     assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 20));
-    take(&database, 10, &new);
+    dispatch(&database, 10, &new);
     database.settled().await;
     assert_eq!(database.fenced(), None);
     let view = tokio::task::spawn_blocking(move || database.wait_view()).await.unwrap().unwrap();
@@ -225,7 +231,7 @@ async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
 }
 
 /// A repair waited for the gate lock that an app kept, and what came meanwhile was given up, as the queue was full. The
-/// state that was then installed ended before that, but the database passed for whole.
+/// state that was then installed ended before that, but the database counted as complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +248,7 @@ async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_mea
     until("the worker waits for the app", || database.has_stalled_app()).await;
     // More than may wait for an app that stands still.
     let large: Vec<_> = (1..=300).map(|page| (PageNo(page), vec![7; SIZE.bytes()])).collect();
-    take(&database, 1, &large);
+    dispatch(&database, 1, &large);
     until("entries are given up", || {
         database.state().apply.behind().is_some_and(|behind| behind.is_recorded)
     })
@@ -286,7 +292,7 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
     let dir = tempfile::tempdir().unwrap();
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
-    take(&database, 1, &pages(&path, 20));
+    dispatch(&database, 1, &pages(&path, 20));
     database.settled().await;
     assert_eq!(database.fenced(), None);
     drop(registry);
@@ -323,7 +329,7 @@ async fn an_entry_that_comes_again_does_not_make_a_database_older() {
     close(database).await;
     let database = open(&path).unwrap();
     assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 10));
-    take_at(&database, 5, 1, &pages(&path, 5));
+    dispatch_at(&database, 5, 1, &pages(&path, 5));
     database.settled().await;
     assert_eq!((database.fenced(), database.unreadable()), (None, None));
     assert!(
@@ -350,7 +356,7 @@ async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
     let view = tokio::task::spawn_blocking(move || ours.wait_view()).await.unwrap().unwrap();
     assert!(!view.consistent);
     drop(view);
-    take(&database, 1, &pages(&path, 20));
+    dispatch(&database, 1, &pages(&path, 20));
     database.settled().await;
     assert_eq!((database.fenced(), database.unreadable()), (None, None));
     stock().unwrap();
@@ -393,7 +399,7 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
 }
 
 /// Closes a database as a crash does, and opens it by stock SQLite, which copies the WAL into the file when it closes it.
-async fn crash_and_touch(database: Arc<Database>, registry: Arc<Registry>, sql: &str) {
+async fn crash_and_open_by_stock(database: Arc<Database>, registry: Arc<Registry>, sql: &str) {
     let path = database.path().to_owned();
     drop(registry);
     close(database).await;
@@ -411,15 +417,15 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
     let new = pages(&path, 20);
-    take(&database, 1, &new);
+    dispatch(&database, 1, &new);
     database.settled().await;
-    crash_and_touch(database, registry, "PRAGMA user_version").await;
+    crash_and_open_by_stock(database, registry, "PRAGMA user_version").await;
     assert_eq!(std::fs::read(&path).unwrap(), [new[0].1.as_slice(), &new[1].1].concat());
 
     let database = open(&path).unwrap();
     assert!(database.has_offline_change() && database.fenced().is_none());
     assert!(database.unreadable().is_some(), "the file is ahead of what has been applied");
-    take(&database, 1, &new);
+    dispatch(&database, 1, &new);
     database.settled().await;
     assert_eq!((database.has_offline_change(), database.unreadable()), (false, None));
     let ours = database.clone();
@@ -439,13 +445,13 @@ async fn what_a_stock_program_has_written_is_a_change() {
         let mut head = pages(&path, 20)[..1].to_vec();
         head[0].1[31] = 1;
         if is_written_again {
-            take(&database, 1, &head);
+            dispatch(&database, 1, &head);
             database.settled().await;
         }
-        crash_and_touch(database, registry, "PRAGMA user_version = 77").await;
+        crash_and_open_by_stock(database, registry, "PRAGMA user_version = 77").await;
         let database = open(&path).unwrap();
         if is_written_again {
-            take(&database, 1, &head);
+            dispatch(&database, 1, &head);
             database.settled().await;
         }
         assert!(database.has_offline_change() && database.unreadable().is_some());
@@ -462,7 +468,7 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     let pages = pages(database.path(), 10);
-    take_at(&database, 10, 1, &pages);
+    dispatch_at(&database, 10, 1, &pages);
     database.settled().await;
     let delta = PageHashes::delta(2, pages.iter().map(|(page, image)| (*page, image.as_slice())));
     let known = || database.state().applied.known(&delta).len();
@@ -476,21 +482,21 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
 }
 
 /// A checkpoint had copied a page, and the WAL went on without a restart. SQLite read the page from the file then, but
-/// the scrub read it from the WAL, and called a damaged file sound.
+/// the scrub read it from the WAL, and called a corrupt file valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scrub_finds_damage_in_the_file_while_the_wal_still_has_the_page() {
+async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     let [first, second] = pages(database.path(), 10);
     let [newer, _] = pages(database.path(), 20);
-    take_at(&database, 10, 1, &[first, second.clone()]);
+    dispatch_at(&database, 10, 1, &[first, second.clone()]);
     database.settled().await;
     let ours = database.clone();
     let checkpoint = move || (ours.wait_view().unwrap(), ours.checkpoint().unwrap());
     // The reader keeps the WAL from restarting.
     let (reader, is_copied) = tokio::task::spawn_blocking(checkpoint).await.unwrap();
     assert!(is_copied);
-    take_some(&database, 20, 10, &[newer, second], 1);
+    dispatch_some(&database, 20, 10, &[newer, second], 1);
     database.settled().await;
     drop(reader);
     let scrub = async || {
@@ -516,13 +522,13 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     let context = Arc::new(Context { flushed: OnceLock::from(flushed.subscribe()), ..Context::alone() });
     let database = Database::open(context, &path, &described).unwrap();
     let (old, new) = (pages(&path, 10), pages(&path, 20));
-    take_at(&database, 10, 1, &old);
+    dispatch_at(&database, 10, 1, &old);
     database.settled().await;
     // The checkpoint waits for the log between its snapshot and the copy.
     let ours = database.clone();
     let checkpoint = tokio::task::spawn_blocking(move || ours.checkpoint());
     until("the checkpoint has its snapshot", || database.state().applied.dirty().is_empty()).await;
-    take_at(&database, 20, 10, &new);
+    dispatch_at(&database, 20, 10, &new);
     database.settled().await;
     flushed.send_replace(20);
     assert!(checkpoint.await.unwrap().unwrap());
@@ -577,7 +583,7 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     close(database).await;
     edit_offline(&path);
     let database = open(&path).unwrap();
-    take_at(&database, 10, 1, &state);
+    dispatch_at(&database, 10, 1, &state);
     database.settled().await;
     assert!(database.has_offline_change());
     install_with(&database, &state, 10, true).await;
@@ -619,7 +625,7 @@ async fn a_checkpoint_takes_away_nothing_that_the_feed_has_not_read() {
     let (_registry, database) = created(dir.path()).await;
     let context = database.context.clone();
     context.fed.set(FeedWatermark::new(vec!["x".into()])).unwrap();
-    take_at(&database, 10, 1, &pages(database.path(), 10));
+    dispatch_at(&database, 10, 1, &pages(database.path(), 10));
     database.settled().await;
     let checkpoint = async || {
         let ours = database.clone();

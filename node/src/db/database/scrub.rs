@@ -123,9 +123,9 @@ pub(super) async fn after_external_write(database: Arc<Database>) {
 pub(super) async fn for_verification(database: Arc<Database>, index: u64) {
     let read = all(&database).await;
     let found = match (database.fenced(), read) {
-        (Some(why), _) => Scrubbed::Damaged(why),
-        (None, Err(why)) => Scrubbed::Damaged(format!("not read: {why}")),
-        (None, Ok(())) => Scrubbed::Sound,
+        (Some(why), _) => Scrubbed::Corrupt(why),
+        (None, Err(why)) => Scrubbed::Corrupt(format!("not read: {why}")),
+        (None, Ok(())) => Scrubbed::Valid,
     };
     database.state().health.update_verification(index, |verification| verification.scrubbed = found);
 }

@@ -1,4 +1,4 @@
-//! A view: the whole database at one entry, page by page, while writers, readers and checkpoints continue.
+//! A view: all of a database at one entry, page by page, while writers, readers and checkpoints continue.
 //!
 //! Each view holds an ordinary read transaction of the node's SQLite. Its reader slot keeps the frames and pages of its
 //! snapshot from being overwritten. The view reads the pages itself, past SQLite, from the WAL and the file.
@@ -61,7 +61,7 @@ pub struct View {
 }
 
 impl Database {
-    /// Pauses the database for a moment. With `wait`, waits for a running checkpoint first. `None`: it can't
+    /// Pauses the worker, and begins a read transaction. With `wait`, waits for a running checkpoint first. `None`: it can't
     /// be paused now; try again later.
     pub(super) fn pause(self: &Arc<Self>, wait: bool) -> Result<Option<PausedRead<'_>>, DbError> {
         if wait {
@@ -182,7 +182,7 @@ impl Database {
     }
 }
 
-/// A copy failed.
+/// Why a view was not written as a file.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error(transparent)]
@@ -190,7 +190,7 @@ pub enum ExportError {
     #[error(
         "page {page} of {name} is damaged on this node; it is being repaired, take the backup from another node"
     )]
-    Damaged { name: String, page: PageNo },
+    Corrupt { name: String, page: PageNo },
     #[error("{0}")]
     Receiver(#[from] io::Error),
 }
@@ -210,7 +210,7 @@ impl View {
         for page in (1..=self.pages).map(PageNo) {
             if !self.read_verified(page, &mut image)? {
                 database.report_corrupt_page(page, self.position.index);
-                return Err(ExportError::Damaged { name: database.name.clone(), page });
+                return Err(ExportError::Corrupt { name: database.name.clone(), page });
             }
             if page == PageNo(1) {
                 set_journal(&mut image, journal);

@@ -25,7 +25,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 /// How often a thread checks whether another one has finished with a database's files.
-pub(super) const LOOK: Duration = Duration::from_millis(50);
+pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A database that a snapshot names, and that this node doesn't have yet.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Registry {
     /// Opens the files of an arriving database, and creates them if necessary. Blocks.
     pub fn prepare(self: &Arc<Self>, described: &Described) -> Result<Arc<Database>, DbError> {
         let &Described { id, ref name, page_size } = described;
-        self.make_room();
+        self.evict_lru();
         let path = database_path(&self.directory, name);
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
         {
@@ -140,7 +140,7 @@ impl Registry {
     pub(super) fn wait_arrived(&self, is_one: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
         let mut slots = lock(&self.slots);
         while slots.arriving().any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_one(arrival)) {
-            slots = blocking::pause(&self.slots, &self.moved, slots, LOOK);
+            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
         }
         slots
     }
@@ -159,7 +159,7 @@ impl Registry {
     pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
         database.mark_dropped();
         // No manifest names it.
-        tombstone::bury(database.path(), database.id)?.remove();
+        tombstone::remove_database(database.path(), database.id)?.remove();
         Ok(())
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct Closed {
     /// The parts of the open run, while the database gets new files.
     pub large: RunParts,
     /// Why the last attempt to open it failed.
-    pub trouble: Option<String>,
+    pub failure: Option<String>,
 }
 
 impl Closed {
@@ -47,20 +47,20 @@ impl Closed {
             scrub,
             verifications: VecDeque::new(),
             large: RunParts::default(),
-            trouble: None,
+            failure: None,
         }
     }
 
     /// A database whose files the entry at `position` creates, before they are there.
-    pub(super) fn to_come(position: LogPosition, database: Described) -> Closed {
+    pub(super) fn before_creation(position: LogPosition, database: Described) -> Closed {
         let (.., durable) = empty_state(position, database.page_size);
         Closed::new(database, durable, ScrubMark::default())
     }
 
     /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed
-    /// properly, or if somebody has changed it; opening it finds out more.
+    /// properly, or if another program has changed it; opening it finds out more.
     pub(super) fn find(path: &Path, database: &Described) -> Result<Option<Closed>, DbError> {
-        let (durable, published, scrub) = SideFile::glance(path, database.id, database.page_size)?;
+        let (durable, published, scrub) = SideFile::read_summary(path, database.id, database.page_size)?;
         let index = durable.position.index;
         let has_wal = match std::fs::metadata(wal_path(path)) {
             Ok(metadata) => metadata.len() > 0,
@@ -86,7 +86,7 @@ impl Closed {
     }
 
     /// Handles an entry that changes nothing. False: the database has to be opened for it.
-    pub(super) fn knows(&mut self, entry: &Entry) -> bool {
+    pub(super) fn try_absorb(&mut self, entry: &Entry) -> bool {
         match entry {
             Entry::Transaction(logged) | Entry::Part(logged) => {
                 logged.position.index <= self.durable.position.index
@@ -111,8 +111,8 @@ impl Closed {
             index,
             durable_index: index,
             checksum: self.durable.checksum.to_string(),
-            fenced: self.trouble.clone(),
-            unreadable: self.trouble.clone(),
+            fenced: self.failure.clone(),
+            unreadable: self.failure.clone(),
             scrub_page: self.scrub.next.map_or(0, |page| page.0),
             scrubbed_at: self.scrub.ended,
             ..DatabaseStatus::default()
@@ -122,6 +122,6 @@ impl Closed {
 
 impl From<DatabaseSummary> for Closed {
     fn from(DatabaseSummary { database, durable, scrub, verifications, large }: DatabaseSummary) -> Closed {
-        Closed { database, durable, scrub, verifications, large, trouble: None }
+        Closed { database, durable, scrub, verifications, large, failure: None }
     }
 }

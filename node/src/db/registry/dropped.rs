@@ -8,9 +8,9 @@
 //! entry that drops it. So a restart finds the files, and reads the entries again that drop it and create the
 //! next one.
 
-use super::arriving::LOOK;
+use super::arriving::FILES_POLL_INTERVAL;
 use super::slots::{Moving, Open, Slot, Slots, Step};
-use super::{RETRY, Registry};
+use super::{RETRY_DELAY, Registry};
 use crate::core::blocking;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
@@ -43,15 +43,16 @@ impl Registry {
                 if matches!(step, Step::Busy | Step::Creating) {
                     slots.put(id, Slot::Dropped(closed));
                 }
-                (name, matches!(step, Step::Queued | Step::Resting))
+                (name, matches!(step, Step::Queued | Step::Backoff))
             }
             Some(Slot::Dropped(_) | Slot::Arriving(_)) | None => return Ok(None),
         };
         slots.names.remove(&name);
-        slots.needs.forget(id);
+        slots.retention.forget(id);
         drop(slots);
         if has_files {
-            lock(&self.tombstones).push(tombstone::bury(&database_path(&self.directory, &name), id)?);
+            lock(&self.tombstones)
+                .push(tombstone::remove_database(&database_path(&self.directory, &name), id)?);
         }
         Ok(Some(name))
     }
@@ -68,7 +69,7 @@ impl Registry {
                 warn!(database = name, "dropped, but its files are still there: {error}");
                 let registry = self.clone();
                 self.context.spawn(async move {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     let context = registry.context.clone();
                     context.run_blocking(move || registry.finish_drop(id));
                 });
@@ -88,14 +89,14 @@ impl Registry {
         let path = database_path(&self.directory, name);
         let tombstone = match tombstone::find(&path, id)? {
             Some(tombstone) => tombstone,
-            None => tombstone::bury(&path, id)?,
+            None => tombstone::remove_database(&path, id)?,
         };
         {
             let mut tombstones = lock(&self.tombstones);
             tombstones.retain(|tombstone| tombstone.id != id);
             tombstones.push(tombstone);
         }
-        let Some((next, position, page_size)) = self.next_of(id, name) else { return Ok(None) };
+        let Some((next, position, page_size)) = self.claim_successor(id, name) else { return Ok(None) };
         let created = create_files(&path, position, page_size);
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.moving(next) else {
@@ -104,29 +105,29 @@ impl Registry {
                 slots.remove(next);
                 return Err(error);
             }
-            self.is_gone(&mut slots, id);
+            self.forget_dropped(&mut slots, id);
             return Ok(Some(next));
         };
         match created {
-            Ok(durable) => (moving.closed.durable, moving.closed.trouble) = (durable, None),
+            Ok(durable) => (moving.closed.durable, moving.closed.failure) = (durable, None),
             Err(error) => {
                 moving.step = Step::Blocked;
-                moving.closed.trouble = Some(format!("it can't be created: {error}"));
+                moving.closed.failure = Some(format!("it can't be created: {error}"));
                 return Err(error);
             }
         }
-        self.is_idle(&mut slots, next);
-        self.is_gone(&mut slots, id);
+        self.release_files(&mut slots, next);
+        self.forget_dropped(&mut slots, id);
         Ok(None)
     }
 
-    fn is_gone(&self, slots: &mut Slots, id: DbId) {
+    fn forget_dropped(&self, slots: &mut Slots, id: DbId) {
         slots.remove(id);
         self.moved.notify_all();
     }
 
     /// The next database with the name of a dropped one. If there is none, the dropped one is forgotten.
-    fn next_of(&self, id: DbId, name: &str) -> Option<(DbId, LogPosition, PageSize)> {
+    fn claim_successor(&self, id: DbId, name: &str) -> Option<(DbId, LogPosition, PageSize)> {
         let mut slots = lock(&self.slots);
         let next = slots.names.get(name).copied();
         if let Some(next) = next
@@ -136,7 +137,7 @@ impl Registry {
             moving.step = Step::Creating;
             return Some((next, moving.closed.durable.position, moving.closed.database.page_size));
         }
-        self.is_gone(&mut slots, id);
+        self.forget_dropped(&mut slots, id);
         None
     }
 
@@ -144,7 +145,7 @@ impl Registry {
     pub fn wait_dropped(&self) {
         let mut slots = lock(&self.slots);
         while slots.dropped().next().is_some() {
-            slots = blocking::pause(&self.slots, &self.moved, slots, LOOK);
+            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
         }
     }
 }
@@ -187,13 +188,13 @@ mod tests {
     }
 
     /// As if a thread were at the files of a closed database.
-    fn is_being_opened(registry: &Registry, id: u64) {
+    fn begin_opening(registry: &Registry, id: u64) {
         let mut slots = lock(&registry.slots);
         let Some(Slot::Closed(closed)) = slots.remove(DbId(id)) else { panic!("{id} is not closed") };
         slots.put(DbId(id), Slot::Moving(Moving::new(closed, Step::Busy)));
     }
 
-    fn creates(registry: &Arc<Registry>, id: u64, page_size: PageSize) {
+    fn create(registry: &Arc<Registry>, id: u64, page_size: PageSize) {
         assert!(registry.create(at(id), "x", page_size).unwrap());
     }
 
@@ -214,14 +215,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let registry = registry(dir.path());
         let other = PageSize::new(1024).unwrap();
-        creates(&registry, 1, PageSize::DEFAULT);
-        is_being_opened(&registry, 1);
+        create(&registry, 1, PageSize::DEFAULT);
+        begin_opening(&registry, 1);
         let ours = registry.clone();
         let dropped = tokio::task::spawn_blocking(move || ours.drop_database(DbId(1)).unwrap());
         let dropped = timeout(Duration::from_secs(60), dropped).await.expect("it doesn't wait").unwrap();
         assert_eq!(dropped.as_deref(), Some("x"));
         assert_eq!((registry.id_of("x"), registry.contains(DbId(1))), (None, false));
-        creates(&registry, 5, other);
+        create(&registry, 5, other);
         assert_eq!(registry.id_of("x"), Some(DbId(5)));
         let opening = tokio::spawn({
             let registry = registry.clone();
@@ -231,7 +232,7 @@ mod tests {
         assert_eq!((identity(&registry), named(&registry)), (Some(1), vec![(1, true)]));
         // The thread is done.
         let ours = registry.clone();
-        tokio::task::spawn_blocking(move || ours.is_closed(DbId(1))).await.unwrap();
+        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
         let opened = timeout(Duration::from_secs(60), opening).await.unwrap().unwrap().unwrap().unwrap();
         assert_eq!((opened.id, opened.page_size), (DbId(5), other));
         assert_eq!(identity(&registry), Some(5));
@@ -245,15 +246,15 @@ mod tests {
     async fn the_last_of_many_of_a_name_stays() {
         let dir = tempfile::tempdir().unwrap();
         let registry = registry(dir.path());
-        creates(&registry, 1, PageSize::DEFAULT);
-        is_being_opened(&registry, 1);
+        create(&registry, 1, PageSize::DEFAULT);
+        begin_opening(&registry, 1);
         for id in [1, 3, 5] {
             registry.drop_database(DbId(id)).unwrap().unwrap();
-            creates(&registry, id + 2, PageSize::DEFAULT);
+            create(&registry, id + 2, PageSize::DEFAULT);
         }
         assert_eq!(named(&registry), [(1, true)]);
         let ours = registry.clone();
-        tokio::task::spawn_blocking(move || ours.is_closed(DbId(1))).await.unwrap();
+        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
         registry.wait_dropped();
         assert_eq!((identity(&registry), named(&registry)), (Some(7), vec![(7, false)]));
         // Dropped like any other.
@@ -277,7 +278,7 @@ mod tests {
         let create = || Command::CreateDatabase { name: "x".into(), page_size: PageSize::DEFAULT };
         let log = [(1, create()), (2, Command::DropDatabase { database: DbId(1) }), (3, create())];
         apply(&machine, &log[..1]);
-        is_being_opened(&before, 1);
+        begin_opening(&before, 1);
         apply(&machine, &log[1..]);
         before.context.flushed.set(tokio::sync::watch::Sender::new(3).subscribe()).unwrap();
         let stored = tokio::task::spawn_blocking(move || {

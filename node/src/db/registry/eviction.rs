@@ -17,7 +17,7 @@ const REMEMBERED_WHILE_CLOSED: usize = 64;
 impl Registry {
     /// Closes databases that were not used for a while. Blocks.
     pub fn close_idle(self: &Arc<Self>) {
-        self.make_room();
+        self.evict_lru();
         let now = clock::now();
         let mut open: Vec<_> = {
             let slots = lock(&self.slots);
@@ -34,14 +34,14 @@ impl Registry {
         }
     }
 
-    /// Closes the least recently used databases, until there is room for another one, or all others are in
+    /// Closes the least recently used databases, until another one fits, or all others are in
     /// use.
-    pub(super) fn make_room(self: &Arc<Self>) {
+    pub(super) fn evict_lru(self: &Arc<Self>) {
         let mut tried = BTreeSet::new();
         loop {
             let id = {
                 let slots = lock(&self.slots);
-                if slots.places() < self.keep.most {
+                if slots.occupied() < self.keep.most {
                     return;
                 }
                 let free = slots.open().filter(|Open { database, .. }| {
@@ -58,8 +58,8 @@ impl Registry {
     /// Closes a database if nobody uses it, nor has since `unused`. Blocks.
     pub(super) fn close(self: &Arc<Self>, id: DbId, unused: Option<Instant>) {
         let Some(database) = self.get(id) else { return };
-        // The next attempt may succeed. The change feed may wait for the database that this one makes room
-        // for.
+        // The next attempt may succeed. The change feed may wait for the database that this one is
+        // evicted for.
         match database.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10) {
             Ok(true) => {}
             Ok(false) => return,
@@ -90,17 +90,17 @@ impl Registry {
             // Its locks have to be released before another thread may open the files.
             drop(database);
             self.context.heads().shrink(id, REMEMBERED_WHILE_CLOSED);
-            self.is_closed(id);
+            self.finish_close(id);
         } else {
-            self.is_open(id, Arc::new(database), false);
+            self.finish_open(id, Arc::new(database), false);
         }
     }
 
     /// A thread has closed a database.
-    pub(super) fn is_closed(self: &Arc<Self>, id: DbId) {
+    pub(super) fn finish_close(self: &Arc<Self>, id: DbId) {
         let mut slots = lock(&self.slots);
         if slots.moving(id).is_some() {
-            return self.is_idle(&mut slots, id);
+            return self.release_files(&mut slots, id);
         }
         drop(slots);
         self.finish_drop(id);
@@ -108,10 +108,10 @@ impl Registry {
 
     /// Called when no thread uses a database's files any more. Opens it again if that was requested
     /// meanwhile.
-    pub(super) fn is_idle(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+    pub(super) fn release_files(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
         if slots.moving(id).is_some_and(|moving| moving.is_wanted()) {
             self.queue(slots, id);
-        } else if let Some(moving) = slots.end_of(id) {
+        } else if let Some(moving) = slots.take_moving(id) {
             slots.put(id, Slot::Closed(moving.closed));
         }
     }

@@ -1,6 +1,7 @@
 //! Opens a database for the scrub, one at a time. That doesn't count as a use: no other database is closed
 //! for it, and a closed one is closed again at once.
 
+use super::OpenFailed;
 use super::Registry;
 use super::slots::{Slot, Slots};
 use crate::core::command::DbId;
@@ -34,8 +35,8 @@ impl Registry {
 
     /// As [`Registry::open`], but for the scrub. To be returned by [`Registry::put_back`]. Also `None` while
     /// another thread opens or closes it.
-    pub async fn open_for_scrub(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, String> {
-        let mut news = {
+    pub async fn open_for_scrub(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, OpenFailed> {
+        let mut attempts = {
             let mut slots = lock(&self.slots);
             match slots.get(id) {
                 Some(Slot::Open(open)) => return Ok(Some(open.database.clone())),
@@ -43,18 +44,18 @@ impl Registry {
                 _ => return Ok(None),
             }
             slots.for_scrub = Some(id);
-            self.want(&mut slots, id);
+            self.request_open(&mut slots, id);
             let Some(moving) = slots.moving(id) else { return Ok(None) };
-            moving.news.subscribe()
+            moving.attempts.subscribe()
         };
-        let told = news.changed().await;
+        let attempt = attempts.changed().await;
         let mut slots = lock(&self.slots);
         if let Some(Slot::Open(open)) = slots.get(id) {
             return Ok(Some(open.database.clone()));
         }
-        slots.is_used(id);
-        match told {
-            Ok(()) => Err(news.borrow().clone().unwrap_or_default()),
+        slots.mark_used(id);
+        match attempt {
+            Ok(()) => attempts.borrow().clone().map_or(Ok(None), Err),
             Err(_) => Ok(None),
         }
     }
@@ -65,19 +66,19 @@ impl Registry {
         drop(database);
         if lock(&self.slots).for_scrub == Some(id) {
             self.close(id, Some(self.began));
-            lock(&self.slots).is_used(id);
+            lock(&self.slots).mark_used(id);
         }
     }
 }
 
 impl Slots {
     /// The number of open databases, without one that is only open for the scrub.
-    pub(super) fn places(&self) -> usize {
+    pub(super) fn occupied(&self) -> usize {
         self.open().filter(|open| self.for_scrub != Some(open.database.id)).count()
     }
 
     /// Notes that a database is used, or that its scrub has ended.
-    pub(super) fn is_used(&mut self, id: DbId) {
+    pub(super) fn mark_used(&mut self, id: DbId) {
         self.for_scrub = self.for_scrub.filter(|open| *open != id);
     }
 }
@@ -108,8 +109,8 @@ mod tests {
         tokio::task::spawn_blocking(move || registry.put_back(database)).await.unwrap();
     }
 
-    fn open_ones(registry: &Registry) -> Vec<u64> {
-        registry.open_ones().iter().map(|database| database.id.0).collect()
+    fn open_databases(registry: &Registry) -> Vec<u64> {
+        registry.open_databases().iter().map(|database| database.id.0).collect()
     }
 
     fn mark(registry: &Registry, id: u64) -> Scrubbable {
@@ -119,7 +120,7 @@ mod tests {
     /// A scrub of all databases, as after a start: those that were used last stay open, and no more are open at any time than
     /// one besides them.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_scrub_takes_nobodys_place() {
+    async fn a_scrub_evicts_no_database() {
         let dir = tempfile::tempdir().unwrap();
         let registry = registry(dir.path(), 6);
         for id in [2, 5] {
@@ -128,9 +129,9 @@ mod tests {
         for id in 1..=6 {
             let database = registry.open_for_scrub(DbId(id)).await.unwrap().unwrap();
             database.set_scrub_mark(ScrubMark { next: Some(PageNo(7)), ended: id }).unwrap();
-            assert!(open_ones(&registry).len() <= 3, "{:?}", open_ones(&registry));
+            assert!(open_databases(&registry).len() <= 3, "{:?}", open_databases(&registry));
             put_back(&registry, database).await;
-            assert_eq!(open_ones(&registry), [2, 5], "after {id}");
+            assert_eq!(open_databases(&registry), [2, 5], "after {id}");
             // How far it has come is known without opening it again.
             let is_closed = ![2, 5].contains(&id);
             let mark_now = ScrubMark { next: Some(PageNo(7)), ended: id };
@@ -147,9 +148,9 @@ mod tests {
         let database = registry.open_for_scrub(DbId(2)).await.unwrap().unwrap();
         drop(registry.open(DbId(2)).await.unwrap().unwrap());
         put_back(&registry, database).await;
-        assert_eq!(open_ones(&registry), [1, 2]);
-        // It has a place: the one that was not used for longest makes room.
+        assert_eq!(open_databases(&registry), [1, 2]);
+        // It counts now: the least recently used one is evicted.
         drop(registry.open(DbId(3)).await.unwrap().unwrap());
-        assert_eq!(open_ones(&registry), [2, 3]);
+        assert_eq!(open_databases(&registry), [2, 3]);
     }
 }

@@ -21,44 +21,44 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
     pub database: Described,
-    /// The last entry up to which its file is complete, if later ones were handed to it.
+    /// The last entry up to which its file is complete, if later ones were dispatched to it.
     pub lacks_after: Option<LogPosition>,
 }
 
-/// Which entries of the log each database still needs: those that were handed to it and aren't in its file yet.
+/// Which entries of the log each database still needs: those that were dispatched to it and aren't in its file yet.
 #[derive(Debug, Default)]
-pub(super) struct Needs(BTreeMap<DbId, Handed>);
+pub(super) struct LogRetention(BTreeMap<DbId, Dispatched>);
 
-/// The entries that were handed to a database since the node was started.
+/// The entries that were dispatched to a database since the node was started.
 #[derive(Clone, Copy, Debug)]
-struct Handed {
+struct Dispatched {
     /// An entry up to which its file was complete.
     complete: Option<LogPosition>,
     /// The last entry that may change it.
     last: u64,
 }
 
-impl Needs {
-    /// Notes that the entry `last` was handed to a database. Its file is complete up to `before`, if that is
+impl LogRetention {
+    /// Notes that the entry `last` was dispatched to a database. Its file is complete up to `before`, if that is
     /// known.
-    pub(super) fn handed(&mut self, id: DbId, before: Option<LogPosition>, last: u64) {
+    pub(super) fn record(&mut self, id: DbId, before: Option<LogPosition>, last: u64) {
         let complete = before.or_else(|| self.0.get(&id)?.complete);
-        self.0.insert(id, Handed { complete, last });
+        self.0.insert(id, Dispatched { complete, last });
     }
 
     pub(super) fn forget(&mut self, id: DbId) {
         self.0.remove(&id);
     }
 
-    /// The last entry that was handed to a database.
+    /// The last entry that was dispatched to a database.
     pub(super) fn last(&self, id: DbId) -> u64 {
-        self.0.get(&id).map_or(0, |handed| handed.last)
+        self.0.get(&id).map_or(0, |dispatched| dispatched.last)
     }
 
-    /// The entry after which a database needs the log. `None`: its file has everything that was handed to it.
+    /// The entry after which a database needs the log. `None`: its file has everything that was dispatched to it.
     fn after(&self, id: DbId, durable: LogPosition) -> Option<LogPosition> {
-        let handed = self.0.get(&id).filter(|handed| handed.last > durable.index)?;
-        Some(handed.complete.filter(|at| at.index > durable.index).unwrap_or(durable))
+        let dispatched = self.0.get(&id).filter(|dispatched| dispatched.last > durable.index)?;
+        Some(dispatched.complete.filter(|at| at.index > durable.index).unwrap_or(durable))
     }
 }
 
@@ -71,9 +71,9 @@ impl Registry {
     ) -> Vec<T> {
         let slots = lock(&self.slots);
         let mut all: Vec<_> = slots.iter().filter_map(|(_, slot)| unopened(slot)).collect();
-        let open_ones = slots.open_ones();
+        let open_databases = slots.open_databases();
         drop(slots);
-        all.extend(open_ones.iter().filter_map(open));
+        all.extend(open_databases.iter().filter_map(open));
         all
     }
 
@@ -118,7 +118,7 @@ impl Registry {
     pub fn faults(&self) -> Vec<(String, String)> {
         let unopened = |slot: &Slot| {
             let closed = slot.unopened()?;
-            Some((closed.database.name.clone(), closed.trouble.clone()?))
+            Some((closed.database.name.clone(), closed.failure.clone()?))
         };
         self.all(unopened, |database| Some((database.name.clone(), database.unreadable()?)))
     }
@@ -127,7 +127,7 @@ impl Registry {
     pub fn known(&self) -> Vec<Known> {
         let slots = lock(&self.slots);
         let of = |id, slot: &Slot| {
-            let (name, page_size) = slot.facts()?;
+            let (name, page_size) = slot.name_and_page_size()?;
             let (durable, is_dirty) = match slot {
                 Slot::Open(Open { database, .. }) => database.durable(),
                 // Databases without files can't be listed. They needn't be: the manifest names the dropped
@@ -136,7 +136,7 @@ impl Registry {
                 Slot::Moving(moving) => (moving.closed.durable.position, !moving.is_durable()),
                 _ => (slot.unopened()?.durable.position, false),
             };
-            let lacks_after = if is_dirty { slots.needs.after(id, durable) } else { None };
+            let lacks_after = if is_dirty { slots.retention.after(id, durable) } else { None };
             Some(Known { database: Described { id, name: name.to_owned(), page_size }, lacks_after })
         };
         let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();

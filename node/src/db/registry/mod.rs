@@ -47,9 +47,14 @@ use tracing::{info, warn};
 use waiting::Waiting;
 
 /// Threads that open databases.
-const OPENERS: usize = 4;
-/// Pause before another attempt to open a database for which entries wait.
-const RETRY: Duration = Duration::from_secs(1);
+const MAX_OPENERS: usize = 4;
+/// The delay before another attempt to open a database for which entries wait.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The last attempt to open a database has failed. All who waited for it share the error.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("it can't be opened: {0}")]
+pub struct OpenFailed(Arc<DbError>);
 
 /// Limits on unused databases that stay open.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +86,7 @@ pub struct Registry {
     directory: PathBuf,
     context: Arc<Context>,
     keep: Keep,
-    /// The initial value.
+    /// When the node started: the last use of a database that is only open for the scrub.
     began: Instant,
     slots: Mutex<Slots>,
     /// Notified when a thread has finished with the files of a dropped or arriving database.
@@ -138,16 +143,16 @@ impl Registry {
     }
 
     /// The open databases, by id.
-    pub fn open_ones(&self) -> Vec<Arc<Database>> {
-        lock(&self.slots).open_ones()
+    pub fn open_databases(&self) -> Vec<Arc<Database>> {
+        lock(&self.slots).open_databases()
     }
 
     pub fn name_of(&self, id: DbId) -> Option<String> {
-        lock(&self.slots).get(id)?.facts().map(|(name, _)| name.to_owned())
+        lock(&self.slots).get(id)?.name_and_page_size().map(|(name, _)| name.to_owned())
     }
 
     pub fn page_size_of(&self, id: DbId) -> Option<PageSize> {
-        lock(&self.slots).get(id)?.facts().map(|(_, page_size)| page_size)
+        lock(&self.slots).get(id)?.name_and_page_size().map(|(_, page_size)| page_size)
     }
 
     pub fn ids(&self) -> BTreeSet<DbId> {
@@ -158,38 +163,38 @@ impl Registry {
 impl Registry {
     /// Returns a database, and opens it if necessary. `None` if it doesn't exist; an error if it can't be
     /// opened now.
-    pub async fn open(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, String> {
+    pub async fn open(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, OpenFailed> {
         loop {
-            let mut news = {
+            let mut attempts = {
                 let mut slots = lock(&self.slots);
-                slots.is_used(id);
-                if let Some(database) = slots.take(id) {
+                slots.mark_used(id);
+                if let Some(database) = slots.use_open(id) {
                     return Ok(Some(database));
                 }
-                self.want(&mut slots, id);
+                self.request_open(&mut slots, id);
                 let Some(moving) = slots.moving(id) else { return Ok(None) };
-                moving.news.subscribe()
+                moving.attempts.subscribe()
             };
             // An error only says that the wait has ended.
-            if news.changed().await.is_ok()
-                && let Some(why) = news.borrow().clone()
+            if attempts.changed().await.is_ok()
+                && let Some(error) = attempts.borrow().clone()
             {
-                return Err(why);
+                return Err(error);
             }
         }
     }
 
     /// As [`Registry::open`], by name.
-    pub async fn find(self: &Arc<Self>, name: &str) -> Result<Option<Arc<Database>>, String> {
+    pub async fn find(self: &Arc<Self>, name: &str) -> Result<Option<Arc<Database>>, OpenFailed> {
         match self.id_of(name) {
             Some(id) => self.open(id).await,
             None => Ok(None),
         }
     }
 
-    /// Decides an entry, which follows `before` in the log, and hands it to its database, if that exists.
+    /// Decides an entry, which follows `before` in the log, and dispatches it to its database, if that exists.
     /// Doesn't wait for files.
-    pub fn hand(
+    pub fn dispatch(
         self: &Arc<Self>,
         id: DbId,
         before: Option<LogPosition>,
@@ -203,32 +208,32 @@ impl Registry {
         };
         if let Some(last) = entry.changes_at().filter(|_| slots.has(id)) {
             let before = before.filter(|_| slots.is_durable(id));
-            slots.needs.handed(id, before, last);
+            slots.retention.record(id, before, last);
         }
-        if let Some(database) = slots.take(id) {
-            slots.is_used(id);
+        if let Some(database) = slots.use_open(id) {
+            slots.mark_used(id);
             drop(slots);
             return database.dispatch(entry, head);
         }
-        let can_stay_closed = |closed: &mut Closed| closed.trouble.is_none() && closed.matches(head);
-        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.knows(&entry)) {
+        let can_stay_closed = |closed: &mut Closed| closed.failure.is_none() && closed.matches(head);
+        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.try_absorb(&entry)) {
             return;
         }
-        slots.is_used(id);
-        self.want(&mut slots, id);
-        slots.keep(id, entry);
+        slots.mark_used(id);
+        self.request_open(&mut slots, id);
+        slots.buffer(id, entry);
     }
 
-    /// Hands a verification to all databases.
+    /// Dispatches a verification to all databases.
     pub fn verify(self: &Arc<Self>, index: u64, files: bool, scrub: bool) {
         for id in self.ids() {
-            self.hand(id, None, |_| Entry::Verify { index, files, scrub });
+            self.dispatch(id, None, |_| Entry::Verify { index, files, scrub });
         }
     }
 
     /// Notes that the next entry is the first of this term.
     pub fn begin_term(&self, term: u64) {
-        self.open_ones().iter().for_each(|database| database.begin_term(term));
+        self.open_databases().iter().for_each(|database| database.begin_term(term));
     }
 
     /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
@@ -237,13 +242,13 @@ impl Registry {
         let head = self.context.heads().current(id);
         match slots.get(id) {
             Some(Slot::Open(open)) => open.database.sync_head(),
-            Some(Slot::Closed(closed)) if !closed.matches(head) => self.want(&mut slots, id),
+            Some(Slot::Closed(closed)) if !closed.matches(head) => self.request_open(&mut slots, id),
             _ => {}
         }
     }
 
     /// Starts to open a database, if it is closed.
-    fn want(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+    fn request_open(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
         if slots.closed(id).is_some()
             && let Some(Slot::Closed(closed)) = slots.remove(id)
         {
@@ -257,7 +262,7 @@ impl Registry {
         let Some(moving) = slots.moving(id) else { return };
         moving.step = Step::Queued;
         slots.queue.push_back(id);
-        if slots.openers < OPENERS {
+        if slots.openers < MAX_OPENERS {
             slots.openers += 1;
             let registry = self.clone();
             self.context.run_blocking(move || registry.open_queued());
@@ -267,7 +272,7 @@ impl Registry {
     /// Opens the queued databases, until there are no more.
     fn open_queued(self: Arc<Self>) {
         loop {
-            let takes_a_place = {
+            let needs_capacity = {
                 let mut slots = lock(&self.slots);
                 let Some(next) = slots.queue.front() else {
                     slots.openers -= 1;
@@ -275,9 +280,9 @@ impl Registry {
                 };
                 slots.for_scrub != Some(*next)
             };
-            if takes_a_place {
+            if needs_capacity {
                 // Opening may take long. Meanwhile, the database can be dropped like a closed one.
-                self.make_room();
+                self.evict_lru();
             }
             let (id, database) = {
                 let mut slots = lock(&self.slots);
@@ -287,16 +292,16 @@ impl Registry {
                 (id, moving.closed.database.clone())
             };
             match self.open_files(&database) {
-                Ok(database) => self.is_open(id, database, true),
-                Err(error) => self.fail_open(id, &error),
+                Ok(database) => self.finish_open(id, database, true),
+                Err(error) => self.fail_open(id, error),
             }
         }
     }
 
     /// Takes a database that a thread has opened, or couldn't close.
-    fn is_open(self: &Arc<Self>, id: DbId, database: Arc<Database>, is_new: bool) {
+    fn finish_open(self: &Arc<Self>, id: DbId, database: Arc<Database>, is_new: bool) {
         let mut slots = lock(&self.slots);
-        let Some(moving) = slots.end_of(id) else {
+        let Some(moving) = slots.take_moving(id) else {
             drop(slots);
             drop(database);
             return self.finish_drop(id);
@@ -304,9 +309,9 @@ impl Registry {
         if is_new {
             database.resume(moving.closed.verifications, moving.closed.large);
         }
-        let Waiting { entries, has_lost, .. } = moving.waiting;
+        let Waiting { entries, has_discarded, .. } = moving.waiting;
         entries.into_iter().for_each(|entry| database.dispatch(entry, None));
-        if has_lost {
+        if has_discarded {
             database.fence_now("it could not be opened for so long that not all entries were kept for it");
         } else if database.fenced().is_some() {
             database.storage.request_repair();
@@ -317,29 +322,30 @@ impl Registry {
         slots.put(id, Slot::Open(Open { database, used }));
     }
 
-    fn fail_open(self: &Arc<Self>, id: DbId, error: &DbError) {
-        let why = format!("it can't be opened: {error}");
+    fn fail_open(self: &Arc<Self>, id: DbId, error: DbError) {
+        let error = OpenFailed(Arc::new(error));
+        let why = error.to_string();
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.moving(id) else {
             drop(slots);
             return self.finish_drop(id);
         };
-        if moving.closed.trouble.as_ref() != Some(&why) {
+        if moving.closed.failure.as_ref() != Some(&why) {
             warn!(database = moving.closed.database.name, "{why}");
         }
-        moving.closed.trouble = Some(why.clone());
-        moving.news.send_replace(Some(why));
+        moving.closed.failure = Some(why);
+        moving.attempts.send_replace(Some(error));
         if !moving.is_durable() {
-            moving.step = Step::Resting;
+            moving.step = Step::Backoff;
             let registry = self.clone();
             self.context.spawn(async move {
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 let mut slots = lock(&registry.slots);
-                if slots.moving(id).is_some_and(|moving| moving.step == Step::Resting) {
+                if slots.moving(id).is_some_and(|moving| moving.step == Step::Backoff) {
                     registry.queue(&mut slots, id);
                 }
             });
-        } else if let Some(moving) = slots.end_of(id) {
+        } else if let Some(moving) = slots.take_moving(id) {
             slots.put(id, Slot::Closed(moving.closed));
         }
     }
@@ -364,8 +370,7 @@ impl Registry {
                     }
                 }
                 Err(error) => {
-                    let why = format!("it can't be opened: {error}");
-                    self.insert_unopened(database, why);
+                    self.insert_unopened(database, OpenFailed(Arc::new(error)).to_string());
                 }
             },
         }
@@ -384,7 +389,7 @@ impl Registry {
     }
 
     /// Removes tombstones after a manifest was stored that names only these databases.
-    pub fn manifest_names(&self, named: &BTreeSet<DbId>) {
+    pub fn prune_tombstones(&self, named: &BTreeSet<DbId>) {
         lock(&self.tombstones).retain(|tombstone| {
             let stays = named.contains(&tombstone.id);
             if !stays {
@@ -428,7 +433,7 @@ impl Registry {
         }
         let step = if slots.is_being_dropped(name) { Step::Blocked } else { Step::Creating };
         let database = Described { id, name: name.to_owned(), page_size };
-        let closed = Closed::to_come(position, database.clone());
+        let closed = Closed::before_creation(position, database.clone());
         slots.put(id, Slot::Moving(Moving::new(closed, step)));
         let other = slots.take_arrived(name);
         drop(slots);

@@ -2,7 +2,7 @@
 //! open ones new files. Meanwhile the node serves its other databases.
 
 use super::slots::{Moving, Slot, Step};
-use super::{RETRY, Registry};
+use super::{RETRY_DELAY, Registry};
 use crate::core::blocking;
 use crate::core::command::{DbId, Described};
 use crate::core::files::beside;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tracing::{error, warn};
 
 /// How many closed databases are checked each time.
-const LOOK: usize = 256;
+const MAX_CHECKED: usize = 256;
 
 impl Registry {
     /// Opens a database's files, whatever was done to them.
@@ -57,11 +57,11 @@ impl Registry {
         error!(database = database.name, "{why}");
         let path = database_path(&self.directory, &database.name);
         let position = LogPosition { index: database.id.0, ..LogPosition::default() };
-        let closed = match SideFile::glance(&path, database.id, database.page_size) {
+        let closed = match SideFile::read_summary(&path, database.id, database.page_size) {
             Ok((durable, _, scrub)) => Closed::new(database.clone(), durable, scrub),
-            Err(_) => Closed::to_come(position, database.clone()),
+            Err(_) => Closed::before_creation(position, database.clone()),
         };
-        self.insert_closed(Closed { trouble: Some(why), ..closed });
+        self.insert_closed(Closed { failure: Some(why), ..closed });
     }
 
     /// Gives a database new files if the old ones were removed or replaced. Blocks.
@@ -75,23 +75,23 @@ impl Registry {
                 return;
             }
             database.storage.retire(&why);
-            let closed = Closed { trouble: Some(why.clone()), ..database.summary().into() };
+            let closed = Closed { failure: Some(why.clone()), ..database.summary().into() };
             let described = closed.database.clone();
             let moving = Moving { lacks_entries: true, ..Moving::new(closed, Step::Busy) };
             slots.put(id, Slot::Moving(moving));
-            (slots.needs.last(id), described)
+            (slots.retention.last(id), described)
         };
         warn!(database = database.name, "{why}; it gets new files");
         database.poll_writers();
-        let mut said = String::new();
+        let mut last_error = String::new();
         let missing = loop {
             match database.rebuild(last) {
                 Ok(missing) => break missing,
                 Err(error) => {
                     let error = error.to_string();
-                    if said != error {
+                    if last_error != error {
                         warn!(database = database.name, "no new files yet: {error}");
-                        said = error;
+                        last_error = error;
                     }
                 }
             }
@@ -100,7 +100,7 @@ impl Registry {
             if !is_wanted || self.context.leases().is_none() {
                 return self.finish_drop(id);
             }
-            blocking::sleep(RETRY);
+            blocking::sleep(RETRY_DELAY);
         };
         // The old files' worker has ended by now, perhaps with further results.
         let verifications =
@@ -113,19 +113,19 @@ impl Registry {
                 if let Some(missing) = missing {
                     new.fence_now(format!("{why}: {missing}"));
                 }
-                self.is_open(id, new, true);
+                self.finish_open(id, new, true);
             }
-            Err(error) => self.fail_open(id, &error),
+            Err(error) => self.fail_open(id, error),
         }
     }
 
-    /// Whether this node's copy of a database with this name is fenced, or can't be opened.
+    /// Whether this node's replica of a database with this name is fenced, or can't be opened.
     pub fn is_unusable(&self, name: &str) -> bool {
         let slots = lock(&self.slots);
         let database = match slots.names.get(name).and_then(|id| slots.get(*id)) {
             Some(Slot::Open(open)) => open.database.clone(),
             slot => {
-                return slot.and_then(Slot::unopened).is_some_and(|closed| closed.trouble.is_some());
+                return slot.and_then(Slot::unopened).is_some_and(|closed| closed.failure.is_some());
             }
         };
         drop(slots);
@@ -148,9 +148,11 @@ impl Registry {
                 slots.last_checked.filter(|last| all.last().is_some_and(|closed| closed.database.id > *last));
             let closed =
                 all.into_iter().filter(|closed| after.is_none_or(|after| closed.database.id > after));
-            let stamp = |it: &Closed| it.trouble.is_none().then_some(it.durable.stamp);
-            let some: Vec<_> =
-                closed.take(LOOK).map(|it| (it.database.id, it.database.name.clone(), stamp(it))).collect();
+            let stamp = |it: &Closed| it.failure.is_none().then_some(it.durable.stamp);
+            let some: Vec<_> = closed
+                .take(MAX_CHECKED)
+                .map(|it| (it.database.id, it.database.name.clone(), stamp(it)))
+                .collect();
             slots.last_checked = some.last().map(|(id, ..)| *id);
             some
         };
@@ -158,7 +160,7 @@ impl Registry {
             let path = database_path(&self.directory, &name);
             if stamp.is_none_or(|stamp| !stamp.is_of(&path) || beside(&path, "-journal").exists()) {
                 let mut slots = lock(&self.slots);
-                self.want(&mut slots, id);
+                self.request_open(&mut slots, id);
             }
         }
     }

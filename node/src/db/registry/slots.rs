@@ -1,7 +1,7 @@
 //! The state of each database of this node, by id:
 //!
 //! ```text
-//!          somebody asks, or an entry comes that it needs its files for
+//!          it is requested, or an entry needs its files
 //! Closed ──────────────────────► Moving ──────────────────────► Open
 //!    ▲                             │  ▲                           │ ▲
 //!    └──── nobody came meanwhile ──┤  └── nobody has used it ─────┘ │
@@ -12,8 +12,9 @@
 //!
 //! Dropped and arriving databases are not this node's: they can't be found by name or id.
 
+use super::OpenFailed;
 use super::arriving::Arrival;
-use super::listing::Needs;
+use super::listing::LogRetention;
 use super::waiting::Waiting;
 use crate::core::clock;
 use crate::core::command::DbId;
@@ -53,10 +54,10 @@ pub(super) struct Moving {
     pub closed: Closed,
     pub step: Step,
     pub waiting: Waiting,
-    /// Whether its files lack entries that were handed to it before.
+    /// Whether its files lack entries that were dispatched to it before.
     pub lacks_entries: bool,
     /// Why the last attempt failed; its end shows that the move has ended.
-    pub news: watch::Sender<Option<String>>,
+    pub attempts: watch::Sender<Option<OpenFailed>>,
 }
 
 /// The stage of a moving database.
@@ -66,7 +67,7 @@ pub(super) enum Step {
     /// A thread opens or closes them.
     Busy,
     /// They couldn't be opened; a timer starts another attempt.
-    Resting,
+    Backoff,
     /// They will be created once those of a dropped database of its name are gone.
     Blocked,
     Creating,
@@ -74,8 +75,8 @@ pub(super) enum Step {
 
 impl Moving {
     pub(super) fn new(closed: Closed, step: Step) -> Moving {
-        let (waiting, news) = (Waiting::default(), watch::Sender::default());
-        Moving { closed, step, waiting, lacks_entries: false, news }
+        let (waiting, attempts) = (Waiting::default(), watch::Sender::default());
+        Moving { closed, step, waiting, lacks_entries: false, attempts }
     }
 
     pub(super) fn has_files(&self) -> bool {
@@ -88,7 +89,7 @@ impl Moving {
     }
 
     pub(super) fn is_wanted(&self) -> bool {
-        !self.waiting.is_empty() || self.news.receiver_count() > 0
+        !self.waiting.is_empty() || self.attempts.receiver_count() > 0
     }
 }
 
@@ -102,7 +103,7 @@ impl Slot {
     }
 
     /// Name and page size of a database of this node.
-    pub(super) fn facts(&self) -> Option<(&str, PageSize)> {
+    pub(super) fn name_and_page_size(&self) -> Option<(&str, PageSize)> {
         match self {
             Slot::Open(Open { database, .. }) => Some((&database.name, database.page_size)),
             _ => self.unopened().map(|closed| (closed.database.name.as_str(), closed.database.page_size)),
@@ -117,8 +118,8 @@ pub(super) struct Slots {
     /// The databases of this node.
     pub names: BTreeMap<String, DbId>,
     /// The log entries that each one still needs.
-    pub needs: Needs,
-    /// The closed database that was checked last (`mending.rs`).
+    pub retention: LogRetention,
+    /// The closed database that was checked last (`repair.rs`).
     pub last_checked: Option<DbId>,
     /// The database that is only open for the scrub (`for_scrub.rs`).
     pub for_scrub: Option<DbId>,
@@ -141,7 +142,8 @@ impl Slots {
     /// Changes a database's slot, and wakes threads that wait for that.
     pub(super) fn put(&mut self, id: DbId, slot: Slot) {
         self.remove(id);
-        if let Some((name, _)) = slot.facts().filter(|(name, _)| !self.names.contains_key(*name)) {
+        if let Some((name, _)) = slot.name_and_page_size().filter(|(name, _)| !self.names.contains_key(*name))
+        {
             self.names.insert(name.to_owned(), id);
         }
         self.all.insert(id, slot);
@@ -158,10 +160,10 @@ impl Slots {
 
     /// Whether this node has a database of this id.
     pub(super) fn has(&self, id: DbId) -> bool {
-        self.get(id).is_some_and(|slot| slot.facts().is_some())
+        self.get(id).is_some_and(|slot| slot.name_and_page_size().is_some())
     }
 
-    /// Whether a database has all entries that were handed to it in its file.
+    /// Whether a database has all entries that were dispatched to it in its file.
     pub(super) fn is_durable(&self, id: DbId) -> bool {
         match self.get(id) {
             Some(Slot::Open(open)) => open.database.is_durable(),
@@ -171,7 +173,7 @@ impl Slots {
     }
 
     /// Returns an open database, and notes its use.
-    pub(super) fn take(&mut self, id: DbId) -> Option<Arc<Database>> {
+    pub(super) fn use_open(&mut self, id: DbId) -> Option<Arc<Database>> {
         let Some(Slot::Open(open)) = self.all.get_mut(&id) else { return None };
         open.used = clock::now();
         Some(open.database.clone())
@@ -198,7 +200,7 @@ impl Slots {
         })
     }
 
-    pub(super) fn end_of(&mut self, id: DbId) -> Option<Moving> {
+    pub(super) fn take_moving(&mut self, id: DbId) -> Option<Moving> {
         self.moving(id)?;
         match self.remove(id) {
             Some(Slot::Moving(moving)) => Some(moving),
@@ -215,7 +217,7 @@ impl Slots {
     }
 
     /// The same as a list, for use after the lock is released.
-    pub(super) fn open_ones(&self) -> Vec<Arc<Database>> {
+    pub(super) fn open_databases(&self) -> Vec<Arc<Database>> {
         self.open().map(|open| open.database.clone()).collect()
     }
 }

@@ -38,7 +38,7 @@ pub struct Tombstone {
 }
 
 /// Removes a database's files, except for the tombstone.
-pub(super) fn bury(database: &Path, id: DbId) -> Result<Tombstone, DbError> {
+pub(super) fn remove_database(database: &Path, id: DbId) -> Result<Tombstone, DbError> {
     let tombstone = Tombstone { id, path: tombstone_path(database, id) };
     let side = side_path(database);
     match std::fs::rename(&side, &tombstone.path) {
@@ -130,7 +130,7 @@ mod tests {
             std::fs::write(format!("{}{suffix}", database.display()), b"x").unwrap();
         }
         std::fs::write(dir.path().join("other.db-quire"), b"x").unwrap();
-        let tombstone = bury(&database, DbId(7)).unwrap();
+        let tombstone = remove_database(&database, DbId(7)).unwrap();
         let names = || {
             let names =
                 std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap());

@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 use std::mem::size_of;
 
 /// Bytes of entries that may wait for one database.
-const MAX_OF_ONE: usize = 64 << 20;
+const MAX_BYTES_PER_DATABASE: usize = 64 << 20;
 /// Bytes of entries that may wait for all databases.
-const MAX_OF_ALL: usize = 256 << 20;
+const MAX_TOTAL_BYTES: usize = 256 << 20;
 
 /// The entries that wait for a database, in order.
 #[derive(Debug, Default)]
@@ -20,18 +20,18 @@ pub(super) struct Waiting {
     pub(super) entries: VecDeque<Entry>,
     pub(super) bytes: usize,
     /// Entries were discarded.
-    pub(super) has_lost: bool,
+    pub(super) has_discarded: bool,
 }
 
 impl Waiting {
     /// Nothing waits, and nothing was discarded.
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && !self.has_lost
+        self.entries.is_empty() && !self.has_discarded
     }
 
     /// Adds an entry; returns the change in bytes.
     fn push(&mut self, entry: Entry) -> usize {
-        if self.has_lost {
+        if self.has_discarded {
             return 0;
         }
         let bytes = entry.bytes() + size_of::<Entry>();
@@ -41,8 +41,8 @@ impl Waiting {
     }
 
     /// Discards all; returns their bytes.
-    fn lose(&mut self) -> usize {
-        self.has_lost = true;
+    fn discard_all(&mut self) -> usize {
+        self.has_discarded = true;
         self.entries = VecDeque::new();
         std::mem::take(&mut self.bytes)
     }
@@ -50,15 +50,16 @@ impl Waiting {
 
 impl Slots {
     /// Keeps an entry for a database until it is open.
-    pub(super) fn keep(&mut self, id: DbId, entry: Entry) {
+    pub(super) fn buffer(&mut self, id: DbId, entry: Entry) {
         let Some(moving) = self.moving(id) else { return };
         let added = moving.waiting.push(entry);
-        let lost = if moving.waiting.bytes > MAX_OF_ONE { moving.waiting.lose() } else { 0 };
+        let lost =
+            if moving.waiting.bytes > MAX_BYTES_PER_DATABASE { moving.waiting.discard_all() } else { 0 };
         self.waiting = self.waiting + added - lost;
-        while self.waiting > MAX_OF_ALL {
+        while self.waiting > MAX_TOTAL_BYTES {
             let most = self.all_moving().max_by_key(|(_, moving)| moving.waiting.bytes);
             let Some((_, moving)) = most else { return };
-            self.waiting -= moving.waiting.lose();
+            self.waiting -= moving.waiting.discard_all();
         }
     }
 }
@@ -86,7 +87,7 @@ mod tests {
         for index in 1..=databases {
             let position = LogPosition { index, ..LogPosition::default() };
             let (id, name, page_size) = (DbId(index), format!("db{index}"), PageSize::DEFAULT);
-            let closed = Closed::to_come(position, Described { id, name, page_size });
+            let closed = Closed::before_creation(position, Described { id, name, page_size });
             slots.put(DbId(index), Slot::Moving(Moving::new(closed, Step::Busy)));
         }
         slots
@@ -97,7 +98,7 @@ mod tests {
     }
 
     fn lost(slots: &mut Slots) -> Vec<u64> {
-        let lost = slots.all_moving().filter(|(_, moving)| moving.waiting.has_lost);
+        let lost = slots.all_moving().filter(|(_, moving)| moving.waiting.has_discarded);
         lost.map(|(id, _)| id.0).collect()
     }
 
@@ -106,19 +107,22 @@ mod tests {
         let mut slots = moving(2);
         let body = Bytes::from(vec![0; 16 << 20]);
         for _ in 0..3 {
-            slots.keep(DbId(1), part(&body));
+            slots.buffer(DbId(1), part(&body));
         }
         assert_eq!((lost(&mut slots), of(&mut slots, 1).entries.len()), (vec![], 3));
         for _ in 0..3 {
-            slots.keep(DbId(1), part(&body));
+            slots.buffer(DbId(1), part(&body));
         }
-        slots.keep(DbId(2), part(&body));
+        slots.buffer(DbId(2), part(&body));
         assert_eq!((lost(&mut slots), of(&mut slots, 1).entries.len()), (vec![1], 0));
         let left = of(&mut slots, 2).bytes;
         assert_eq!(slots.waiting, left);
-        assert!(slots.end_of(DbId(1)).unwrap().waiting.has_lost, "it knows that it lacks something");
-        let Waiting { entries, has_lost, .. } = slots.end_of(DbId(2)).unwrap().waiting;
-        assert_eq!((entries.len(), has_lost, slots.waiting), (1, false, 0));
+        assert!(
+            slots.take_moving(DbId(1)).unwrap().waiting.has_discarded,
+            "it knows that it lacks something"
+        );
+        let Waiting { entries, has_discarded, .. } = slots.take_moving(DbId(2)).unwrap().waiting;
+        assert_eq!((entries.len(), has_discarded, slots.waiting), (1, false, 0));
     }
 
     /// Many databases, none of which has too much: those with the most lose it, those with little keep it.
@@ -130,10 +134,10 @@ mod tests {
         let (large, small) = (Bytes::from(vec![0; 8 << 20]), Bytes::from(vec![0; 4096]));
         for round in 0..7 {
             for id in 1..=ALL {
-                slots.keep(DbId(id), part(if id <= 10 { &large } else { &small }));
+                slots.buffer(DbId(id), part(if id <= 10 { &large } else { &small }));
                 let bytes: usize = slots.all_moving().map(|(_, moving)| moving.waiting.bytes).sum();
                 assert_eq!(slots.waiting, bytes, "round {round}");
-                assert!(bytes <= MAX_OF_ALL, "round {round}: {bytes}");
+                assert!(bytes <= MAX_TOTAL_BYTES, "round {round}: {bytes}");
             }
         }
         assert!(!lost(&mut slots).is_empty() && lost(&mut slots).iter().all(|id| *id <= 10));

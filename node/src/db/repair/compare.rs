@@ -14,7 +14,7 @@ pub fn has_stamp(holder: &Holder, size: PageSize, stamp: &Stamp) -> Result<bool,
     Ok(stamp.is_of(holder.path()) && Stamp::of(holder.path(), &page)?.counter == stamp.counter)
 }
 
-/// Whether SQLite finds damage in the file.
+/// Whether SQLite reports the file as corrupt.
 pub fn is_corruption(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(DatabaseCorrupt | NotADatabase))
 }

@@ -113,14 +113,14 @@ impl Health {
     /// isn't.
     pub(super) fn begin_verification(&mut self, mut found: Verification, files: bool, scrub: bool) -> bool {
         if scrub {
-            found.scrubbed = Scrubbed::Underway;
+            found.scrubbed = Scrubbed::InProgress;
         }
         match &self.fence {
             Some(fence) => found.file = Hashed::Failed(format!("fenced: {}", fence.why())),
-            None if files => found.file = Hashed::Underway,
+            None if files => found.file = Hashed::InProgress,
             None => {}
         }
-        let needs_hash = found.file == Hashed::Underway;
+        let needs_hash = found.file == Hashed::InProgress;
         remember(&mut self.verifications, found);
         needs_hash
     }

@@ -1,4 +1,4 @@
-//! Repairs files that keep a database from being opened, after somebody has changed them while no node had
+//! Repairs files that keep a database from being opened, after another program has changed them while no node had
 //! them open. If that is impossible, the database opens fenced, and gets its pages from another node. Until
 //! then, the database file stays unchanged.
 
@@ -102,7 +102,7 @@ pub fn remove_journal(database: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// Whether an error says that the side file is missing or damaged.
+/// Whether an error says that the side file is missing or corrupt.
 pub fn is_of_side_file(database: &Path, error: &DbError) -> bool {
     match error {
         DbError::Format { path, .. } => *path == side_path(database),
@@ -113,7 +113,7 @@ pub fn is_of_side_file(database: &Path, error: &DbError) -> bool {
     }
 }
 
-/// Replaces a missing or damaged side file. Returns what the database lacks then, if anything.
+/// Replaces a missing or corrupt side file. Returns what the database lacks then, if anything.
 pub fn rebuild_side_file(
     database: &Path,
     id: DbId,
@@ -124,8 +124,8 @@ pub fn rebuild_side_file(
         SideFile::create(database, id, durable, hashes)?;
         sync_dir(database).map_err(DbError::io(database, "syncing its directory"))
     };
-    // Only the hashes are damaged, as the present pages match the recorded checksum.
-    if let Ok((durable, published, _)) = SideFile::glance(database, id, page_size)
+    // Only the hashes are corrupt, as the present pages match the recorded checksum.
+    if let Ok((durable, published, _)) = SideFile::read_summary(database, id, page_size)
         && durable.target == durable.position.index
         && let Ok(hashes) = hash_pages(database, page_size)
         && (hashes.checksum(), hashes.len()) == (durable.checksum, durable.pages)

@@ -19,16 +19,23 @@ pub struct Verification {
 impl Verification {
     /// A verification of only the checksum.
     pub fn new(index: u64, last_index: u64, checksum: DbChecksum, pages: u32) -> Verification {
-        Verification { index, last_index, checksum, pages, file: Hashed::No, scrubbed: Scrubbed::No }
+        Verification {
+            index,
+            last_index,
+            checksum,
+            pages,
+            file: Hashed::NotRequested,
+            scrubbed: Scrubbed::NotRequested,
+        }
     }
 
-    /// Fails the parts that are under way.
+    /// Fails the parts that are in progress.
     pub fn interrupt(mut self, why: &str) -> Verification {
-        if self.file == Hashed::Underway {
+        if self.file == Hashed::InProgress {
             self.file = Hashed::Failed(format!("not read: {why}"));
         }
-        if self.scrubbed == Scrubbed::Underway {
-            self.scrubbed = Scrubbed::Damaged(format!("not read: {why}"));
+        if self.scrubbed == Scrubbed::InProgress {
+            self.scrubbed = Scrubbed::Corrupt(format!("not read: {why}"));
         }
         self
     }
@@ -37,10 +44,8 @@ impl Verification {
 /// The result of hashing the file for a verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hashed {
-    /// It wasn't requested.
-    No,
-    /// Not done yet.
-    Underway,
+    NotRequested,
+    InProgress,
     /// In hexadecimal digits.
     Sha256(String),
     /// Why there is no hash.
@@ -50,12 +55,10 @@ pub enum Hashed {
 /// The result of a scrub for a verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scrubbed {
-    /// It wasn't requested.
-    No,
-    /// Not done yet.
-    Underway,
+    NotRequested,
+    InProgress,
     /// All pages match their hashes.
-    Sound,
+    Valid,
     /// Why the database is fenced.
-    Damaged(String),
+    Corrupt(String),
 }

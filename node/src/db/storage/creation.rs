@@ -79,7 +79,7 @@ pub(crate) fn import_file(
     };
     let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
     // What an interrupted restore has left is of no use.
-    if SideFile::glance(path, database.id, size)
+    if SideFile::read_summary(path, database.id, size)
         .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.is_of(path))
     {
         for file in [path.clone(), side_path(path)] {

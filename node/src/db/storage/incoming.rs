@@ -1,5 +1,5 @@
 //! Collects a database's state from another node in the file `NAME.db-incoming`: the pages that this node's
-//! copy lacks, and the hashes of all pages. Little-endian.
+//! replica lacks, and the hashes of all pages. Little-endian.
 //!
 //! ```text
 //!     0  header, 48 bytes     "QUIREINC", u32 version 1, u32 page size, u64 database id,
@@ -135,18 +135,18 @@ impl Staging {
     }
 
     /// Opens the file, and durably removes its seal from the header. Returns where to cut the file, if
-    /// necessary. The header comes first, as a file that names a missing seal counts as damaged.
+    /// necessary. The header comes first, as a file that names a missing seal counts as corrupt.
     fn unseal(path: &Path, id: DbId, page_size: PageSize) -> Result<(File, Option<u64>), DbError> {
         let io = |what| DbError::io(path, what);
         let options = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
         let file = options.map_err(io("opening it"))?;
         let mut header = [0; HEADER_SIZE];
-        let whole = file.read_exact_at(&mut header, 0).is_ok();
+        let has_header = file.read_exact_at(&mut header, 0).is_ok();
         // A truncated header has no version.
-        if whole {
+        if has_header {
             VersionError::check("incoming state", &header, MAGIC, VERSION).map_err(DbError::version(path))?;
         }
-        let seal = whole.then(|| decode_header(&header, id, page_size)).flatten();
+        let seal = has_header.then(|| decode_header(&header, id, page_size)).flatten();
         if seal == Some(0) {
             return Ok((file, None));
         }
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_a_wrong_sum_are_refused() {
+    fn corruption_and_a_wrong_checksum_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         let mut staging = Staging::open(&db, ID, size()).unwrap();

@@ -99,7 +99,7 @@ impl Storage {
         &self.holder
     }
 
-    /// Has the maintenance task look after these files.
+    /// Asks the repair task to check this replica.
     pub fn request_repair(&self) {
         let _ = self.repair_requests.send(self.id);
     }
@@ -111,11 +111,11 @@ impl Storage {
 
     /// Decodes a transaction of the log, which must have this page size.
     pub(in crate::db) fn decode<'a>(&self, body: &'a Bytes) -> Result<Transaction<'a>, DbError> {
-        let damaged = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
-        let txn = Transaction::decode(body).map_err(damaged)?;
+        let malformed = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
+        let txn = Transaction::decode(body).map_err(malformed)?;
         if txn.page_size() != self.page_size {
             let reason = format!("its pages are not of {} bytes", self.page_size);
-            return Err(damaged(FormatError { what: "transaction", offset: 4, reason }));
+            return Err(malformed(FormatError { what: "transaction", offset: 4, reason }));
         }
         Ok(txn)
     }
@@ -140,7 +140,7 @@ impl Storage {
         try_lock(&self.checkpointing)
     }
 
-    /// Waits until no checkpoint is under way, but not beyond the deadline. Blocks.
+    /// Waits until no checkpoint runs, but not beyond the deadline. Blocks.
     pub fn await_checkpoint(&self, deadline: Instant) {
         while try_lock(&self.checkpointing).is_none() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));

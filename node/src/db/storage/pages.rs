@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 #[derive(Clone, Copy, Default)]
 pub struct FrameRange {
     /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
-    /// damage there has to be found although the WAL still has them.
+    /// corruption there has to be found although the WAL still has them.
     pub copied: FrameNo,
     pub last: FrameNo,
 }
@@ -34,7 +34,7 @@ impl Storage {
         if frames.0 == 0 { 0 } else { frame_offset(FrameNo(frames.0 + 1), self.page_size) }
     }
 
-    /// Whether somebody reads at this moment: an app, a stock reader, a backup.
+    /// Whether there is a reader now: an app, a stock reader, a backup.
     pub(in crate::db) fn has_readers(&self) -> bool {
         match self.holder.try_lock(IndexLock::AllReaders) {
             Ok(true) => {

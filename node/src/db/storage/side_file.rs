@@ -82,7 +82,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// The state with these hashes, of a file whose looks are yet to be known.
+    /// The state with these hashes, of a file whose stamp is yet to be taken.
     pub fn of(position: LogPosition, target: u64, hashes: &PageHashes) -> Durable {
         let (checksum, pages) = (hashes.checksum(), hashes.len());
         Durable { position, target, checksum, pages, stamp: Stamp::default() }
@@ -363,7 +363,7 @@ impl SideFile {
 
     /// The newest durable slot, the last entry with a recorded publication (0: none), and the scrub mark,
     /// without reading the hashes.
-    pub fn glance(
+    pub fn read_summary(
         database: &Path,
         id: DbId,
         page_size: PageSize,
@@ -570,7 +570,7 @@ mod tests {
 
     /// A node whose power was cut while it created a database found an empty side file at each start, and ended.
     #[test]
-    fn a_side_file_is_whole_or_not_there() {
+    fn a_side_file_is_created_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         let (id, size) = (DbId(9), PageSize::DEFAULT);
@@ -580,7 +580,7 @@ mod tests {
         }
         std::fs::remove_file(side_path(&db)).unwrap();
         let hashes = PageHashes::from_hashes(size, vec![1]);
-        // In the way of the file that becomes the side file when it is whole.
+        // In the way of the file that becomes the side file when it is complete.
         let new = dir.path().join("a.db-quire-new");
         std::fs::create_dir(&new).unwrap();
         assert!(SideFile::create(&db, id, &durable(4, &hashes), &hashes).is_err());
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_damage_is_refused_with_its_place() {
+    fn what_is_written_is_read_and_corruption_is_refused_with_its_offset() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         assert_eq!(SideFile::identify(&db).unwrap(), None);
@@ -607,14 +607,14 @@ mod tests {
         }
         let grown = PageHashes::from_hashes(size, vec![1, 7, 8, 9]);
         file.write_hashes(&[(PageNo(2), 7), (PageNo(3), 8), (PageNo(4), 9)]).unwrap();
-        assert_eq!(SideFile::glance(&db, id, size).unwrap().2, ScrubMark::default());
+        assert_eq!(SideFile::read_summary(&db, id, size).unwrap().2, ScrubMark::default());
         let mark = ScrubMark { next: Some(PageNo(3)), ended: 1 << 40 };
         file.set_scrub_mark(mark).unwrap();
         file.set_durable(&durable(20, &grown)).unwrap();
         drop(file);
 
-        assert_eq!(SideFile::glance(&db, id, size).unwrap(), (durable(20, &grown), 29, mark));
-        assert!(SideFile::glance(&db, DbId(8), size).is_err());
+        assert_eq!(SideFile::read_summary(&db, id, size).unwrap(), (durable(20, &grown), 29, mark));
+        assert!(SideFile::read_summary(&db, DbId(8), size).is_err());
         let (mut file, contents) = SideFile::open(&db, id, size).unwrap();
         assert_eq!(contents.durable, durable(20, &grown));
         assert_eq!(contents.scrub, mark);

@@ -41,7 +41,7 @@ pub struct Stamp {
 pub enum FileMark {
     /// A corrupt page was found. Stays until the file is repaired, or all its pages match their hashes.
     Corrupt,
-    /// An offline change is unresolved ([`super::found`]).
+    /// An offline change is unresolved ([`crate::db::repair::offline`]).
     Changed {
         /// The last entry in the files when they were changed. `None`: unproven, so the change is never adopted.
         base: Option<u64>,

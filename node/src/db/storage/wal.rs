@@ -67,7 +67,7 @@ impl Wal {
 
     /// Renames a long WAL that is no longer needed, so that it can be removed in the background: truncating one of
     /// some GB takes seconds. No app may be attached.
-    pub fn put_away(database: &Path) -> Result<(), DbError> {
+    pub fn discard(database: &Path) -> Result<(), DbError> {
         const LONG: u64 = 64 << 20;
         let path = wal_path(database);
         let old = beside(&path, "-old");

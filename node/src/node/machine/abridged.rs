@@ -41,7 +41,7 @@ impl Machine {
             let has = database.with_applied(|applied| applied.has_pages(pages));
             (2 * has.iter().filter(|has| **has).count() >= has.len()).then_some(has)
         };
-        let all = self.registry.open_ones();
+        let all = self.registry.open_databases();
         let mut others = all.iter().filter(|other| other.id != own && other.page_size == txn.page_size());
         let (other, has) = others.find_map(|other| {
             half_of(other, &sample)?;

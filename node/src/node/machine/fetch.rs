@@ -171,7 +171,8 @@ impl Machine {
         at_least: u64,
         described: &Described,
     ) -> Result<u64, FetchError> {
-        let known = self.registry.open(described.id).await.map_err(FetchError::Failed)?;
+        let known =
+            self.registry.open(described.id).await.map_err(|error| FetchError::Failed(error.to_string()))?;
         let database = match known {
             Some(database) => database,
             None => {
@@ -318,7 +319,7 @@ impl Machine {
             }),
         };
         manifest.store(&self.manifest_path)?;
-        self.registry.manifest_names(&manifest.ids());
+        self.registry.prune_tombstones(&manifest.ids());
         fault::point("install.stored");
         let mut state = lock(&self.state);
         state.taken = manifest.position;

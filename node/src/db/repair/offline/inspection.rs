@@ -33,7 +33,7 @@ pub enum FileCondition {
     Changed(OfflineChange),
     /// It needs a repair.
     Corrupt(String),
-    /// Only the replayed log can tell ([`super::unproven`]).
+    /// Only the replayed log can tell (`database/unproven.rs`).
     Unproven(FileHistory),
 }
 
