@@ -263,7 +263,9 @@ fn whoever_breaks_the_protocol_harms_only_himself() {
     assert_eq!(outcome["outcome"], "not in the log", "{outcome}");
     late.send(&commit(token));
     match late.receive() {
-        Some(Response::Outcome(Outcome::Refused(why))) => assert!(why.contains("asked for before"), "{why}"),
+        Some(Response::Outcome(Outcome::Refused(why))) => {
+            assert!(why.contains("had been reported as refused"), "{why}")
+        }
         other => panic!("{other:?} in answer to a Commit that was said not to be in the log"),
     }
     drop(late);

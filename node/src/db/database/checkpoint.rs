@@ -214,7 +214,7 @@ impl Database {
             warn!(
                 database = self.name,
                 wal_mib = bytes >> 20,
-                "its WAL grows: a reader of an old state on this node keeps it from starting anew"
+                "its WAL grows: a reader of an old snapshot on this node keeps it from restarting"
             );
             self.state().growth.mark_reported(bytes);
         }

@@ -60,7 +60,7 @@ impl Database {
         let _no_checkpoint = self.storage.lock_checkpoints();
         let rebuild = {
             let state = &mut *self.state();
-            let why = "the files of the database were touched by somebody, and are being written anew";
+            let why = "another program has changed the database's files, and they are being rebuilt";
             self.step(state, |path| path.report_unknown(why));
             Rebuild {
                 storage: &self.storage,

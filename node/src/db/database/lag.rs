@@ -31,7 +31,7 @@ impl Database {
         if state.apply.stalled_for().is_some() && (is_full || state.apply.behind().is_some()) {
             if state.apply.behind().is_none() {
                 let why = "an app on this node has stopped in the middle of a transaction, and later commits are no longer \
-                           kept; its state comes from another node when the app goes on, or is ended";
+                           kept; its state comes from another node when the app continues or exits";
                 self.fall_behind(state, why.into());
                 let database = self.clone();
                 self.context.run_blocking(move || {
@@ -62,7 +62,7 @@ impl Database {
         let database = self.clone();
         let recorded = self.context.on_thread(move || database.record_behind()).await;
         let recorded = recorded.unwrap_or_else(|_| Err(io::Error::other("the node is shutting down")));
-        recorded.map_err(DbError::io(self.path(), "putting on record that it is behind"))
+        recorded.map_err(DbError::io(self.path(), "recording that it is behind"))
     }
 
     /// Discards the waiting entries, and fences the database. [`Database::record_behind`] must follow.

@@ -42,8 +42,8 @@ impl Database {
         let hash = self.state().applied.offline_change().and_then(|found| found.hashes().get(page));
         match hash == Some(page_hash(page, image)) {
             true => Ok(()),
-            false => Err(DbError::io(self.path(), "reading what was found")(io::Error::other(format!(
-                "page {page} is another one by now"
+            false => Err(DbError::io(self.path(), "reading its offline change")(io::Error::other(format!(
+                "page {page} has changed again"
             )))),
         }
     }

@@ -180,7 +180,7 @@ impl Database {
             if has_state {
                 applied.install(&incoming);
             } else if durable.position.index == incoming.target.position.index && !is_redundant {
-                fenced = Some("a repair was cut short".to_owned());
+                fenced = Some("a repair was interrupted".to_owned());
             }
         }
         applied.set_doubts(found, unproven);

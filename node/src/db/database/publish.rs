@@ -212,7 +212,7 @@ impl Worker {
                 has_warned = true;
                 warn!(
                     database = self.database.name,
-                    "this node's copy lags: a paused app holds the gate lock"
+                    "this node's replica lags: a paused app holds the gate lock"
                 );
             }
             state =

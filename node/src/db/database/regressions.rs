@@ -305,7 +305,7 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
     in_the_way.push("-old");
     std::fs::create_dir(&in_the_way).unwrap();
     let why = open(&path).unwrap_err().to_string();
-    assert!(why.contains("putting it away"), "{why}");
+    assert!(why.contains("moving it aside"), "{why}");
     assert!(wal_path(&path).metadata().unwrap().len() == LONG);
     assert!(records().iter().all(|record| record.publication.is_void()));
 

@@ -53,7 +53,7 @@ impl Worker {
             record_hash(
                 &self.database,
                 index,
-                Err(self.database.storage.error("hashing it", "no thread became free for it")),
+                Err(self.database.storage.error("hashing it", "no thread was available")),
             );
         }
     }

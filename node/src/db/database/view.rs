@@ -188,7 +188,7 @@ pub enum ExportError {
     #[error(transparent)]
     Db(#[from] DbError),
     #[error(
-        "page {page} of {name} is damaged on this node; it is being repaired, take the backup from another node"
+        "page {page} of {name} is corrupt on this node, and is being repaired; take the backup from another node"
     )]
     Corrupt { name: String, page: PageNo },
     #[error("{0}")]

@@ -65,7 +65,7 @@ impl Closed {
         let has_wal = match std::fs::metadata(wal_path(path)) {
             Ok(metadata) => metadata.len() > 0,
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            Err(error) => return Err(DbError::io(path, "looking at its WAL")(error)),
+            Err(error) => return Err(DbError::io(path, "reading its WAL's metadata")(error)),
         };
         let is_complete = durable.target == index && published <= index;
         if !is_complete

@@ -42,9 +42,9 @@ pub fn repair_files(database: &Path, page_size: PageSize) -> Result<Option<Strin
         }
         Ok(metadata) if metadata.len() == 0 => "emptied".to_owned(),
         // A small database with smaller pages may matter to its owner.
-        Ok(_) => format!("cut short, and what is left is kept as {},", move_aside(database)?.display()),
+        Ok(_) => format!("truncated, and the rest is kept as {},", move_aside(database)?.display()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => "removed or renamed".to_owned(),
-        Err(error) => return Err(DbError::io(database, "looking at it")(error)),
+        Err(error) => return Err(DbError::io(database, "reading its metadata")(error)),
     };
     // No start may take the placeholder for an offline change. Without a side file, nothing is adopted anyway.
     if let Ok(Some((id, page_size))) = SideFile::identify(database)
@@ -130,7 +130,7 @@ pub fn rebuild_side_file(
         && let Ok(hashes) = hash_pages(database, page_size)
         && (hashes.checksum(), hashes.len()) == (durable.checksum, durable.pages)
     {
-        warn!("{error}; the database file is whole, and its hashes were written again");
+        warn!("{error}; the database file is intact, and its page hashes were rebuilt");
         let target = durable.target.max(published);
         replace(&Durable { target, stamp: Stamp::default(), ..durable }, &hashes)?;
         return Ok(None);

@@ -218,7 +218,7 @@ fn put_aside(database: &Path) -> Result<(), DbError> {
         return Ok(());
     }
     let aside = move_aside(database)?;
-    warn!("{} was put there by somebody; it is kept as {}", database.display(), aside.display());
+    warn!("{} was replaced by another database, which is kept as {}", database.display(), aside.display());
     Ok(())
 }
 

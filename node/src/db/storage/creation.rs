@@ -160,7 +160,7 @@ fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
             return Ok(());
         }
         let moved = move_aside(file)?;
-        warn!("{} is no file of this cluster; moved to {}", file.display(), moved.display());
+        warn!("{} does not belong to this cluster; moved to {}", file.display(), moved.display());
         Ok(())
     };
     // One that can't be removed is moved aside below.

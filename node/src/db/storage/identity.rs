@@ -75,7 +75,7 @@ impl Storage {
     }
 
     fn find_truncated(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {
-        let cut = |path: &Path| Some(format!("{} was emptied or cut short", path.display()));
+        let cut = |path: &Path| Some(format!("{} was emptied or truncated", path.display()));
         if self.holder.has_lost_index() {
             return cut(&beside(self.path(), "-shm"));
         }

@@ -152,7 +152,7 @@ impl Staging {
         }
         let written = file.write_all_at(&encode_header(id, page_size, 0), 0);
         written.and_then(|()| file.sync_all()).map_err(io("writing it"))?;
-        let len = file.metadata().map_err(io("looking at it"))?.len();
+        let len = file.metadata().map_err(io("reading its metadata"))?.len();
         Ok((file, Some(seal.unwrap_or(HEADER_SIZE as u64).min(len))))
     }
 
@@ -338,7 +338,7 @@ impl Incoming {
         match self.pages().find(|(page, image)| self.hashes.get(*page) != Some(page_hash(*page, image))) {
             None => Ok(()),
             Some((page, _)) => {
-                let reason = format!("page {page} is damaged");
+                let reason = format!("page {page} is corrupt");
                 let error = FormatError { what: "incoming state", offset: RECORDS_AT, reason };
                 Err(DbError::Format { path: self.path.clone(), error })
             }

@@ -180,7 +180,7 @@ fn decode_header(bytes: &[u8]) -> Result<(DbId, PageSize), FormatError> {
         return Err(err(bytes.len() as u64, "the file is too short".into()));
     }
     if &bytes[..8] != MAGIC {
-        return Err(err(0, "this is no side file of Quire's".into()));
+        return Err(err(0, "this is not a Quire side file".into()));
     }
     if !(VERSION_2..=VERSION).contains(&u32_at(bytes, 8)) {
         return Err(err(8, format!("version {}, this build reads {VERSION}", u32_at(bytes, 8))));
@@ -358,7 +358,7 @@ impl SideFile {
     /// Records the progress of the background scrub; not synced.
     pub fn set_scrub_mark(&self, mark: ScrubMark) -> Result<(), DbError> {
         let written = self.file.write_all_at(&encode_scrub(mark), SCRUB_AT);
-        written.map_err(DbError::io(&self.path, "recording how far the scrub has come"))
+        written.map_err(DbError::io(&self.path, "recording the scrub's progress"))
     }
 
     /// The newest durable slot, the last entry with a recorded publication (0: none), and the scrub mark,

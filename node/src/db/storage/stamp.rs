@@ -66,7 +66,7 @@ pub const OF_INODE: u64 = 1 << 63;
 impl Stamp {
     /// The stamp of a file whose first bytes are `head`. Opens nothing.
     pub fn of(path: &Path, head: &[u8]) -> Result<Stamp, DbError> {
-        let metadata = std::fs::metadata(path).map_err(DbError::io(path, "looking at it"))?;
+        let metadata = std::fs::metadata(path).map_err(DbError::io(path, "reading its metadata"))?;
         Ok(Stamp {
             size: metadata.len(),
             changed: ctime(&metadata),
@@ -115,7 +115,7 @@ impl Stamp {
         if self.is_blank() {
             return Ok(if self.is_corrupt() { FileHistory::Unwritten } else { FileHistory::Unknown });
         }
-        let metadata = std::fs::metadata(path).map_err(DbError::io(path, "looking at it"))?;
+        let metadata = std::fs::metadata(path).map_err(DbError::io(path, "reading its metadata"))?;
         let taken = self.changed & !OF_INODE;
         // A write sets both times, so the one time of an old stamp stands for either.
         let modified = if self.modified == 0 { taken } else { self.modified };

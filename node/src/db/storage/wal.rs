@@ -72,7 +72,7 @@ impl Wal {
         let path = wal_path(database);
         let old = beside(&path, "-old");
         if path.metadata().is_ok_and(|metadata| metadata.len() >= LONG) {
-            std::fs::rename(&path, &old).map_err(DbError::io(&path, "putting it away"))?;
+            std::fs::rename(&path, &old).map_err(DbError::io(&path, "moving it aside"))?;
         }
         // Also removes one that an earlier process has left.
         if old.exists() {
@@ -186,8 +186,8 @@ impl Wal {
             (None, Some(shown)) => {
                 wal_index::publish(region0, &shown);
                 wal_index::finish_restart(region0, shown);
-                let found =
-                    header.map_or("is no header".into(), |it| format!("ends at frame {}", it.max_frame.0));
+                let found = header
+                    .map_or("has no valid header".into(), |it| format!("ends at frame {}", it.max_frame.0));
                 let should = shown.max_frame.0;
                 return Err(index(format!(
                     "a process past the gate has changed the wal-index: it {found}, and should end at frame {should}"

@@ -329,7 +329,7 @@ impl Transition<'_> {
         if waiter.is_parked {
             let cause = match stalled {
                 Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
-                None => "this node's copy lags".into(),
+                None => "this node's replica lags".into(),
             };
             let why = format!("another writer has {}: {cause}", self.database.name);
             waiter.refusal = Some(Refusal::new(RefusalCode::Busy, why));
@@ -422,7 +422,7 @@ impl Transition<'_> {
                 return false;
             }
             self.writers.received = None;
-            trace!(database = self.database.name, session, token = lease.token, "let in");
+            trace!(database = self.database.name, session, token = lease.token, "admitted");
             // A session that ends after this check returns the lease when it disconnects.
             if let Some(waiter) = self.writers.waiters.remove(&session).filter(|it| !it.reply.is_closed()) {
                 let grant = Grant { token: lease.token, base: last, pages: self.replica.pages };

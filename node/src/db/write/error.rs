@@ -8,15 +8,15 @@ use quire_vfs::gate::proto::Refusal;
 pub enum ProposalError {
     #[error(transparent)]
     Malformed(#[from] FormatError),
-    #[error("it is no transaction")]
+    #[error("the entry is not a transaction")]
     NotATransaction,
-    #[error("it is no part of a transaction")]
+    #[error("the message is not a part of a transaction")]
     NotAPart,
-    #[error("it is of another database")]
+    #[error("the entry belongs to another database")]
     WrongDatabase,
     #[error("pages of {found} bytes, the database has {expected}")]
     WrongPageSize { found: PageSize, expected: PageSize },
-    #[error("it grows to {0} pages and does not contain them")]
+    #[error("it grows the database to {0} pages, but lacks the new pages")]
     MissingPages(u32),
     #[error("its pages take more than {0} bytes")]
     TooLarge(u64),
@@ -34,11 +34,11 @@ pub enum ProposalError {
     LeaseExpired(LeaseTimeouts),
     #[error("the leader has changed since the transaction began")]
     LeaderChanged,
-    #[error("the lease was of term {lease}, the leader is of term {leader}")]
+    #[error("the lease is from term {lease}, but the leader's term is {leader}")]
     WrongTerm { lease: u64, leader: u64 },
-    #[error("it came so late that its outcome was asked for before, and told: not in the log")]
+    #[error("it reached the leader after its outcome had been reported as refused")]
     Barred,
-    #[error("a transaction of this lease is under way")]
+    #[error("another transaction is in progress under this lease")]
     InProgress,
     #[error("another transaction came first")]
     Conflict,

@@ -246,7 +246,7 @@ impl Transition<'_> {
             return Err(ProposalError::Conflict);
         }
         self.lessor.leases.progress(token, self.now);
-        trace!(database = self.database.name, from, transaction = %id, "let through");
+        trace!(database = self.database.name, from, transaction = %id, "proposal accepted");
         self.lessor.last_proposal += 1;
         let number = self.lessor.last_proposal;
         self.lessor.in_flight =

@@ -39,7 +39,7 @@ fn open(path: &Path, size: PageSize) -> Result<Option<(File, WalHeader, Checksum
         file => file.map_err(io("opening it"))?,
     };
     let mut head = [0; HEADER_SIZE];
-    if file.metadata().map_err(io("looking at it"))?.len() <= HEADER_SIZE as u64 {
+    if file.metadata().map_err(io("reading its metadata"))?.len() <= HEADER_SIZE as u64 {
         return Ok(None);
     }
     file.read_exact_at(&mut head, 0).map_err(io("reading it"))?;

@@ -305,7 +305,9 @@ fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbErro
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;
     if !head.starts_with(MAGIC) {
-        return Ok(Some("the file was overwritten while the node was down: it is no SQLite database".into()));
+        return Ok(Some(
+            "the file was overwritten while the node was down: it is not a SQLite database".into(),
+        ));
     }
     let has = PageSize::from_u16(u16::from_be_bytes([head[16], head[17]]));
     let Some(other) = has.filter(|has| *has != size) else { return Ok(None) };
@@ -314,14 +316,14 @@ fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbErro
     );
     Ok(Some(match keep_file(holder, other)? {
         Some(kept) => format!("{what}; {kept}"),
-        None => format!("{what}, and SQLite finds it damaged"),
+        None => format!("{what}, and SQLite reports it as corrupt"),
     }))
 }
 
 /// Why the file lacks pages.
 fn why_short(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let (present, named) = count_pages(holder, size)?;
-    let why = || format!("the file was cut short while the node was down: it has {present} of {named} pages");
+    let why = || format!("the file was truncated while the node was down: it has {present} of {named} pages");
     Ok((named > present).then(why))
 }
 
