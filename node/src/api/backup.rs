@@ -23,8 +23,9 @@ use crate::cluster::{self, PeerRequest};
 use crate::db::DbError;
 use crate::db::database::Database;
 use crate::db::export::{ExportError, JournalMode, set_journal};
+use crate::db::database::view::View;
 use crate::db::sql;
-use crate::db::view::View;
+use crate::db::storage::export::{JournalMode, set_journal};
 use crate::node::leader;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -162,7 +163,7 @@ impl Origin {
         match self {
             Origin::Current(database) => {
                 let connection = sql::checkpointer(database.path())?;
-                database.still_there()?;
+                database.storage.ensure_present()?;
                 Ok(connection)
             }
             Origin::Historical(past) => Ok(past.connect().map_err(dump::DumpError::from)?),

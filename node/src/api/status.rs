@@ -6,8 +6,8 @@ use super::{Params, RQLITE_VERSION, body};
 use crate::cluster::{self, PeerRequest, PeerResponse, read_index, report};
 use crate::core::apps::{self, AppStatus, NodeApps};
 use crate::core::clock;
+use crate::core::head::UNVERIFIED;
 use crate::core::leadership::NO_QUORUM;
-use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;
@@ -115,7 +115,7 @@ async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
     node.wait_taken(index).await;
     // A closed database has all its entries.
     for id in node.registry().in_use() {
-        if let Some(database) = node.registry().open(id).await? {
+        if let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? {
             database.caught_up().await;
         }
     }

@@ -11,7 +11,7 @@ use super::restore::{StableFile, confirm_replace, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::history::view::HistoricalView;
 use crate::config::args::RestoreArgs;
-use crate::db::export::{JournalMode, set_journal};
+use crate::db::storage::export::{JournalMode, set_journal};
 use anyhow::{Context as _, ensure};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::page_hash;

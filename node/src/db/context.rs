@@ -1,17 +1,20 @@
 //! What all databases of a node share.
 
-use super::backlog::Backlog;
-use super::database::Database;
-use super::fed::Fed;
-use super::repairs::Repairs;
 use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::command::DbId;
-use crate::core::heads::Heads;
+use crate::core::heads::{Fate, Heads};
 use crate::core::leadership::Leadership;
 use crate::core::lease::{LeaseTimeouts, SessionId, Who};
 use crate::core::lock::lock;
+use crate::db::database::Database;
+use crate::db::database::backlog::Backlog;
+use crate::db::repair::stats::Repairs;
+use crate::db::storage::feed_watermark::FeedWatermark;
+use crate::db::write::ClusterView;
 use quire_raft::{Commands, NodeId};
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::Refusal;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -30,9 +33,8 @@ pub trait Leases: Debug + Send + Sync {
     );
     /// Gives a lease back to the node that granted it.
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool);
-    /// Asks the node of a lease's holder whether the holder is alive, and tells the database
-    /// ([`Database::has_sign`]).
-    fn look(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
+    /// Asks the node of a lease's holder whether the holder is alive, and passes the reply to the write path.
+    fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
 }
 
 /// What all databases of a node share.
@@ -63,7 +65,7 @@ pub struct Context {
     /// The last log entry on this node's disk, once Raft has started.
     pub flushed: OnceLock<watch::Receiver<u64>>,
     /// The progress of the change feed, if there is one.
-    pub fed: OnceLock<Fed>,
+    pub fed: OnceLock<FeedWatermark>,
     /// The leases of other nodes, once this one has started.
     pub leases: OnceLock<Weak<dyn Leases>>,
     /// When the node started: in microseconds on the wall clock, and on the monotonic one.
@@ -87,7 +89,7 @@ pub struct Settings {
 
 /// The receivers of requests from databases.
 #[derive(Debug)]
-pub struct Chores {
+pub struct MaintenanceRequests {
     pub checkpoints: mpsc::UnboundedReceiver<DbId>,
     pub repairs: mpsc::UnboundedReceiver<DbId>,
     /// Databases with changes that a start has found.
@@ -114,7 +116,7 @@ impl Context {
 
 impl Context {
     /// The context of a node that starts on the current runtime.
-    pub fn new(node_id: u64, settings: Settings) -> (Context, Chores) {
+    pub fn new(node_id: u64, settings: Settings) -> (Context, MaintenanceRequests) {
         let (checkpoints, to_checkpoint) = mpsc::unbounded_channel();
         let (repairs, to_repair) = mpsc::unbounded_channel();
         let (changed, to_take_over) = mpsc::unbounded_channel();
@@ -139,12 +141,10 @@ impl Context {
             #[cfg(test)]
             sim: Default::default(),
         };
-        (context, Chores { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over })
-    }
-
-    /// How long a writer may block others.
-    pub(crate) fn lease_timeouts(&self) -> LeaseTimeouts {
-        *lock(&self.lease_timeouts)
+        (
+            context,
+            MaintenanceRequests { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over },
+        )
     }
 
     pub(crate) fn set_lease_timeout(&self, timeout: Option<Duration>) {
@@ -196,36 +196,71 @@ impl Context {
         self.leases.get().and_then(Weak::upgrade)
     }
 
-    /// Whether a node that was last active at this time is up, as far as this leader knows.
-    pub fn hears(&self, node: u64, since: Instant) -> bool {
-        node == self.node_id || self.leadership.hears(node, since)
-    }
-
     /// Waits until the log is on disk up to `index`. For blocking threads.
-    pub fn wait_flushed(&self, index: u64, patience: Duration) -> bool {
+    pub fn wait_flushed(&self, index: u64, timeout: Duration) -> bool {
         let Some(mut flushed) = self.flushed.get().cloned() else { return false };
         #[cfg(test)]
         if self.sim.is_simulated() {
-            return self.sim.wait_for(patience, || *flushed.borrow() >= index);
+            return self.sim.wait_for(timeout, || *flushed.borrow() >= index);
         }
         if *flushed.borrow() >= index {
             return true;
         }
         self.runtime.block_on(async move {
-            let waited = tokio::time::timeout(patience, flushed.wait_for(|&at| at >= index)).await;
+            let waited = tokio::time::timeout(timeout, flushed.wait_for(|&at| at >= index)).await;
             matches!(waited, Ok(Ok(_)))
         })
     }
 
     /// Waits until the change feed, if there is one, has read and synced a database up to `index`. For
     /// blocking threads.
-    pub fn wait_fed(&self, database: &str, index: u64, patience: Duration) -> bool {
+    pub fn wait_for_feed(&self, database: &str, index: u64, timeout: Duration) -> bool {
         let Some(fed) = self.fed.get().filter(|fed| fed.has(database)) else { return true };
         #[cfg(test)]
         if self.sim.is_simulated() {
             let is_left_out = crate::sim::is_broken(crate::sim::Rule::Fed);
-            return is_left_out || self.sim.wait_for(patience, || fed.synced() >= index);
+            return is_left_out || self.sim.wait_for(timeout, || fed.synced() >= index);
         }
-        self.runtime.block_on(fed.wait(index, patience))
+        self.runtime.block_on(fed.wait(index, timeout))
+    }
+}
+
+impl ClusterView for Context {
+    fn leader_term(&self) -> Result<u64, Refusal> {
+        self.leadership.leading()
+    }
+
+    fn current_term(&self) -> Option<u64> {
+        self.leadership.status().map(|status| status.term)
+    }
+
+    fn applied_term(&self) -> u64 {
+        self.leadership.applied_term()
+    }
+
+    fn is_reachable(&self, node: u64, since: Instant) -> bool {
+        self.leadership.hears(node, since)
+    }
+
+    fn lease_timeouts(&self) -> LeaseTimeouts {
+        *lock(&self.lease_timeouts)
+    }
+
+    fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64> {
+        match self.heads().fate(database, id) {
+            Some(Fate::Committed(index)) => Some(index),
+            _ => None,
+        }
+    }
+
+    fn proven_fate(&self, database: DbId, id: TxnId, base: u64) -> Option<Fate> {
+        let heads = self.heads();
+        heads
+            .fate(database, id)
+            .filter(|fate| !matches!(fate, Fate::Absent(_)) || heads.reaches(database, base))
+    }
+
+    fn unix_time(&self, at: Instant) -> u64 {
+        clock::unix_micros().saturating_sub(clock::since(at).as_micros() as u64) / 1_000_000
     }
 }

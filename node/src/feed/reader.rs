@@ -1,5 +1,5 @@
 //! Reads this node's log for all feeds, some milliseconds after the commits, which never wait for it.
-//! Checkpoints do ([`crate::db::fed`]).
+//! Checkpoints do ([`crate::db::storage::feed_watermark`]).
 //!
 //! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
 //! that feed ends, and after a pause all begin again.
@@ -9,7 +9,7 @@ use super::keep::{Feeds, MISSING};
 use crate::archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
-use crate::db::fed::Fed;
+use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::node::Node;
 use quire_raft::{Committed, Payload};
 use quire_vfs::fault;
@@ -56,7 +56,10 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
 /// Begins and ends feeds as the setting `changes` says. Blocks.
 fn apply_setting(node: &Node, feeds: &Feeds) {
     let names = node.settings().get(|shared| shared.changes.clone());
-    let (fed, next) = (node.context().fed.get_or_init(|| Fed::new(Vec::new())), Fed::new(names.clone()));
+    let (fed, next) = (
+        node.context().fed.get_or_init(|| FeedWatermark::new(Vec::new())),
+        FeedWatermark::new(names.clone()),
+    );
     let databases = node.registry().known().into_iter().map(|known| known.database);
     let switched: Vec<_> =
         databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();
@@ -276,7 +279,11 @@ impl Reader {
         let has_feed = registry
             .name_of(id)
             .is_some_and(|name| self.node.context().fed.get().is_some_and(|fed| fed.has(&name)));
-        let database = if has_feed { Handle::current().block_on(registry.open(id))? } else { None };
+        let database = if has_feed {
+            Handle::current().block_on(registry.open(id)).map_err(|error| error.to_string())?
+        } else {
+            None
+        };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
             None => _ = self.without.insert(id),

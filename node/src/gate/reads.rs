@@ -2,8 +2,8 @@
 
 use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
+use crate::core::head::UNVERIFIED;
 use crate::db::database::Database;
-use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed::{self, Confirmed};
 use crate::node::leader;
@@ -81,7 +81,7 @@ async fn reach(
         return Err(Refusal::new(RefusalCode::NotFound, text));
     }
     // While the database gets new files, its entries wait elsewhere.
-    if let Some(why) = database.retired() {
+    if let Some(why) = database.storage.retired() {
         return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
     }
     if let Some(why) = database.fenced() {
@@ -103,7 +103,7 @@ async fn reach(
 }
 
 /// The state of the node and a database, for an app.
-pub(super) fn status(node: &Node, database: &Database) -> NodeStatus {
+pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
     let (raft, found) = (node.raft_status(), database.status());
     let leader = leader::current(node).map(|(id, peer)| (id, peer.http_addr));
     let fenced = found.fenced.map(|why| why.chars().take(MAX_REASON).collect::<String>());

@@ -21,8 +21,9 @@ use crate::core::heads::Heads;
 use crate::core::lock::lock;
 use crate::core::settings::ClusterSettings;
 use crate::db::DbError;
+use crate::db::apply::entry::{Entry, Logged};
 use crate::db::context::Context;
-use crate::db::entry::{Entry, Logged};
+use crate::db::database::Database;
 use crate::db::registry::Registry;
 use crate::node::calendar::Calendar;
 use crate::node::manifest::{Dropped, Manifest, ManifestError};
@@ -175,9 +176,11 @@ impl Machine {
         let mut state = lock(&self.state);
         if let Some(database) = self.registry.get(id) {
             // A transaction may have committed between, in entries that this node lacks.
-            database.lose_outcome(
-                "this node was told that the database was dropped, but not what came before that",
-            );
+            database.write_path(|path| {
+                path.report_unknown(
+                    "this node was told that the database was dropped, but not what came before that",
+                )
+            });
         }
         if let Some(name) = self.registry.drop_database(id)? {
             state.dropped.push(Dropped { id, by: None, name });
@@ -201,10 +204,10 @@ impl Machine {
     }
 
     /// Notes the term of the next entry.
-    fn take_term(&self, term: u64) {
+    fn begin_term(&self, term: u64) {
         if self.context.leadership.saw_term(term) {
             self.context.heads().new_term(term);
-            self.registry.take_term(term);
+            self.registry.begin_term(term);
         }
     }
 
@@ -214,7 +217,7 @@ impl Machine {
             warn!(%position, "the log differs from the one that the last snapshot was made of");
             self.replace_heads(state, self.seeds(state.taken));
         }
-        self.take_term(position.term);
+        self.begin_term(position.term);
         let malformed =
             |error| DbError::Format { path: PathBuf::from(format!("log entry {position}")), error };
         match payload {
@@ -239,10 +242,10 @@ impl Machine {
                     }
                     let logged = Logged { position, head, body: body.clone() };
                     self.registry
-                        .hand(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
+                        .dispatch(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
                 }
                 Ok(Command::Void { database, transaction }) => {
-                    self.registry.hand(database, state.taken, |heads| {
+                    self.registry.dispatch(database, state.taken, |heads| {
                         heads.void(position, database, transaction);
                         Entry::Void { index: position.index }
                     });
@@ -297,7 +300,7 @@ impl Machine {
         }
         let index = manifest.position.map_or(0, |position| position.index);
         manifest.store(&self.manifest_path)?;
-        self.registry.manifest_names(&manifest.ids());
+        self.registry.prune_tombstones(&manifest.ids());
         let mut state = lock(&self.state);
         // The manifest has the newest membership at or below the position, so older ones aren't needed.
         state.memberships.retain(|(at, _)| *at > index);
@@ -349,7 +352,9 @@ impl StateMachine for Machine {
     }
 
     fn recently_applied(&self) -> Vec<u64> {
-        let mut all: Vec<_> = self.registry.open_ones().iter().flat_map(|db| db.remembered()).collect();
+        let published = |database: &Arc<Database>| database.with_health(|it| it.published_before().to_vec());
+        let mut all: Vec<_> =
+            self.registry.open_databases().iter().flat_map(published).map(|(index, _)| index).collect();
         all.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
         all
     }
@@ -358,9 +363,9 @@ impl StateMachine for Machine {
         let Payload::Command(bytes) = &entry.payload else { return false };
         let Ok(Command::Transaction { head, body }) = Command::decode(bytes) else { return false };
         let (database, txn) = (self.registry.get(head.database), Transaction::decode(&body));
-        database
-            .zip(txn.ok())
-            .is_some_and(|(database, txn)| database.remembers(entry.position.index, txn.id()))
+        database.zip(txn.ok()).is_some_and(|(database, txn)| {
+            database.with_health(|it| it.published_before().contains(&(entry.position.index, txn.id())))
+        })
     }
 
     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
@@ -386,7 +391,7 @@ impl StateMachine for Machine {
 
     fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         let context = self.context.clone();
-        Box::pin(async move { context.room().await })
+        Box::pin(async move { context.wait_for_capacity().await })
     }
 
     fn fetch(self: Arc<Self>, from: NodeId, snapshot: Bytes) -> BoxFuture<'static, io::Result<()>> {
@@ -605,7 +610,7 @@ mod tests {
         // One that is fenced, perhaps for ever, needs what comes for it from then on.
         let b = machine.registry.open(DbId(3)).await.unwrap().unwrap();
         let ours = b.clone();
-        tokio::task::spawn_blocking(move || ours.damaged(PageNo(1), 7)).await.unwrap();
+        tokio::task::spawn_blocking(move || ours.report_corrupt_page(PageNo(1), 7)).await.unwrap();
         assert!(b.fenced().is_some());
         busy(&machine, 11).await;
         assert_eq!(stored(&machine), 11);

@@ -13,6 +13,7 @@ use super::pairs::State;
 use super::raft::{Entry, Role};
 use super::world::{World, note};
 use crate::core::command::DbId;
+use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +47,8 @@ pub(super) fn entry(world: &World, entry: &Entry) {
 pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
     let taken = live.node.taken();
-    for database in live.node.registry().open_ones().into_iter().filter(|database| is_served(database)) {
-        let (name, last) = (&database.name, database.last());
+    for database in live.node.registry().open_databases().into_iter().filter(|database| is_served(database)) {
+        let (name, last) = (&database.name, database.with_applied(Applied::last));
         let model = world.model();
         let history = model.history(database.id);
         let least = history.since(taken)[0].index;
@@ -76,7 +77,7 @@ fn is_served(database: &Database) -> bool {
     database.is_idle()
         && database.unreadable().is_none()
         && !database.is_dropped()
-        && database.retired().is_none()
+        && database.storage.retired().is_none()
         && !database.is_unverified()
 }
 
@@ -87,12 +88,12 @@ pub(super) async fn audit(world: Arc<World>) {
         for node in world.live_nodes() {
             step(&world, node);
             let Some(live) = world.live(node) else { continue };
-            for database in live.node.registry().open_ones() {
+            for database in live.node.registry().open_databases() {
                 if !is_served(&database) || database.displaced().is_some() {
                     continue;
                 }
                 let Some(found) = database.visible_pages() else { continue };
-                match pages(&world, node, database.id, database.last(), &found) {
+                match pages(&world, node, database.id, database.with_applied(Applied::last), &found) {
                     Ok(true)
                         if live.node.is_ready() && live.context.heads().current(database.id).is_some() =>
                     {

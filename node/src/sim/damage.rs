@@ -10,8 +10,8 @@ use super::world::{World, note};
 use super::{disk, times};
 use crate::core::command::DbId;
 use crate::core::files::beside;
-use crate::db::scrub;
-use crate::db::side_file::SideFile;
+use crate::db::database::scrub;
+use crate::db::storage::side_file::SideFile;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::DbChecksum;
 use rusqlite::config::DbConfig;
@@ -183,7 +183,7 @@ pub(super) fn remove(world: &World, node: u64, name: &str) {
         world.injuries().add(node, id, State::Removed);
         // As when an app opens the database. Otherwise the node finds it by itself.
         if world.rng(|rng| rng.chance(500)) {
-            database.ask_repair();
+            database.storage.request_repair();
         }
     }
 }

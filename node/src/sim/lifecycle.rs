@@ -9,10 +9,10 @@ use crate::core::boot::Boot;
 use crate::core::clock;
 use crate::core::lease::LeaseTimeouts;
 use crate::db::context::Context;
-use crate::db::fed::Fed;
-use crate::db::incoming::Incoming;
 use crate::db::registry::{Keep, Registry};
-use crate::db::side_file::SideFile;
+use crate::db::storage::feed_watermark::FeedWatermark;
+use crate::db::storage::incoming::Incoming;
+use crate::db::storage::side_file::SideFile;
 use crate::gate::{session, takeover};
 use crate::maintenance::checkpointer::checkpoint_all;
 use crate::maintenance::repair;
@@ -72,7 +72,7 @@ impl World {
         let (mut context, asked) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
         if self.how.has_feeds {
-            let _ = context.fed.set(Fed::new(vec!["*".into()]));
+            let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
         }
         let context = Arc::new(context);
         self.look_at_files(&dir.join("db"));
@@ -120,7 +120,7 @@ impl World {
             _lock: start::lock(&dir.join("lock")).map_err(|e| text(&e))?,
         });
         start::begin(&node);
-        for database in node.registry().open_ones() {
+        for database in node.registry().open_databases() {
             if let Some(why) = database.fenced() {
                 check::fence(self, id, &database, &why);
             }
@@ -156,7 +156,7 @@ impl World {
             std::fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
         for path in entries.filter(|path| path.extension().is_some_and(|it| it == "db")) {
             let Ok(Some((id, size))) = SideFile::identify(&path) else { continue };
-            if let Ok((durable, published, _)) = SideFile::glance(&path, id, size) {
+            if let Ok((durable, published, _)) = SideFile::read_summary(&path, id, size) {
                 if durable.target > durable.position.index {
                     self.saw(Visit::Begun);
                 }
@@ -190,7 +190,7 @@ impl World {
     async fn watch(&self, id: u64, node: Arc<Node>) {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            for database in node.registry().open_ones() {
+            for database in node.registry().open_databases() {
                 if let Some(why) = database.fenced() {
                     check::fence(self, id, &database, &why);
                 }

@@ -260,7 +260,7 @@ impl<'a> BatchRunner<'a> {
                 return false;
             }
             // The database's files were replaced, so the senders have to retry.
-            if let Some(why) = self.writer.database.retired() {
+            if let Some(why) = self.writer.database.storage.retired() {
                 let again = WriteError::NotLeader(why.to_owned());
                 batch.drain(..).for_each(|item| fail(item, &again));
                 self.open = None;
@@ -274,7 +274,7 @@ impl<'a> BatchRunner<'a> {
                     why = reason;
                 }
                 Ok(Err(BeginError::Wait(_))) => {}
-                Ok(Err(BeginError::Error(_))) if self.writer.database.retired().is_some() => {}
+                Ok(Err(BeginError::Error(_))) if self.writer.database.storage.retired().is_some() => {}
                 Ok(Err(BeginError::Error(error))) => {
                     batch.drain(..).for_each(|item| fail(item, &error));
                     return false;

@@ -5,8 +5,8 @@ use super::run;
 use super::service::{LEADER_TIMEOUT, NO_LEADER, Reply, RequestContext};
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::{PeerRequest, ask_leader, read_index};
+use crate::core::head::UNVERIFIED;
 use crate::db::database::Database;
-use crate::db::head::UNVERIFIED;
 use crate::node::Node;
 use crate::node::confirmed;
 use crate::node::leader;
@@ -124,7 +124,7 @@ async fn wait_applied(
     };
     let is_past_deadline = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     // While the database's files are being replaced, its entries are queued elsewhere.
-    if let Some(why) = database.retired() {
+    if let Some(why) = database.storage.retired() {
         return Err(Reply::unavailable(format!("{why}; try again")));
     }
     if let Some(why) = database.fenced() {

@@ -54,7 +54,7 @@ pub use directory::{DirectoryError, ManagedDirectory};
 pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
 
 use crate::core::lock::lock;
-use crate::db::alive;
+use crate::db::process::is_stopped;
 use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
@@ -229,7 +229,7 @@ impl Supervisor {
     /// The watchdog for unlocks that a signal has interrupted ([`locks`]).
     fn release_lost_locks(&self, process: &Process, interrupted: u64) {
         let blocking = process.blocking();
-        if blocking.is_empty() || alive::is_stopped(process.pid) {
+        if blocking.is_empty() || is_stopped(process.pid) {
             return;
         }
         for open in blocking.iter().filter(|open| open.database.release_lost(open, interrupted)) {

@@ -5,8 +5,8 @@ use super::{BACKLOG, HASHES, TransferError};
 use crate::core::blocking;
 use crate::core::consensus::Frames;
 use crate::db::database::Database;
+use crate::db::database::view::View;
 use crate::db::registry::Registry;
-use crate::db::view::View;
 use bytes::Bytes;
 use quire_raft::{NodeId, RequestError};
 use quire_vfs::fault;
@@ -52,7 +52,7 @@ async fn give(
     let refused = move |why: String| TransferError::Refused { peer: here, why };
     let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
     let ask = TransferRequest::decode(ask).map_err(refused)?;
-    let database = registry.open(ask.database).await.map_err(refused)?;
+    let database = registry.open(ask.database).await.map_err(|error| refused(error.to_string()))?;
     let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
     // Hashes of pages that this node's copy doesn't have are ignored.
     let ours = database.pages() as usize;
@@ -111,7 +111,7 @@ fn offer(view: &View, as_of: u64, differing: u32) -> Offer {
 
 /// Reads the pages that differ, and sends them in frames.
 fn read_out(
-    database: &Database,
+    database: &Arc<Database>,
     view: &View,
     as_of: u64,
     theirs: &[u64],
@@ -143,8 +143,8 @@ fn read_out(
     for pages in differing.chunks((PAGES / size.bytes()).max(1)) {
         let mut frame = pages_frame(pages, size);
         for page in pages {
-            if !view.is_sound(*page, &mut image)? {
-                database.damaged(*page, index);
+            if !view.read_verified(*page, &mut image)? {
+                database.report_corrupt_page(*page, index);
                 let why = format!("its page {page} is damaged");
                 return Err(TransferError::Refused { peer: database.context.node_id, why });
             }

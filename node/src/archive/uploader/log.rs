@@ -104,7 +104,8 @@ pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<Lo
         return None;
     }
     database.caught_up().await;
-    let (now, hashes) = database.hashes();
+    let (now, hashes) =
+        database.with_applied(|applied| (applied.last(), applied.hashes().as_slice().to_vec()));
     if now < view.index {
         return None;
     }
@@ -136,6 +137,6 @@ pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<Lo
 
 impl LocalReplica for Database {
     fn try_read(&self, page: PageNo, image: &mut [u8]) -> bool {
-        self.read_as_found(page, image).is_ok()
+        self.storage.read_unlocked(page, image).is_ok()
     }
 }

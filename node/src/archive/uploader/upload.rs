@@ -6,7 +6,7 @@ use crate::archive::format::chain::{File, JOURNAL, SNAPSHOT};
 use crate::archive::format::{journal, ltx};
 use crate::archive::store::Archive;
 use crate::db::database::Database;
-use crate::db::view::View;
+use crate::db::database::view::View;
 use crate::node::Node;
 use bytes::Bytes;
 use quire_vfs::format::FormatError;
@@ -187,8 +187,8 @@ pub(super) async fn upload_snapshot(
         let (mut image, mut chunk) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
             let failed = |why: String| ArchiveError::Node(format!("{}: {why}", owned.name));
-            if !view.is_sound(page, &mut image).map_err(|error| failed(error.to_string()))? {
-                owned.damaged(page, view.position.index);
+            if !view.read_verified(page, &mut image).map_err(|error| failed(error.to_string()))? {
+                owned.report_corrupt_page(page, view.position.index);
                 return Err(failed(format!("page {page} is corrupt on this node, and is being repaired")));
             }
             encoder.page(page, &image);

@@ -5,15 +5,19 @@
 //! older one with its name, which replaces it ([`Registry::create`]). Or the next snapshot doesn't name it
 //! any more.
 
-use super::super::creation::{create_files, has_files};
-use super::super::database::{Database, Progress, database_path};
-use super::super::dropping;
 use super::slots::{Open, Slot, Slots};
 use super::{Registry, clock};
 use crate::core::blocking;
 use crate::core::command::{DbId, Described};
 use crate::core::lock::lock;
 use crate::db::DbError;
+use crate::db::database::Database;
+use crate::db::registry::tombstone;
+use crate::db::repair::Health;
+use crate::db::repair::Progress;
+use crate::db::repair::rebuild::has_files;
+use crate::db::storage::creation::create_files;
+use crate::db::storage::database_path;
 use quire_raft::LogPosition;
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +25,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 /// How often a thread checks whether another one has finished with a database's files.
-pub(super) const LOOK: Duration = Duration::from_millis(50);
+pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A database that a snapshot names, and that this node doesn't have yet.
 #[derive(Debug)]
@@ -64,7 +68,7 @@ impl Registry {
     /// Opens the files of an arriving database, and creates them if necessary. Blocks.
     pub fn prepare(self: &Arc<Self>, described: &Described) -> Result<Arc<Database>, DbError> {
         let &Described { id, ref name, page_size } = described;
-        self.make_room();
+        self.evict_lru();
         let path = database_path(&self.directory, name);
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
         {
@@ -91,7 +95,7 @@ impl Registry {
         };
         let context = self.context.clone();
         let opened = files.and_then(|()| Database::open(context, &path, described));
-        let opened = opened.map(Arc::new);
+
         let files = opened.as_ref().map_or(Files::None, |database| Files::Open(database.clone()));
         lock(&self.slots).put(id, arrival(files));
         self.moved.notify_all();
@@ -126,7 +130,7 @@ impl Registry {
             slots.arriving().map(|(_, it)| (it.database.name.clone(), it.files.clone())).collect()
         };
         let progress = |files| match files {
-            Files::Open(database) => database.state().transfer,
+            Files::Open(database) => database.with_health(Health::transfer),
             _ => None,
         };
         all.into_iter().map(|(name, files)| (name, progress(files))).collect()
@@ -136,7 +140,7 @@ impl Registry {
     pub(super) fn wait_arrived(&self, is_one: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
         let mut slots = lock(&self.slots);
         while slots.arriving().any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_one(arrival)) {
-            slots = blocking::pause(&self.slots, &self.moved, slots, LOOK);
+            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
         }
         slots
     }
@@ -155,7 +159,7 @@ impl Registry {
     pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
         database.mark_dropped();
         // No manifest names it.
-        dropping::bury(database.path(), database.id)?.remove();
+        tombstone::remove_database(database.path(), database.id)?.remove();
         Ok(())
     }
 }
