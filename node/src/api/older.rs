@@ -3,8 +3,7 @@
 
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
-use crate::archive::changes::{Changes, ChangesError, Event, Wanted};
-use crate::archive::history::changes::{ChangeFilter, Changes, Event};
+use crate::archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
 use crate::archive::history::diff::CancelCheck;
 use crate::archive::history::point_in_time::PointInTime;
 use crate::core::command::DbId;
@@ -61,7 +60,7 @@ impl ArchivedChanges {
         take: TakeRecord<'_>,
     ) -> io::Result<()> {
         let mut events: Option<Events> = None;
-        let wanted = Wanted { tables, ..Wanted::default() };
+        let wanted = ChangeFilter { tables, ..ChangeFilter::default() };
         let read = self.changes.read(&wanted, &self.api.staging, may_go_on, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {
                 last.end(take)?;

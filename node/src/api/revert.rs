@@ -27,6 +27,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
+use std::sync::Arc;
 use tracing::info;
 
 /// Reverts a database, or makes another one from a past state.
@@ -99,7 +100,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn response(database: &Database, past: &HistoricalView) -> Value {
+fn response(database: &Arc<Database>, past: &HistoricalView) -> Value {
     let (status, at) = (database.status(), json!({ "index": past.index, "time": rfc3339(past.time) }));
     json!({ "database": database.name, "pages": status.pages, "index": status.index, "at": at })
 }

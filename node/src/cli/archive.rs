@@ -235,7 +235,7 @@ impl Site {
         for name in all {
             match self.runtime.block_on(existed(&self.archive.of(&name), self.moment))? {
                 true => found.push(name),
-                false if self.moment == Moment::Newest => eprintln!("Skipped {name}: it was dropped."),
+                false if self.moment == PointInTime::Newest => eprintln!("Skipped {name}: it was dropped."),
                 false => eprintln!("Skipped {name}: it did not exist at {}.", self.moment),
             }
         }

@@ -7,7 +7,7 @@ use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::diff::{self, RowCounts};
 use super::display::{Hint, line};
 use super::{backup, database, progress, time};
-use crate::archive::moment::{Moment, now};
+use crate::archive::history::point_in_time::{PointInTime, now};
 use crate::config::args::{ChangeKind, HistoryArgs};
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
@@ -80,7 +80,7 @@ impl History<'_> {
 
     fn list(&self, mut to: String) -> anyhow::Result<()> {
         let args = self.args;
-        let from = self.from.as_deref().map(|from| from.parse::<Moment>()?.resolve(now()));
+        let from = self.from.as_deref().map(|from| from.parse::<PointInTime>()?.resolve(now()));
         let from = from.transpose().map_err(anyhow::Error::msg).context("--from")?;
         let (mut found, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
         let bar = progress::at_work(&self.name, "searching the archive");
@@ -90,8 +90,8 @@ impl History<'_> {
             for commit in page.commits.into_iter().rev() {
                 let [index, time] =
                     ["index", "commit_timestamp"].map(|key| commit[key].as_u64().unwrap_or_default());
-                if matches!(from, Some(Moment::Entry(from)) if index <= from)
-                    || matches!(from, Some(Moment::Time(from)) if time <= from)
+                if matches!(from, Some(PointInTime::Entry(from)) if index <= from)
+                    || matches!(from, Some(PointInTime::Time(from)) if time <= from)
                 {
                     older = None;
                     break 'search;

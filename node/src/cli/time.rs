@@ -1,7 +1,7 @@
 //! Times as a user types and reads them. Only the client knows the user's zone, so it resolves local times, and
 //! nodes get absolute ones.
 
-use crate::archive::moment::{Moment, calendar_time, split_zone, zone_offset};
+use crate::archive::history::point_in_time::{PointInTime, calendar_time, split_zone, zone_offset};
 use anyhow::{Context as _, anyhow, bail};
 use chrono::{DateTime, Days, FixedOffset, Local, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone, Utc};
 use nix::libc;
@@ -13,7 +13,7 @@ pub(super) fn resolve(flag: &str, text: &str) -> anyhow::Result<String> {
     let text = text.trim();
     let (rest, zone) = split_zone(text);
     let time = match text.parse() {
-        Ok(Moment::Time(millis)) if !text.starts_with('@') => {
+        Ok(PointInTime::Time(millis)) if !text.starts_with('@') => {
             let time = from_millis(millis).with_context(|| format!("{flag} {text} is out of range"))?;
             if zone.is_none() && time.offset().local_minus_utc() != 0 {
                 eprintln!("quire: {flag} {text} has no zone, so it is UTC: {} local time", display(time));
@@ -104,7 +104,7 @@ pub(super) fn local(millis: u64) -> String {
 /// A time in a node's response, as local time.
 pub(super) fn local_of(time: &serde_json::Value) -> String {
     match time.as_str().map(str::parse) {
-        Some(Ok(Moment::Time(millis))) => local(millis),
+        Some(Ok(PointInTime::Time(millis))) => local(millis),
         _ => "-".into(),
     }
 }

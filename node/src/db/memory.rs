@@ -139,7 +139,8 @@ fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     let mut total = lock(&TOTAL);
     let began = Instant::now();
     loop {
-        let keeps_budget = fault::disables_client_timeouts() || keeps_budget(Instant::now(), began, total.freed);
+        let keeps_budget =
+            fault::disables_client_timeouts() || keeps_budget(Instant::now(), began, total.freed);
         let may = IS_OVER.try_with(|is_over| match &*is_over.borrow() {
             None => Some(true),
             Some(is_over) => {

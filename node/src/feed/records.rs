@@ -5,7 +5,7 @@
 
 use super::event;
 use super::segment::{FeedRecord, RecordKind};
-use crate::archive::paired::name;
+use crate::archive::history::paired::name;
 use crate::core::rows::{Change, Go, Pages, Pair, RowsError, Side};
 use crate::db::changed::Changed;
 use crate::db::schema;

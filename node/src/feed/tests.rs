@@ -10,7 +10,7 @@ use super::records::Events;
 use super::segment::{FeedRecord, RecordKind};
 use super::select::{FeedFilter, SelectError};
 use super::values::ValueFormat;
-use crate::archive::changes::Wanted;
+use crate::archive::history::changes::ChangeFilter;
 use crate::core::rows::{Pages, RowsError};
 use crate::db::changed::Changed;
 use crate::sql::json::Json;
@@ -95,7 +95,7 @@ impl Followed {
             records.push(next(&mut rest, left).unwrap().unwrap().0);
         }
 
-        let (wanted, mut line) = (Wanted { tables: vec!["a".into()], key: vec![] }, Json::new(false));
+        let (wanted, mut line) = (ChangeFilter { tables: vec!["a".into()], key: vec![] }, Json::new(false));
         line.begin_array();
         let compared = self.history.compare(
             (old, new),

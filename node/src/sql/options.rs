@@ -119,7 +119,7 @@ impl Options {
             params
                 .get(key)
                 .map(|text| {
-                    text.parse::<Moment>()
+                    text.parse::<PointInTime>()
                         .map_err(|why| ParamError::PointInTime { key, why: why.to_string() })
                 })
                 .transpose()

@@ -5,10 +5,9 @@
 //! effect and there is time. Reads run here: a node that doesn't lead asks the leader which entry it must
 //! have applied (Raft's read index), so that results never cross the network twice.
 
-use super::fresh::{fresh, open, open_to_read};
 use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
-use super::freshness::{open, wait_until_fresh};
+use super::freshness::{open, open_to_read, wait_until_fresh};
 use super::guard::Cancellation;
 use super::interactive::{EndError, Timeouts, Transactions};
 use super::nesting::is_balanced;
@@ -627,7 +626,9 @@ impl Service {
         let readers = loop {
             let database = match open_to_read(node, &options.database, deadline).await {
                 Ok(Some(database)) => database,
-                Ok(None) => break Readers::new(Source::Empty, self.reader_pool.clone(), self.settings.foreign_keys),
+                Ok(None) => {
+                    break Readers::new(Source::Empty, self.reader_pool.clone(), self.settings.foreign_keys);
+                }
                 Err(reply) => return Ok(reply),
             };
             let readers = self.entry(node, &database).readers;

@@ -131,9 +131,9 @@ impl Changes {
         }
         // Without a transaction, no schema was read so far.
         if !reader.changed.is_known() && !reader.missing.is_empty() {
-            let Some(past) = self.base.as_deref() else { return Ok(()) };
-            let schema = Side::new(&AwaitedPast { past, may_go_on }).and_then(|side| side.schema());
-            let found = schema.and_then(|schema| wanted.tables(&schema, &mut reader.missing));
+            let Some(view) = self.base.as_deref() else { return Ok(()) };
+            let schema = Side::new(&CancellableView { view, check_cancelled }).and_then(|side| side.schema());
+            let found = schema.and_then(|schema| filter.tables(&schema, &mut reader.missing));
             found.map_err(|error| ChangesError::Rows(at, error))?;
         }
         reader.missing.pop().map_or(Ok(()), |table| Err(ChangesError::NoTable(table)))

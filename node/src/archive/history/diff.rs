@@ -142,12 +142,13 @@ impl Diff {
     pub fn missing_table(
         &self,
         names: &[String],
-        may_go_on: MayGoOn<'_>,
+        check_cancelled: CancelCheck<'_>,
     ) -> Result<Option<String>, rows::RowsError> {
         let mut missing = names.to_vec();
-        for past in &self.states {
+        for view in &self.states {
             if !missing.is_empty() {
-                let tables = schema::tables(&Side::new(&AwaitedPast { past, may_go_on })?.schema()?)?;
+                let tables =
+                    schema::tables(&Side::new(&CancellableView { view, check_cancelled })?.schema()?)?;
                 missing.retain(|name| !tables.iter().any(|table| table.name.eq_ignore_ascii_case(name)));
             }
         }

@@ -206,7 +206,7 @@ impl NodeProcess {
     fn spawn(&mut self) -> anyhow::Result<()> {
         let (name, states) = systemd::listen("node")?;
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("quire").arg("node").env("QUIRE_LOG", FILTER).envs(self.settings.clone());
+        command.arg0("quire").arg("node").env("QUIRE_LOG", LOG_FILTER).envs(self.settings.clone());
         command.env("NOTIFY_SOCKET", format!("@{name}"));
         command.env(super::super::node::PARENT, std::process::id().to_string());
         // In a group of its own, so that Ctrl-C at the terminal doesn't end it before the app.

@@ -41,7 +41,7 @@ impl Endpoints {
     pub(super) fn proxy_header(&self) -> String {
         let Endpoints { source: from, destination: to } = self;
         let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
-        format!("PROXY {with_descendants} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
+        format!("PROXY {family} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
     }
 
     /// The standby's response to a nonce. Without a key, it won't verify.
