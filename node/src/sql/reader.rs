@@ -378,7 +378,7 @@ impl Readers {
             };
             let mut last = None;
             if attach_stop(&shared, pooled.guard.cancelled()) {
-                if request.kind == Kind::Request && writes(&pooled, &request) {
+                if request.kind == Kind::Request && writes(&pooled, &request, &readers.source) {
                     let _ = first.send(Err(ReadError::Writes));
                 } else {
                     let (guard, slow) = (pooled.guard.clone(), readers.slow.clone());
@@ -427,11 +427,17 @@ impl<'a> Runner<'a> {
 }
 
 /// Whether a statement of a request writes, or depends on one that does.
-fn writes(pooled: &PooledConnection, request: &Request) -> bool {
+fn writes(pooled: &PooledConnection, request: &Request, source: &Source) -> bool {
     pooled.guard.enter(SqlOrigin::Shared, None);
     let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
         Ok(statement) => !statement.readonly(),
         Err(rusqlite::Error::Empty) => false,
+        // The leader has no tables either, and would create the database only to report the same error.
+        Err(rusqlite::Error::SqlInputError { error, .. } | rusqlite::Error::SqliteFailure(error, _))
+            if matches!(source, Source::Empty) && error.code == rusqlite::ErrorCode::Unknown =>
+        {
+            false
+        }
         Err(_) => true,
     });
     pooled.guard.leave();

@@ -208,7 +208,7 @@ fn no_command_overwrites_its_input() {
 
 #[test]
 fn destructive_commands_ask_at_a_terminal() {
-    let mut user = User::with_app();
+    let user = User::with_app();
     user.ok("backup night.db");
     let backup = user.file("night.db");
     std::fs::write(user.test.dir.path().join("t.csv"), "id,v\n1,x\n").unwrap();
@@ -244,8 +244,13 @@ fn destructive_commands_ask_at_a_terminal() {
     let (succeeded, text) =
         Terminal::start(user.command(&format!("{} --yes", hint(&text, "To undo:")))).finish();
     assert!(succeeded && user.rows() == "100", "{text}");
+}
 
-    user.test.stop(1);
+#[test]
+fn recover_asks_at_a_terminal() {
+    let mut user = User { test: TestCluster::start(2, &[]), archive: tempfile::tempdir().unwrap() };
+    user.test.kill(2);
+    user.test.kill(1);
     let recover = format!("recover --data-dir {}", user.test.node(1).dir.display());
     for (answer, is_done) in [("y\n", false), ("1\n", true)] {
         let mut terminal = Terminal::start(user.command(&recover));

@@ -53,7 +53,7 @@ fn one_of_three_is_left() {
         "node 2 at ",
         "may be lost",
         "Nothing was changed",
-        YES,
+        "again with --yes.",
     ] {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
