@@ -1,8 +1,9 @@
-//! `GET /db/changes`: the rows that each transaction has changed, between two moments from the archive, or as
-//! they happen (`live`).
+//! `GET /db/changes`: the rows that each transaction has changed, between two points in time from the
+//! archive, or as they happen (`live`).
 //!
-//! Without `to`, the answer goes on. `last=50`, in the place of `from`, begins with the last 50 transactions, at most 1000. `counts` tells how
-//! many rows of each table, instead of the rows ([`super::tally`]). `timeout` is for how long the client may read slower than 64 KiB/s.
+//! Without `to`, the response doesn't end. `last=50`, instead of `from`, begins with the last 50
+//! transactions, at most 1000. `counts` returns the number of rows for each table, instead of the rows
+//! ([`super::tally`]). `timeout` is for how long the client may read slower than 64 KiB/s.
 //!
 //! Each line is one transaction, in the shape of rqlite's change data capture:
 //!
@@ -11,9 +12,10 @@
 //! {"index":1300}
 //! ```
 //!
-//! `op` is `INSERT`, `UPDATE`, `DELETE`, or `SCHEMA` with the table's SQL and columns before and after. A line of more than 1 MiB is divided: all parts
-//! but the last have `"more":true`. The last line of all names the entry up to which everything was read, or the `error` that ended it.
-//! With `last`, it also has `from`, the entry after which they begin: the `to` of whoever wants those before.
+//! `op` is `INSERT`, `UPDATE`, `DELETE`, or `SCHEMA` with the table's SQL and columns before and after. A
+//! line of more than 1 MiB is divided: all parts but the last have `"more":true`. The last line of all names
+//! the entry up to which everything was read, or the `error` that ended it. With `last`, it also has `from`,
+//! the entry after which they begin: pass it as `to` for the previous page.
 
 use super::common::{self, ARCHIVE_TIMEOUT, Api, ApiState};
 use super::refused::Refused;
@@ -38,11 +40,11 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 
 /// Approximate bytes of a line.
-const LINE: usize = 1 << 20;
-/// The most transactions that are counted from the end.
-const MOST_LAST: usize = 1000;
+const MAX_LINE_BYTES: usize = 1 << 20;
+/// Limit for the parameter `last`.
+const MAX_LAST: usize = 1000;
 /// Lines that took longer than this are sent at once; others are sent together.
-const SOON: Duration = Duration::from_millis(100);
+const FLUSH_THRESHOLD: Duration = Duration::from_millis(100);
 
 pub(super) async fn changes(State(api): ApiState, params: Params, headers: HeaderMap) -> Response {
     let values = ValueFormat { exact: params.flag("exact"), blob_array: params.flag("blob_array") };
@@ -70,56 +72,62 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     if let PointInTime::Entry(from) = moments.0 {
         super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
     }
-    let form = Form {
+    let output = OutputOptions {
         counts: params.flag("counts"),
-        says_begin: last.is_some(),
+        reports_start: last.is_some(),
         values,
         allows_missing: params.flag("allow_missing"),
     };
     let wanted = common::wanted(params);
     let grace = params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE);
-    let place = api.compare_permit()?;
-    let most = last.map(|last| last.min(MOST_LAST));
-    let changes = api.sql.pasts.changes(&api.node, &name, moments, most, ARCHIVE_TIMEOUT).await?;
+    let permit = api.compare_permit()?;
+    let limit = last.map(|last| last.min(MAX_LAST));
+    let changes = api.sql.pasts.changes(&api.node, &name, moments, limit, ARCHIVE_TIMEOUT).await?;
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
-        if let Err(why) = send(&changes, &wanted, form, &api, sink) {
+        if let Err(why) = send(&changes, &wanted, output, &api, sink) {
             warn!(database = name, "changes not completed: {why}");
         }
-        drop(place);
+        drop(permit);
     });
     Ok(body)
 }
 
 #[derive(Clone, Copy)]
-struct Form {
+struct OutputOptions {
     /// The number of rows, instead of the rows.
     counts: bool,
-    /// The last one, where they begin.
-    says_begin: bool,
+    /// Whether the last line reports the entry after which the changes begin.
+    reports_start: bool,
     values: ValueFormat,
-    /// A requested table that didn't exist is no error.
+    /// A requested table that didn't exist is not an error.
     allows_missing: bool,
 }
 
-fn send(changes: &Changes, wanted: &ChangeFilter, form: Form, api: &Api, sink: BodySink) -> io::Result<()> {
+fn send(
+    changes: &Changes,
+    wanted: &ChangeFilter,
+    output: OutputOptions,
+    api: &Api,
+    sink: BodySink,
+) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
     let may_go_on = || match stop.reason() {
         Some(why) => Err(why.to_owned()),
         None if is_gone() => Err("the client is gone".into()),
         None => Ok(()),
     };
-    let tally = form.counts.then(Tally::default);
-    let mut lines = Lines { sink, open: None, tally, values: form.values, wrote: Instant::now() };
+    let tally = output.counts.then(Tally::default);
+    let mut lines = Lines { sink, open: None, tally, values: output.values, last_write: Instant::now() };
     let read = changes.read(wanted, &api.staging, &may_go_on, &mut |at, event| lines.take(at, &event));
     let read = match read {
-        Err(ChangesError::NoTable(_)) if form.allows_missing => Ok(()),
+        Err(ChangesError::NoTable(_)) if output.allows_missing => Ok(()),
         read => read,
     };
     lines.close(None)?;
     let (through, after) = (changes.through, changes.after());
     let last = match read {
-        Ok(()) if form.says_begin => format!("{{\"index\":{through},\"from\":{after}}}"),
+        Ok(()) if output.reports_start => format!("{{\"index\":{through},\"from\":{after}}}"),
         Ok(()) => format!("{{\"index\":{through}}}"),
         Err(why) => json!({ "error": why.to_string() }).to_string(),
     };
@@ -135,19 +143,19 @@ struct Lines {
     tally: Option<Tally>,
     values: ValueFormat,
     /// When the last line was written.
-    wrote: Instant,
+    last_write: Instant,
 }
 
 impl Lines {
     fn write(&mut self, mut line: Vec<u8>) -> io::Result<()> {
         line.push(b'\n');
-        let made = self.wrote.elapsed();
-        self.sink.began += made;
+        let elapsed = self.last_write.elapsed();
+        self.sink.began += elapsed;
         self.sink.write_all(&line)?;
-        if made > SOON {
+        if elapsed > FLUSH_THRESHOLD {
             self.sink.send_buffered()?;
         }
-        self.wrote = Instant::now();
+        self.last_write = Instant::now();
         Ok(())
     }
 
@@ -167,7 +175,7 @@ impl Lines {
             return before.map_or(Ok(()), |line| self.write(line));
         }
         if let Some((of, line)) = &self.open
-            && (*of != at || line.out.len() >= LINE)
+            && (*of != at || line.out.len() >= MAX_LINE_BYTES)
         {
             let mark = (*of == at).then_some("more");
             self.close(mark)?;

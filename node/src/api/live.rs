@@ -1,25 +1,26 @@
 //! `GET /db/changes` without `to`: the rows that transactions change, as it happens. The node needs a feed of
 //! the database (`--changes`).
 //!
-//! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the answer begins with what changes from now on.
-//! The header `x-quire-epoch` names the history; a reader gives it back as `epoch` ([`super::position`]).
+//! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the response begins with
+//! the next change. The header `x-quire-epoch` names the history; a reader gives it back as `epoch`
+//! ([`super::position`]).
 //!
 //! The lines are those of [`super::changes`]. A line with `index` alone says that there is nothing more up to
 //! that entry. It comes when a reader has caught up after changes of other tables, and every ten seconds.
 //! With `Accept: text/event-stream` each is an event, whose `id` browsers send back as `Last-Event-ID`.
 //! Removed changes come from a member that still has them, or from the archive (`older`). If neither has
-//! them, the answer is 410 with the entry after which all changes are stored: `{"oldest":900,"error":"…"}`.
+//! them, the response is 410 with the entry after which all changes are stored: `{"oldest":900,"error":"…"}`.
 //!
 //! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't exist, 410
 //! for a transaction that only the archive can give as requested ([`crate::feed::select`]).
 //!
-//! Readers don't delay the node, as each reads files. The connection of one that takes nothing for 30 s is
+//! Readers don't delay the node, as each reads files. The connection of one that reads nothing for 30 s is
 //! closed.
 
 use super::Params;
 use super::common::{self, Api};
 use super::missing;
-use super::older::{ArchivedChanges, Older};
+use super::older::{ArchivedChanges, Older, OlderError};
 use super::position;
 use super::refused::Refused;
 use crate::cluster::catalog;
@@ -45,17 +46,17 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// A reader that takes nothing for this long is disconnected.
-const STALLED: Duration = Duration::from_secs(30);
-/// The longest pause between two lines.
-const MARK: Duration = Duration::from_secs(10);
-/// The shortest pause between two lines about entries without matching changes.
-const SOON: Duration = Duration::from_secs(1);
+/// A reader that reads nothing for this long is disconnected.
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// An idle stream gets a line with only an index this often.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// The same, while there are changes that the reader's filter skips.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long lines wait until this node's own readers see their changes.
-const VISIBLE: Duration = Duration::from_secs(5);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Approximate bytes that are sent at once, and of a line.
-const PIECE: usize = 256 << 10;
-const LINE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
+const MAX_LINE_BYTES: usize = 1 << 20;
 
 pub(super) async fn follow(
     api: Arc<Api>,
@@ -64,7 +65,7 @@ pub(super) async fn follow(
     values: ValueFormat,
 ) -> Response {
     let accepts = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-    let form = if accepts.contains("text/event-stream") { Form::Events } else { Form::Lines };
+    let framing = if accepts.contains("text/event-stream") { Framing::Events } else { Framing::Lines };
     let (name, feeds, id, mut tail) = match begin(&api, params, headers).await {
         Ok(begun) => begun,
         Err(refused) => return refused.into_response(),
@@ -82,7 +83,7 @@ pub(super) async fn follow(
     if let Some(oldest) = tail.gone() {
         // Earlier entries can only be of another database with that name.
         let found = match from < id.0 {
-            true => Err(String::new()),
+            true => Err(OlderError::NoSource),
             false => Older::find(&api, (&name, id), (from, oldest)).await,
         };
         match found {
@@ -91,36 +92,40 @@ pub(super) async fn follow(
                 tail.skip_to(oldest);
             }
             Err(why) => {
-                let gone = gone(oldest) + &why;
+                let gone = gone(oldest, &why);
                 return (StatusCode::GONE, Json(json!({ "oldest": oldest, "error": gone }))).into_response();
             }
         }
     }
-    let (pieces, mut ready) = mpsc::channel(1);
+    let (chunks, mut ready) = mpsc::channel(1);
     let lines = Lines {
-        form,
+        framing,
         filter,
         missing,
         has_failed: false,
         open: None,
         out: Vec::new(),
         sent: from,
-        left_out: false,
-        is_amid: false,
+        has_skipped: false,
+        in_transaction: false,
     };
-    let follower = Follower { api, feeds, name, id, older, tail, lines, pieces, last: 0, spoke: None };
+    let follower = Follower { api, feeds, name, id, older, tail, lines, chunks, last: 0, last_sent_at: None };
     tokio::spawn(follower.run());
     let body = futures_util::stream::poll_fn(move |context| ready.poll_recv(context));
-    let kind = match form {
-        Form::Lines => "application/x-ndjson",
-        Form::Events => "text/event-stream",
+    let kind = match framing {
+        Framing::Lines => "application/x-ndjson",
+        Framing::Events => "text/event-stream",
     };
     let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-store")];
     (headers, epoch, Body::from_stream(body)).into_response()
 }
 
-fn gone(oldest: u64) -> String {
-    format!("changes are kept after entry {oldest}: read all rows, and go on from there")
+fn gone(oldest: u64, cause: &OlderError) -> String {
+    let message = format!("changes are kept after entry {oldest}: read all rows, and go on from there");
+    match cause {
+        OlderError::NoSource => message,
+        cause => format!("{message}; {cause}"),
+    }
 }
 
 /// The requested tables that don't exist now. They are an error, unless the reader's past changes mention them.
@@ -142,7 +147,7 @@ async fn missing_tables(
     }
     // The feed must have the drop of such a table before the reader reaches its end.
     let (now, mut position) = (api.node.taken(), feeds.position());
-    if !timeout(VISIBLE, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
+    if !timeout(VISIBILITY_TIMEOUT, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
         return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
     }
     Ok(missing)
@@ -192,14 +197,14 @@ async fn begin(
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum Framing {
     Lines,
     Events,
 }
 
 /// Formats stored changes as lines.
 struct Lines {
-    form: Form,
+    framing: Framing,
     filter: FeedFilter,
     /// Requested tables that don't exist, and that no record has mentioned so far.
     missing: Vec<String>,
@@ -210,10 +215,10 @@ struct Lines {
     out: Vec<u8>,
     /// The last entry that the reader knows of.
     sent: u64,
-    /// Whether there were other changes since.
-    left_out: bool,
+    /// Whether the filter has skipped changes since.
+    has_skipped: bool,
     /// Whether the current transaction has more parts.
-    is_amid: bool,
+    in_transaction: bool,
 }
 
 impl Lines {
@@ -231,7 +236,7 @@ impl Lines {
         };
         if !events.is_empty() {
             match &mut self.open {
-                Some(line) if line.len() + events.len() <= LINE => line.push(b','),
+                Some(line) if line.len() + events.len() <= MAX_LINE_BYTES => line.push(b','),
                 open => {
                     if let Some(line) = open.take() {
                         self.close(line, None)?;
@@ -241,16 +246,16 @@ impl Lines {
             }
             self.open.get_or_insert_default().extend_from_slice(&events);
         }
-        self.is_amid = record.more;
+        self.in_transaction = record.more;
         if record.more {
             return Ok(());
         }
         match self.open.take() {
             Some(line) => {
                 self.close(line, Some(record.index))?;
-                (self.sent, self.left_out) = (record.index, false);
+                (self.sent, self.has_skipped) = (record.index, false);
             }
-            None => self.left_out = true,
+            None => self.has_skipped = true,
         }
         Ok(())
     }
@@ -272,7 +277,7 @@ impl Lines {
         if self.has_failed {
             return Ok(());
         }
-        if self.form == Form::Lines {
+        if self.framing == Framing::Lines {
             self.out.extend_from_slice(line);
             self.out.push(b'\n');
             return Ok(());
@@ -286,10 +291,10 @@ impl Lines {
         Ok(())
     }
 
-    /// Notes that there are no more changes up to this entry.
-    fn mark(&mut self, index: u64) -> io::Result<()> {
+    /// Writes a line that reports no more changes up to this entry.
+    fn heartbeat(&mut self, index: u64) -> io::Result<()> {
         self.sent = self.sent.max(index);
-        self.left_out = false;
+        self.has_skipped = false;
         self.send(format!("{{\"index\":{}}}", self.sent).as_bytes(), Some(self.sent))
     }
 
@@ -312,57 +317,57 @@ struct Follower {
     older: Option<Older>,
     tail: Tail,
     lines: Lines,
-    pieces: mpsc::Sender<io::Result<Bytes>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
     /// The last transaction that was read.
     last: u64,
     /// When something was last sent.
-    spoke: Option<Instant>,
+    last_sent_at: Option<Instant>,
 }
 
 impl Follower {
     /// Reads and sends changes, for as long as the client reads.
     async fn run(mut self) {
-        let pieces = self.pieces.clone();
+        let chunks = self.chunks.clone();
         let failed = loop {
-            match self.round().await {
+            match self.poll_once().await {
                 Ok(Some(next)) => self = next,
                 Ok(None) => return,
                 Err(error) => break error,
             }
         };
         // A client that doesn't read gets no error.
-        let _ = pieces.try_send(Err(failed));
+        let _ = chunks.try_send(Err(failed));
     }
 
     async fn read_archive(mut self, older: ArchivedChanges) -> io::Result<Follower> {
         let reading = spawn_blocking(move || {
-            let Follower { lines, pieces, .. } = &mut self;
+            let Follower { lines, chunks, .. } = &mut self;
             let runtime = Handle::current();
             let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone, or doesn't read");
             let send = |out: &mut Vec<u8>| {
-                let piece = std::mem::take(out).into();
-                let sent = runtime.block_on(timeout(STALLED, pieces.send(Ok(piece))));
+                let chunk = std::mem::take(out).into();
+                let sent = runtime.block_on(timeout(CLIENT_STALL_TIMEOUT, chunks.send(Ok(chunk))));
                 if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(gone()) }
             };
-            let may_go_on = || if pieces.is_closed() { Err("the client is gone".to_owned()) } else { Ok(()) };
-            older.read(lines.filter.tables.clone(), &may_go_on, &mut |record| {
+            let should_continue =
+                || if chunks.is_closed() { Err("the client is gone".to_owned()) } else { Ok(()) };
+            older.read(lines.filter.tables.clone(), &should_continue, &mut |record| {
                 lines.take(record)?;
-                if lines.out.len() >= PIECE { send(&mut lines.out) } else { Ok(()) }
+                if lines.out.len() >= CHUNK_BYTES { send(&mut lines.out) } else { Ok(()) }
             })?;
             if !lines.out.is_empty() {
                 send(&mut lines.out)?;
             }
-            self.spoke = Some(Instant::now());
+            self.last_sent_at = Some(Instant::now());
             Ok(self)
         });
         reading.await.map_err(io::Error::other)?
     }
 
-    /// Called when the next changes were just removed: gets them from others. The error says why that is
-    /// impossible.
-    async fn fall_back(&mut self, oldest: u64) -> Result<(), String> {
-        if self.lines.is_amid {
-            return Err("; the last transaction is not whole".into());
+    /// Fetches changes that the feed has just removed from another member or the archive.
+    async fn fall_back(&mut self, oldest: u64) -> Result<(), OlderError> {
+        if self.lines.in_transaction {
+            return Err(OlderError::MidTransaction);
         }
         let range = (self.tail.index(), oldest);
         self.older = Some(Older::find(&self.api, (&self.name, self.id), range).await?);
@@ -371,13 +376,13 @@ impl Follower {
     }
 
     /// Sends the present changes, and waits for more. `None`: there will be no more.
-    async fn round(mut self) -> io::Result<Option<Follower>> {
+    async fn poll_once(mut self) -> io::Result<Option<Follower>> {
         match self.older.take() {
             Some(Older::Member(mut member)) => {
                 if let Some(records) = member.next().await? {
                     records.iter().try_for_each(|record| self.lines.take(record))?;
-                    if !self.lines.is_amid {
-                        self.mark_if_due(member.index())?;
+                    if !self.lines.in_transaction {
+                        self.heartbeat_if_due(member.index())?;
                     }
                     self.older = Some(Older::Member(member));
                 }
@@ -397,7 +402,7 @@ impl Follower {
         let step = step?;
         let (is_last, is_idle) = match &step {
             TailItem::Record(_) => (false, false),
-            // A line without changes would say that all is well.
+            // A heartbeat would claim that the feed is up to date.
             TailItem::Wait if leader::is_given_up(&follower.api.node) => {
                 let line =
                     json!({ "error": "this node has no leader, and may lack changes: ask another one" });
@@ -410,7 +415,7 @@ impl Follower {
                         .lines
                         .fail(StatusCode::BAD_REQUEST, &missing::message(&follower.name, &table))?;
                 }
-                follower.mark_if_due(position)?;
+                follower.heartbeat_if_due(position)?;
                 (false, true)
             }
             TailItem::Over(over) => {
@@ -420,7 +425,7 @@ impl Follower {
             TailItem::Gone(oldest) => match follower.fall_back(*oldest).await {
                 Ok(()) => (false, false),
                 Err(why) => {
-                    let line = json!({ "oldest": oldest, "error": gone(*oldest) + &why });
+                    let line = json!({ "oldest": oldest, "error": gone(*oldest, &why) });
                     follower.lines.send(line.to_string().as_bytes(), None)?;
                     (true, false)
                 }
@@ -430,38 +435,40 @@ impl Follower {
             return Ok(None);
         }
         if is_idle {
-            let next = follower.spoke.unwrap_or_else(Instant::now) + follower.pause();
-            let Follower { tail, pieces, .. } = &mut follower;
+            let next = follower.last_sent_at.unwrap_or_else(Instant::now) + follower.heartbeat_interval();
+            let Follower { tail, chunks, .. } = &mut follower;
             tokio::select! {
                 () = tail.news() => {}
                 () = sleep_until(next) => {}
-                () = pieces.closed() => return Ok(None),
+                () = chunks.closed() => return Ok(None),
             }
         }
         Ok(Some(follower))
     }
 
     /// Time until the next line is due.
-    fn pause(&self) -> Duration {
-        if self.lines.left_out { SOON } else { MARK }
+    fn heartbeat_interval(&self) -> Duration {
+        if self.lines.has_skipped { PROGRESS_INTERVAL } else { HEARTBEAT_INTERVAL }
     }
 
-    /// Writes a line without changes up to an entry, if the last line was long ago.
-    fn mark_if_due(&mut self, index: u64) -> io::Result<()> {
-        if self.lines.out.is_empty() && self.spoke.is_none_or(|at| at.elapsed() >= self.pause()) {
-            self.lines.mark(index)?;
+    /// Writes a heartbeat for this entry, if one is due.
+    fn heartbeat_if_due(&mut self, index: u64) -> io::Result<()> {
+        if self.lines.out.is_empty()
+            && self.last_sent_at.is_none_or(|at| at.elapsed() >= self.heartbeat_interval())
+        {
+            self.lines.heartbeat(index)?;
         }
         Ok(())
     }
 
-    /// Formats changes up to the size of a piece. Returns why it has ended.
+    /// Formats changes up to the size of a chunk. Returns why it has ended.
     fn read(&mut self) -> io::Result<TailItem> {
         loop {
             let step = self.tail.step()?;
             let TailItem::Record(record) = &step else { return Ok(step) };
             self.lines.take(record)?;
             self.last = record.index;
-            if self.lines.out.len() >= PIECE || self.lines.has_failed {
+            if self.lines.out.len() >= CHUNK_BYTES || self.lines.has_failed {
                 return Ok(step);
             }
         }
@@ -475,11 +482,11 @@ impl Follower {
         if let Some(database) = self.api.node.registry().get(self.id) {
             let mut progress = database.progress();
             drop(database);
-            let _ = timeout(VISIBLE, progress.wait_for(|at| *at >= self.last)).await;
+            let _ = timeout(VISIBILITY_TIMEOUT, progress.wait_for(|at| *at >= self.last)).await;
         }
-        let piece = std::mem::take(&mut self.lines.out).into();
-        let is_taken = matches!(timeout(STALLED, self.pieces.send(Ok(piece))).await, Ok(Ok(())));
-        self.spoke = Some(Instant::now());
-        Ok(is_taken && !self.lines.has_failed)
+        let chunk = std::mem::take(&mut self.lines.out).into();
+        let is_sent = matches!(timeout(CLIENT_STALL_TIMEOUT, self.chunks.send(Ok(chunk))).await, Ok(Ok(())));
+        self.last_sent_at = Some(Instant::now());
+        Ok(is_sent && !self.lines.has_failed)
     }
 }

@@ -6,7 +6,7 @@ use crate::sql::request::Kind;
 use crate::sql::service::{Call, Reply};
 use serde_json::{Value, json};
 
-/// Asks this node's replica, and then the leader, as the replica may lack a table that was just created.
+/// Queries this node's replica, and then the leader, as the replica may lack a table that was just created.
 pub(super) async fn tables(api: &Api, database: &str, names: &[String]) -> Result<Vec<String>, Refused> {
     if names.is_empty() || query(api, database, names, "none").await.is_ok_and(|missing| missing.is_empty()) {
         return Ok(Vec::new());
@@ -32,13 +32,13 @@ async fn query(api: &Api, database: &str, names: &[String], level: &str) -> Resu
     let query = format!("db={database}&level={level}&exact&timeout=5s");
     let call = Call { kind: Kind::Query, query, text: false, body: json!([statement]).to_string().into() };
     let failed = |why: &str| Refused::unavailable(format!("the tables of {database} can't be read: {why}"));
-    let answer: Value = match Box::pin(api.sql.serve(&api.node, call)).await.reply {
+    let response: Value = match Box::pin(api.sql.serve(&api.node, call)).await.reply {
         Reply::Results(body) => serde_json::from_slice(&body).map_err(|why| failed(&why.to_string()))?,
         Reply::Failed { message, .. } => return Err(failed(&message)),
         Reply::Stream(..) | Reply::Redirect(_) => return Err("tables: the list is too long".into()),
     };
-    let result = &answer["results"][0];
-    if let Some(why) = answer["error"].as_str().or(result["error"].as_str()) {
+    let result = &response["results"][0];
+    if let Some(why) = response["error"].as_str().or(result["error"].as_str()) {
         return Err(failed(why));
     }
     let rows = result["values"].as_array().into_iter().flatten();

@@ -6,6 +6,7 @@ use super::refused::Refused;
 use crate::archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
 use crate::archive::history::diff::CancelCheck;
 use crate::archive::history::point_in_time::PointInTime;
+use crate::archive::ArchiveError;
 use crate::core::command::DbId;
 use crate::feed::member::Member;
 use crate::feed::records::{Events, TakeRecord};
@@ -13,19 +14,31 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
+/// Why removed changes can't be fetched.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OlderError {
+    #[error("no member has them, and there is no archive")]
+    NoSource,
+    #[error("the last transaction is incomplete")]
+    MidTransaction,
+    #[error(transparent)]
+    Busy(#[from] Refused),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+}
+
 pub(super) enum Older {
     Member(Member),
     Archive(ArchivedChanges),
 }
 
 impl Older {
-    /// Finds a database's changes after one entry, up to another one. The error says why there are none, if
-    /// known.
+    /// Finds a database's changes after one entry, up to another one.
     pub(super) async fn find(
         api: &Arc<Api>,
         (name, id): (&str, DbId),
         range: (u64, u64),
-    ) -> Result<Older, String> {
+    ) -> Result<Older, OlderError> {
         match Member::find(&api.node, id, range).await {
             Some(member) => Ok(Older::Member(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
@@ -40,19 +53,17 @@ pub(super) struct ArchivedChanges {
 }
 
 impl ArchivedChanges {
-    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, String> {
+    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, OlderError> {
         if api.node.archive().url().is_none() {
-            return Err(String::new());
+            return Err(OlderError::NoSource);
         }
-        let text = |why: &dyn std::fmt::Display| format!("; {why}");
-        let permit = api.compare_permit().map_err(|Refused(_, why)| text(&why))?;
+        let permit = api.compare_permit()?;
         let moments = (PointInTime::Entry(from), PointInTime::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await;
-        let changes = changes.map_err(|why| text(&why))?;
+        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await?;
         Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
     }
 
-    /// Passes the changes of some tables, or of all, to `take`. Blocks.
+    /// Passes the changes of `tables`, or of all tables if it is empty, to `take`. Blocks.
     pub(super) fn read(
         &self,
         tables: Vec<String>,

@@ -4,8 +4,8 @@
 //! {"index":1207,"commit_timestamp":1777630830123,"tables":[{"table":"orders","inserted":0,"updated":2,"deleted":40}]}
 //! ```
 //!
-//! A table with another SQL also has `"schema"`: `created`, `altered` or `dropped`. With the last transaction of a database comes
-//! `"dropped":true`.
+//! A table whose SQL has changed also has `"schema"`: `created`, `altered` or `dropped`. With the last
+//! transaction of a database comes `"dropped":true`.
 
 use crate::archive::history::changes::{At, Event};
 use crate::archive::history::paired::name;
@@ -58,7 +58,7 @@ impl Tally {
         before
     }
 
-    /// The rows come by table.
+    /// Rows arrive grouped by table.
     fn table(&mut self, pair: &Pair) -> &mut Table {
         let name = name(pair);
         if self.tables.last().is_none_or(|last| last.table != name) {
