@@ -3,10 +3,10 @@
 
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
+use crate::archive::ArchiveError;
 use crate::archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
 use crate::archive::history::diff::CancelCheck;
 use crate::archive::history::point_in_time::PointInTime;
-use crate::archive::ArchiveError;
 use crate::core::command::DbId;
 use crate::feed::member::Member;
 use crate::feed::records::{Events, TakeRecord};

@@ -3,7 +3,7 @@
 //!
 //! `to=NAME` makes this new database of the state, and leaves the other one as it is.
 //!
-//! The response is `{"database", "pages", "index", "at": {"index", "time"}}`.
+//! The response is `{"database", "pages", "index", "commit", "at": {"index", "time"}}`.
 //!
 //! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that say
 //! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. It is a route of its
@@ -55,11 +55,11 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let source = past.clone();
     let revert = move |target: &WriteTarget, stop: &_| {
         let source = source.connect().map_err(load::sqlite("opening the past state"))?;
-        load::copy(&source, target.connect()?, stop)
+        load::copy(&source, target.connect()?, stop).map(|()| target.last_commit())
     };
-    let ((), status) = permit.write(&database, timeout, revert).await?;
+    let (commit, status) = permit.write(&database, timeout, revert).await?;
     info!(database = target, index = status.index, of = name, at = past.index, "restored a past state");
-    Ok(body(&response(&database, &past), params.flag("pretty")))
+    Ok(body(&response(&database, &past, commit), params.flag("pretty")))
 }
 
 pub(super) async fn revert_tables(api: ApiState, params: Params) -> HttpResult {
@@ -86,7 +86,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
         revert::revert_tables(db, &tables, policy)
     });
-    let report = match reverted.await? {
+    let (report, commit) = match reverted.await? {
         Ok(report) => report,
         Err(refusal) => return Ok(refusal.into_response()),
     };
@@ -94,13 +94,13 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
         info!(database = name, index = database.status().index, at = past.index, "reverted tables");
     }
     let table = |table: &Reverted| json!({ "table": table.name, "rows": table.rows, "before": table.before });
-    let mut response = response(&database, &past);
+    let mut response = response(&database, &past, commit);
     (response["tables"], response["notes"]) =
         (report.tables.iter().map(table).collect(), json!(report.notes));
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn response(database: &Arc<Database>, past: &HistoricalView) -> Value {
+fn response(database: &Arc<Database>, past: &HistoricalView, commit: Option<u64>) -> Value {
     let (status, at) = (database.status(), json!({ "index": past.index, "time": rfc3339(past.time) }));
-    json!({ "database": database.name, "pages": status.pages, "index": status.index, "at": at })
+    json!({ "database": database.name, "pages": status.pages, "index": commit.unwrap_or(status.index), "commit": commit, "at": at })
 }

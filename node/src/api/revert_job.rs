@@ -32,7 +32,7 @@ impl IntoResponse for RevertError {
     }
 }
 
-/// Runs a job, and again whenever its checks need the history of more keys.
+/// Runs a job, and again whenever its checks need the history of more keys. Also returns the index of its commit.
 pub(super) async fn run<T: Send + 'static>(
     api: &Api,
     permit: &LoadPermit,
@@ -40,13 +40,14 @@ pub(super) async fn run<T: Send + 'static>(
     mut job: RevertJob,
     timeout: Duration,
     work: impl Fn(&mut Connection, &Policy, &Stop) -> Result<T, RevertError> + Send + Sync + 'static,
-) -> Result<Result<T, RevertError>, Refused> {
+) -> Result<Result<(T, Option<u64>), RevertError>, Refused> {
     let (work, started) = (Arc::new(work), Instant::now());
     let remaining = || timeout.saturating_sub(started.elapsed());
     loop {
         let work = work.clone();
         let attempt = permit.write(database, remaining(), move |target, stop| {
-            Ok((job.run(target, stop, |db, policy| work(db, policy, stop))?, job))
+            let result = job.run(target, stop, |db, policy| work(db, policy, stop))?;
+            Ok((result.map(|report| (report, target.last_commit())), job))
         });
         let result;
         ((result, job), _) = attempt.await?;

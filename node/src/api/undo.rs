@@ -6,6 +6,7 @@
 //! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`:
 //! the number of undone rows, the number of skipped rows, the keys of the first thousand of these, the same rows as
 //! `{"key", "reason"}`, and sentences about everything else that happens.
+//! `changes` says whether anything is undone, and `commit` is the index of the new commit, or null.
 
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
@@ -44,16 +45,16 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
         let rows = (!wanted.key.is_empty()).then_some(&has_row as _);
         revert::undo(db, &changes, Selection { tables: &wanted.tables, rows }, policy)
     });
-    let report = match Box::pin(undone).await? {
+    let (report, commit) = match Box::pin(undone).await? {
         Ok(report) => report,
         Err(refusal) => return Ok(refusal.into_response()),
     };
-    let index = database.status().index;
+    let index = commit.unwrap_or_else(|| database.status().index);
     if !is_preview {
         info!(database = name, index, "undid changes");
     }
     let tables: Vec<Value> = report.tables.iter().map(table).collect();
-    let response = json!({ "database": name, "index": index, "tables": tables, "notes": report.notes });
+    let response = json!({ "database": name, "index": index, "commit": commit, "changes": report.has_changes, "tables": tables, "notes": report.notes });
     Ok(body(&response, params.flag("pretty")))
 }
 

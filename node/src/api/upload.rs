@@ -41,7 +41,7 @@ impl LoadPermit {
     }
 
     pub(super) fn target(&self, database: &Arc<Database>) -> WriteTarget {
-        WriteTarget { node: self.node.clone(), database: database.clone() }
+        WriteTarget::new(self.node.clone(), database.clone())
     }
 
     pub(super) fn blocking<T: Send + 'static>(
@@ -57,7 +57,7 @@ impl LoadPermit {
     }
 
     /// Runs `work`, which writes to a database, and stops it at the timeout or when the client disconnects.
-    /// Also returns the database's status afterwards.
+    /// Also returns the database's status afterwards, with the index of the work's own commit if it made one.
     pub(super) async fn write<T: Send + 'static>(
         &self,
         database: &Arc<Database>,
@@ -67,9 +67,11 @@ impl LoadPermit {
         let stop = Stop::after(time_limit);
         let _cancel = stop.cancel_on_drop();
         let at = self.target(database);
-        let done = self.blocking(move || work(&at, &stop)).await??;
+        let (done, commit) =
+            self.blocking(move || work(&at, &stop).map(|done| (done, at.last_commit()))).await??;
         database.settled().await;
-        Ok((done, database.status()))
+        let status = database.status();
+        Ok((done, DatabaseStatus { index: commit.unwrap_or(status.index), ..status }))
     }
 }
 

@@ -37,8 +37,8 @@ pub type Response = ureq::http::Response<ureq::Body>;
 #[error("{message}")]
 pub(super) struct StatusError {
     pub(super) status: u16,
-    /// The reason for programs, if the node gave one.
-    pub(super) code: Option<String>,
+    /// The response, if it is JSON.
+    pub(super) body: Value,
     message: String,
 }
 
@@ -203,7 +203,7 @@ impl Client {
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         if !status.is_success() {
-            let (base, (why, code)) = (&self.base, error_and_code(response));
+            let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
                 401 => wants_user(base),
                 429 => format!(
@@ -214,7 +214,7 @@ impl Client {
                 }
                 _ => format!("{base}: {why}"),
             };
-            bail!(StatusError { status: status.as_u16(), code, message });
+            bail!(StatusError { status: status.as_u16(), body, message });
         }
         let text = response.body_mut().read_to_string().with_context(|| self.base.clone())?;
         serde_json::from_str(&text)
@@ -283,10 +283,10 @@ pub(super) fn wants_user(node: &str) -> String {
 
 /// The message of a refusal, from plain text or JSON.
 pub(super) fn said(response: Response) -> String {
-    error_and_code(response).0
+    error_and_body(response).0
 }
 
-fn error_and_code(response: Response) -> (String, Option<String>) {
+fn error_and_body(response: Response) -> (String, Value) {
     let status = response.status();
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(MAX_ERROR).read_to_end(&mut bytes);
@@ -298,7 +298,7 @@ fn error_and_code(response: Response) -> (String, Option<String>) {
         None if text.is_empty() => format!("HTTP {status}"),
         None => text,
     };
-    (error, json.and_then(|json| Some(json["code"].as_str()?.to_owned())))
+    (error, json.unwrap_or_default())
 }
 
 /// The message of an error, without its prefix.

@@ -1,7 +1,7 @@
 //! `quire db revert` and `quire db fork` write a past state of a database, through a node that has an archive.
 
 use super::backup::{escape, tables};
-use super::client::{Client, LOAD_TIMEOUT, list, text};
+use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
 use super::progress::at_work;
@@ -18,19 +18,42 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, args.database.given())?;
     let selection = tables(&args.tables);
-    // The routes that revert get no `preview`: older nodes would ignore it.
     let changes_until = |to| diff::paired(&client, name, (&at, to), &selection, PREVIEW_ROWS);
     let heading = |changes: &Value| {
         format!("Reverting {name} to {} discards these changes:", time::local_of(&changes["from"]["time"]))
     };
+    let force = if args.skip_checks { "&force" } else { "" };
+    // Runs the checks of a revert of tables, and returns its side effects.
+    let notes = || {
+        if args.tables.is_empty() {
+            return Ok(String::new());
+        }
+        let (at, timeout) = (escape(&at), LOAD_TIMEOUT.as_secs());
+        let path =
+            format!("/db/revert/tables/preview?db={name}&at={at}{selection}{force}&timeout={timeout}s");
+        match client.post_long(&path) {
+            Ok(plan) => {
+                Ok(list(&plan["notes"]).map(|note| format!("Note: {}\n", line(text(note)))).collect())
+            }
+            // Older nodes lack the route.
+            Err(error) if error.downcast_ref::<StatusError>().is_some_and(|error| error.status == 404) => {
+                Ok(String::new())
+            }
+            Err(error) => Err(explain_refusal(error)),
+        }
+    };
     if args.dry_run {
-        let changes = changes_until("now")?;
-        let preview =
-            format_args!("{}\n{}Dry run: nothing was changed.", heading(&changes), diff::describe(&changes));
+        let (notes, changes) = (notes()?, changes_until("now")?);
+        let preview = format_args!(
+            "{}\n{}{notes}Dry run: nothing was changed.",
+            heading(&changes),
+            diff::describe(&changes)
+        );
         super::client::print(args.client.json, &changes, preview);
         return Ok(ExitCode::SUCCESS);
     }
     if confirm::is_needed(args.confirm) {
+        let notes = notes()?;
         let (changes, preview) = match changes_until("now") {
             Ok(changes) => {
                 let preview = diff::describe(&changes);
@@ -39,12 +62,11 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
             // A database that is dropped or corrupt has no present state to compare, and can still be reverted.
             Err(why) => (changes_until(&at)?, format!("  all later ones, which can't be listed: {why:#}")),
         };
-        confirm::ask(&format!("{}\n{preview}", heading(&changes)), None)?;
+        confirm::ask(&format!("{}\n{preview}{notes}", heading(&changes)), None)?;
         // A relative time has moved while the user was reading.
         at = changes["from"]["index"].to_string();
     }
     let route = if args.tables.is_empty() { "revert" } else { "revert/tables" };
-    let force = if args.ignore_foreign_keys { "&force" } else { "" };
     let done = write(client, name, route, &at, &format!("{selection}{force}")).map_err(explain_refusal)?;
     if args.client.json {
         println!("{done}");
@@ -62,7 +84,7 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         println!("  {}: {rows} (before: {before})", line(text(&table["table"])));
     }
     list(&done["notes"]).for_each(|note| println!("Note: {}", line(text(note))));
-    if let Some(index) = done["index"].as_u64().filter(|index| Some(*index) > done["at"]["index"].as_u64()) {
+    if let Some(index) = done["commit"].as_u64() {
         let hint = Hint::new(&format!("db revert --at {}", index - 1), name, &args.client);
         println!("To undo: {}", hint.with("--table", &args.tables));
     }

@@ -22,7 +22,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
         Hint::new(&format!("history {index}"), name, &args.client)
     );
     let undo = |preview: &str| {
-        let force = if args.ignore_foreign_keys { "&force" } else { "" };
+        let force = if args.skip_checks { "&force" } else { "" };
         let (from, timeout) = (index - 1, LOAD_TIMEOUT.as_secs());
         let path = format!(
             "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{preview}&timeout={timeout}s"
@@ -52,13 +52,13 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     }
     let total = |key: &str| list(&done["tables"]).filter_map(|table| table[key].as_u64()).sum::<u64>();
     let heading = match (total("rows"), total("kept")) {
+        (0, 0) if done["changes"] == false => "Found nothing to undo in",
         (_, 0) => "Undid",
         (0, _) => "Skipped all rows of",
         _ => "Partly undid",
     };
     print!("{heading} commit {index} of {name}:\n{}", outcome(&done));
-    // Without a change, the index is that of somebody else's commit.
-    if let Some(new) = done["index"].as_u64().filter(|new| new > index && total("rows") > 0) {
+    if let Some(new) = done["commit"].as_u64() {
         println!("To undo this: {}", Hint::new(&format!("undo {new}"), name, &args.client));
     }
     Ok(ExitCode::SUCCESS)
@@ -66,9 +66,9 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
 
 /// Replaces the node's advice about HTTP parameters by this command line's.
 pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref::<StatusError>().and_then(|refusal| refusal.code.as_deref()) {
-        Some("foreign_key") => anyhow!("{error}\nTo accept broken foreign keys, add --ignore-foreign-keys."),
-        Some("altered") => anyhow!(
+    match error.downcast_ref::<StatusError>().map(|refusal| &refusal.body) {
+        Some(body) if body["can_force"] == true => anyhow!("{error}\nTo force it, add --skip-checks."),
+        Some(body) if body["code"] == "altered" => anyhow!(
             "{error}\nTo return the whole table to a point in time, use: quire db revert --table TABLE --at TIME"
         ),
         _ => error,

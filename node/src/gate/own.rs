@@ -20,6 +20,7 @@ use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
 use rusqlite::Connection;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -28,12 +29,23 @@ use tokio::runtime::Handle;
 pub struct WriteTarget {
     pub node: Arc<Node>,
     pub database: Arc<Database>,
+    /// 0 before the first commit.
+    last_commit: Arc<AtomicU64>,
 }
 
 impl WriteTarget {
+    pub fn new(node: Arc<Node>, database: Arc<Database>) -> WriteTarget {
+        WriteTarget { node, database, last_commit: Arc::default() }
+    }
+
+    /// The log index of the last commit of its connections. The database's own index may be another writer's.
+    pub fn last_commit(&self) -> Option<u64> {
+        Some(self.last_commit.load(Relaxed)).filter(|index| *index > 0)
+    }
+
     /// Opens a connection that writes. Blocks, and so does the connection.
     pub fn connect(&self) -> Result<(Connection, GateLog), DbError> {
-        let WriteTarget { node, database } = self;
+        let WriteTarget { node, database, last_commit } = self;
         let (path, runtime) = (database.path(), node.context().runtime.clone());
         // SQLite opens the file by its name, so a file that was replaced must be renewed first.
         let opened = catalog::open_unless(node, &database.name, false, None, Database::displaced);
@@ -44,7 +56,10 @@ impl WriteTarget {
         database
             .write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
         let info = DatabaseInfo::of(&database.name, &session.welcome(&database));
-        sql::writer(path, Box::new(OwnGate { runtime, session, database, lock, info }))
+        sql::writer(
+            path,
+            Box::new(OwnGate { runtime, session, database, lock, info, last_commit: last_commit.clone() }),
+        )
     }
 }
 
@@ -56,6 +71,7 @@ struct OwnGate {
     database: Arc<Database>,
     lock: GateLock,
     info: DatabaseInfo,
+    last_commit: Arc<AtomicU64>,
 }
 
 /// A Commit or a Part as a session takes it: without its length.
@@ -105,7 +121,12 @@ impl Gate for OwnGate {
         fault::point("commit.sent");
         let commit = self.session.commit(&self.database, grant.token, target, body(message));
         // A session fails only before it proposes.
-        self.runtime.block_on(commit).unwrap_or_else(|error| Outcome::Refused(error.to_string()))
+        let outcome =
+            self.runtime.block_on(commit).unwrap_or_else(|error| Outcome::Refused(error.to_string()));
+        if let Outcome::Committed(index) = outcome {
+            self.last_commit.store(index, Relaxed);
+        }
+        outcome
     }
 
     fn release(&mut self, grant: Grant, linger: bool) {

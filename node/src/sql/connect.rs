@@ -25,7 +25,7 @@ pub fn open_writer(
     database: &Arc<Database>,
 ) -> Result<(Connection, GateLog), ConnectError> {
     let node = node.upgrade().ok_or(ConnectError::Stopping)?;
-    let connected = WriteTarget { node, database: database.clone() }.connect()?;
+    let connected = WriteTarget::new(node, database.clone()).connect()?;
     database.storage.ensure_present()?;
     Ok(connected)
 }

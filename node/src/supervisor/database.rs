@@ -310,7 +310,7 @@ impl SupervisedDb {
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
                 report::log(&format!(
-                    "no write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
+                    "can't write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
                     self.path().display()
                 ));
             }

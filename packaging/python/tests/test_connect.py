@@ -105,7 +105,7 @@ for commit in (slow.commit, lambda: slow.execute("COMMIT"), lambda: slow.__exit_
     messages = user.execute(program, odd.data / "db/app.db").splitlines()
     assert len(messages) == 6
     for waited, refused in zip(messages[::2], messages[1::2]):
-        assert waited.startswith("database is locked: no write to app: another writer has app")
+        assert waited.startswith("database is locked: can't write to app: waiting for another writer")
         assert refused.startswith("disk I/O error: transaction ")
         assert "--lease-timeout-ms" in refused
         assert refused.endswith("; repeat the transaction")

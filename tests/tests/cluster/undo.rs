@@ -85,6 +85,8 @@ fn a_deletion_is_undone_and_what_came_later_stays() {
     assert_eq!(read("SELECT count(*) FROM gone"), json!([[0]]));
     assert_eq!(read("SELECT day FROM sales"), json!([["wed"], ["tue"]]));
     // It has been done already.
+    let again = post(undoing.address(), &format!("/db/revert/rows?{range}"), "").json();
+    assert_eq!((&again["changes"], &again["commit"]), (&json!(false), &Value::Null), "{again}");
     assert_eq!(undoing.undo(&range), Ok(vec!["gone: 0 3".into(), "goods: 0 3".into()]));
 
     // Two rows exchange a unique value; one of them is changed again.

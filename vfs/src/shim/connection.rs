@@ -570,7 +570,7 @@ impl Connection {
             Ok(writing) => writing,
             Err(conflict) => {
                 let text = format!(
-                    "no write to {name}: {conflict}, and can't write to two replicated \
+                    "can't write to {name}: {conflict}, and can't write to two replicated \
                      databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
                      mode=ro, or use BEGIN"
                 );
@@ -602,7 +602,7 @@ impl Connection {
                     | RefusalCode::Fenced => SQLITE_BUSY,
                     RefusalCode::Invalid | RefusalCode::NotFound => SQLITE_IOERR_WRITE,
                 };
-                let text = format!("no write to {}: {refusal}", self.gate.info().name);
+                let text = format!("can't write to {}: {refusal}", self.gate.info().name);
                 if !refusal.is_ordinary() && self.last_logged != refusal.message {
                     self.log(code, &text);
                     self.last_logged = refusal.message;
@@ -664,7 +664,7 @@ impl Connection {
         }
         let name = &self.gate.info().name;
         self.error.replace(format!(
-            "no write to {name}: another transaction has committed since this one began to read; retry it with \
+            "can't write to {name}: another transaction has committed since this one began to read; retry it with \
              BEGIN IMMEDIATE"
         ));
         SQLITE_BUSY_SNAPSHOT

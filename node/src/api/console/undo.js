@@ -31,7 +31,7 @@ import { count } from './value.js';
  * @property {{ key: string[], reason: string }[]} skipped the first of those
  */
 
-/** `notes` describe changes other than rows, such as a recreated index. @typedef {{ tables: TableResult[], notes: string[] }} UndoResult */
+/** `notes` describe changes other than rows, such as a recreated index. @typedef {{ tables: TableResult[], notes: string[], changes: boolean }} UndoResult */
 
 /** Rows of each table that the preview shows. */
 const PREVIEW_ROWS = 20;
@@ -99,7 +99,7 @@ export async function undo(app, undoing) {
       const table = tables.find(({ table: name }) => name === one.table);
       return table && table.rows > 0 ? [inverted(one, table.kept_keys, table.kept)] : [];
     });
-    const hasEffect = total(result.tables, 'rows') > 0 || notes.length > 0;
+    const hasEffect = result.changes;
     const rows = total(tables, 'rows');
     const nothing = total(tables, 'kept') > 0 ? 'Nothing can be undone: every row would be skipped.' : 'There is nothing to undo.';
     fill(

@@ -55,6 +55,8 @@ pub struct RevertReport<T> {
     pub tables: Vec<T>,
     /// Side effects and omissions that the user should know about, one sentence each.
     pub notes: Vec<String>,
+    /// Whether any row or schema object is restored.
+    pub has_changes: bool,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -49,7 +49,7 @@ pub fn revert_tables(
     for table in written.iter().filter(|table| !names.contains(table) && !is_virtual(table)) {
         notes.push(format!("Triggers of the reverted tables write {table}, which is not reverted."));
     }
-    Ok(RevertReport { tables, notes })
+    Ok(RevertReport { tables, notes, has_changes: true })
 }
 
 /// The table of the past state, if it can be reverted on its own.

@@ -144,6 +144,7 @@ pub fn undo(
     if selection.rows.is_none() {
         notes.extend(undo.restore_objects(db)?);
     }
+    let has_changes = tables.iter().any(|table| table.rows > 0) || catalog::objects(db, MAIN)? != objects;
     for index in diverged.iter().filter(|table| table.content == Content::Own) {
         notes.push(index.rebuild(db)?);
     }
@@ -152,7 +153,7 @@ pub fn undo(
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
     };
     notes.extend(checks.finish(db, &maintained)?);
-    Ok(RevertReport { tables, notes })
+    Ok(RevertReport { tables, notes, has_changes })
 }
 
 struct Undo<'a> {

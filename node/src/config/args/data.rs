@@ -114,9 +114,9 @@ pub struct RevertArgs {
     /// Only this table, with its indexes and triggers; may be repeated.
     #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
     pub tables: Vec<String>,
-    /// Revert the tables even if that breaks foreign keys.
+    /// Revert the tables even if that breaks foreign keys, views, triggers or virtual tables.
     #[arg(long, alias = "force", requires = "tables")]
-    pub ignore_foreign_keys: bool,
+    pub skip_checks: bool,
     /// Show what would be discarded, and change nothing.
     #[arg(long)]
     pub dry_run: bool,

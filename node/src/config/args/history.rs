@@ -64,9 +64,9 @@ pub struct UndoArgs {
     /// Show what would change, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Undo it even if that breaks foreign keys.
+    /// Undo it even if that breaks foreign keys, views, triggers or virtual tables.
     #[arg(long)]
-    pub ignore_foreign_keys: bool,
+    pub skip_checks: bool,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
     #[command(flatten)]

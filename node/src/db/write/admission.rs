@@ -331,7 +331,7 @@ impl Transition<'_> {
                 Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
                 None => "this node's replica lags".into(),
             };
-            let why = format!("another writer has {}: {cause}", self.database.name);
+            let why = format!("waiting for another writer to finish: {cause}");
             waiter.refusal = Some(Refusal::new(RefusalCode::Busy, why));
             if waiter.reserves {
                 self.refuse_waiter(session); // It can read meanwhile.

@@ -142,7 +142,7 @@ impl Transition<'_> {
         let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
         let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);
         let who = probed.map_or_else(String::new, |probed| format!(": {}", probed.writer));
-        Refusal::new(RefusalCode::Busy, format!("another writer has {}{who}", self.database.name))
+        Refusal::new(RefusalCode::Busy, format!("waiting for another writer to finish{who}"))
     }
 
     fn pid(&self, session: SessionId) -> u32 {
