@@ -148,6 +148,8 @@ impl From<WriteOutcome> for WriteStatus {
             WriteOutcome::Other(Reply::Failed { retry: true, message, .. }) => {
                 WriteStatus::Retryable(message)
             }
+            // After an internal error the batch may be committed, so its requests must not be run again.
+            WriteOutcome::Other(Reply::Failed { status: 500, message, .. }) => WriteStatus::Unknown(message),
             WriteOutcome::Other(Reply::Failed { message, .. }) => WriteStatus::Error(message),
             // Queued writes are never redirected.
             WriteOutcome::Other(_) => WriteStatus::Unknown("no results".into()),
@@ -291,6 +293,7 @@ mod tests {
             WriteStatus::from(WriteOutcome::Other(Reply::Failed { status, message: "x".into(), retry }))
         };
         assert_eq!(failed(408, true), WriteStatus::TimedOut("x".into()));
+        assert_eq!(failed(500, false), WriteStatus::Unknown("x".into()));
         assert_eq!(failed(503, true), WriteStatus::Retryable("x".into()));
         assert_eq!(failed(413, false), WriteStatus::Error("x".into()));
     }
