@@ -1,4 +1,4 @@
-"""Compares a restore at boot with `quire restore --from`: seconds and peak memory, in turns.
+"""Compares a restore at boot with `quire restore --archive`: seconds and peak memory, in turns.
 
     cargo build --release -p quire-node
     /usr/bin/python3 tests/measure/restore.py target/release/quire --mib 1024

@@ -73,6 +73,7 @@ fn allowed_sites() {
 #[test]
 fn rebound_names() {
     let scene = &Scene::single();
+    assert_eq!(post(&scene.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
     let said = |method: &str, path: &str, lines: &[&str]| {
         let mut stream = TcpStream::connect(&scene.leader).unwrap();
         let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();

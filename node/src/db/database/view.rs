@@ -133,8 +133,6 @@ impl Database {
     }
 }
 
-impl Database {}
-
 impl View {
     pub fn page_size(&self) -> PageSize {
         self.database.page_size
