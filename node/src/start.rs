@@ -62,16 +62,16 @@ use tracing::{error, info, warn};
 /// Interval between two looks for unused databases.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a start waits for one database to apply its entries.
-const SETTLE: Duration = Duration::from_secs(8);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a start waits to see whether the archive's URL is right.
-const LOOK_AT_ARCHIVE: Duration = Duration::from_secs(2);
+const ARCHIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stop waits for checkpoints that are under way.
-const CHECKPOINT_AT_STOP: Duration = Duration::from_secs(10);
+const STOP_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop may take to purge the log.
-const PURGE_AT_STOP: Duration = Duration::from_secs(5);
+const STOP_PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for cancelling the archive's unfinished uploads.
-const ABORT_AT_STOP: Duration = Duration::from_secs(3);
-const LOOK_AT_STOP: Duration = Duration::from_millis(20);
+const STOP_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A node can't start or go on.
 #[derive(Debug, thiserror::Error)]
@@ -192,7 +192,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     let dir = config.data_dir.clone();
     if let Some(url) = config.shared.get("archive").cloned() {
         // Only checks the URL. A network file system that is away blocks the thread.
-        let opening = timeout(LOOK_AT_ARCHIVE, spawn_blocking(move || Archive::open(&url, false)));
+        let opening = timeout(ARCHIVE_CHECK_TIMEOUT, spawn_blocking(move || Archive::open(&url, false)));
         if let Ok(Ok(Err(error @ ArchiveError::Url { .. }))) = opening.await {
             return Err(error.into());
         }
@@ -357,13 +357,13 @@ pub async fn stop(node: &Arc<Node>) {
         // WALs from the log, which must be complete for the owner to find all commits.
         let databases = node.registry().open_databases();
         let replayed = futures_util::future::join_all(databases.iter().map(|database| database.caught_up()));
-        let _ = timeout(SETTLE, replayed).await;
+        let _ = timeout(REPLAY_TIMEOUT, replayed).await;
         let _ = std::fs::remove_file(node.socket_path());
         return node.raft().shutdown().await;
     }
     let ours = node.clone();
     let _ = spawn_blocking(move || {
-        let deadline = Instant::now() + CHECKPOINT_AT_STOP;
+        let deadline = Instant::now() + STOP_CHECKPOINT_TIMEOUT;
         for database in ours.registry().open_databases() {
             // A checkpoint that is under way would keep this one from being made.
             database.storage.await_checkpoint(deadline);
@@ -372,7 +372,7 @@ pub async fn stop(node: &Arc<Node>) {
         checkpointer::store_manifest(&ours);
     })
     .await;
-    let _ = timeout(PURGE_AT_STOP, checkpointer::purge_log(node)).await;
+    let _ = timeout(STOP_PURGE_TIMEOUT, checkpointer::purge_log(node)).await;
     // Apps could open their databases until now; from now on they wait for the next start.
     let _ = std::fs::remove_file(node.socket_path());
     parting::lend_vote(node).await;
@@ -387,10 +387,10 @@ pub async fn stop(node: &Arc<Node>) {
     // The node no longer leads, and gives up its uploads. The next start uploads the rest.
     let aborted = async {
         while abort_unfinished(&node.config().data_dir).await {
-            sleep(LOOK_AT_STOP).await;
+            sleep(STOP_POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(ABORT_AT_STOP, aborted).await;
+    let _ = timeout(STOP_ABORT_TIMEOUT, aborted).await;
 }
 
 /// Closes databases that are not in use.
@@ -444,7 +444,7 @@ async fn become_ready(node: Arc<Node>) {
         };
         let is_settled = tokio::select! {
             biased;
-            settled = timeout(SETTLE, database.settled()) => settled.is_ok(),
+            settled = timeout(REPLAY_TIMEOUT, database.settled()) => settled.is_ok(),
             () = stuck => false,
         };
         if !is_settled {

@@ -13,7 +13,7 @@
 //! A member doesn't move while it answers at its old address. The node that claims so is a copy, such as a cloned
 //! VM, and stops: two processes with one id could both be elected in a term.
 
-use super::client::{ATTEMPT, ask_address};
+use super::client::{ATTEMPT_TIMEOUT, ask_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
 use super::{membership, parting};
@@ -30,11 +30,11 @@ use tracing::{debug, error, info, warn};
 
 /// A node that has heard from no leader for this many times the usual patience asks whether it still is a
 /// member.
-const SILENCE: u32 = 2;
+const SILENCE_FACTOR: u32 = 2;
 /// The longest pause between announcements.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Pause between log lines about the same fact.
-const COMPLAIN: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason for an announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,14 +100,14 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         }
         let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
-        if misses_somebody && looked.is_none_or(|at| at.elapsed() >= PAUSE_MAX) {
+        if misses_somebody && looked.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
             // If both have moved, a member can't announce itself here. It may be where this node was told to join.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
             let told = config.join.iter().filter(|address| !is_known(address));
             join_all(told.map(|address| meet(&node, address))).await;
             looked = Some(Instant::now());
         }
-        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE;
+        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
         if !silent && node.leadership().removed().is_some() {
             info!("a leader sends to this node again: it is a member after all");
             node.leadership().set_removed(None);
@@ -142,14 +142,14 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
                         debug!("no member knows a leader: {why}")
                     }
                     Answer::Not(why) => {
-                        if complaint.is_none_or(|at| at.elapsed() >= COMPLAIN) {
+                        if complaint.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                             complaint = Some(Instant::now());
                             warn!(?concern, "can't update this node's membership yet; retrying: {why}");
                         }
                     }
                 }
                 next = Instant::now() + pause;
-                pause = (2 * pause).min(PAUSE_MAX);
+                pause = (2 * pause).min(MAX_BACKOFF);
             }
         }
         tokio::time::sleep(tick).await;
@@ -190,7 +190,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer 
         if !is_known(&address) {
             meet(node, &address).await;
         }
-        let answer = ask_address(node, &address, request, ATTEMPT).await;
+        let answer = ask_address(node, &address, request, ATTEMPT_TIMEOUT).await;
         (address, answer.map_err(|error| error.to_string()))
     };
     let mut answers: FuturesUnordered<_> = known.into_iter().map(ask).collect();
@@ -219,7 +219,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer 
 /// Asks the node at an address for its id. Connections to a member that has moved use that address from now
 /// on.
 async fn meet(node: &Arc<Node>, address: &str) {
-    let hello = ask_address(node, address, &PeerRequest::Hello, ATTEMPT).await;
+    let hello = ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
     if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
         node.raft().peer_moved(node_id, &raft_addr);
     }

@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long an open may wait for the cluster.
-const OPEN_DEADLINE: Duration = Duration::from_secs(8);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long an open waits for a repair or for new files. Both usually take a moment.
-const REPAIR: Duration = Duration::from_secs(5);
-const REPAIR_POLL: Duration = Duration::from_millis(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A database can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenErro
 
 /// Waits until this node knows all databases that exist now.
 async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
-    let caught_up = timeout_at(Instant::now() + OPEN_DEADLINE, async {
+    let caught_up = timeout_at(Instant::now() + OPEN_TIMEOUT, async {
         let newest = confirmed::get(node, read_index, Instant::now()).await?;
         node.wait_taken(newest.index).await;
         Ok(())
@@ -86,7 +86,7 @@ async fn open_when(
     displaced: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
     let late = |what: &str| OpenError::Unavailable(format!("{what} took too long; try again"));
-    let mut deadline = Instant::now() + OPEN_DEADLINE;
+    let mut deadline = Instant::now() + OPEN_TIMEOUT;
     let ready = timeout_at(deadline, node.wait_ready()).await;
     ready.map_err(|_| late("reading the log again after the start"))?;
     let id = match node.registry().id_of(name) {
@@ -94,7 +94,7 @@ async fn open_when(
         None if !create => return Err(OpenError::NotFound(name.to_owned())),
         None => create_by(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?,
     };
-    let new_files = Instant::now() + REPAIR;
+    let new_files = Instant::now() + REPAIR_TIMEOUT;
     let checked = deadline;
     let mut repaired = new_files;
     let database = loop {
@@ -109,7 +109,7 @@ async fn open_when(
             }
             database.storage.request_repair();
             // The new files may need a repair as well.
-            (deadline, repaired) = (now + OPEN_DEADLINE, now + REPAIR);
+            (deadline, repaired) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
         // An app that holds up the replay has to reconnect to learn the outcome of its commit.
         } else if database.has_offline_change() || database.is_unproven() && !database.is_blocked_by_app() {
             if now >= checked {
@@ -117,14 +117,14 @@ async fn open_when(
                 return Err(OpenError::Unavailable(format!("{name} {why}; try again")));
             }
             // A repair may begin after that.
-            (deadline, repaired) = (now + OPEN_DEADLINE, now + REPAIR);
+            (deadline, repaired) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
         } else if now >= repaired
             || !database.with_health(|health| health.fence().is_some_and(Fence::is_under_repair))
         {
             break database;
         }
         drop(database);
-        sleep(REPAIR_POLL).await;
+        sleep(REPAIR_POLL_INTERVAL).await;
     };
     has_pages(name, database.page_size, page_size)?;
     if let Some(why) = database.fenced() {
@@ -143,7 +143,7 @@ pub async fn create(
     name: &str,
     page_size: Option<PageSize>,
 ) -> Result<(DbId, PageSize), OpenError> {
-    let deadline = Instant::now() + OPEN_DEADLINE;
+    let deadline = Instant::now() + OPEN_TIMEOUT;
     let id = create_by(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?;
     let has = node.registry().page_size_of(id);
     let has = has.ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped again")))?;
@@ -178,9 +178,9 @@ fn has_pages(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), 
 }
 
 /// Drops a database on all nodes; on this one before this returns.
-pub async fn drop_database(node: &Arc<Node>, id: DbId, patience: Duration) -> Result<(), LeaderError> {
-    let deadline = Instant::now() + patience;
-    let index = ask_leader(node, PeerRequest::DropDatabase { id: id.0 }, patience).await?;
+pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
+    let deadline = Instant::now() + timeout;
+    let index = ask_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
     let applied = timeout_at(deadline, node.wait_taken(index)).await;
     applied.map_err(|_| LeaderError::Unavailable("dropping it takes long; look again".into()))
 }

@@ -1,7 +1,7 @@
 //! Gets and keeps the right to run an app that runs on one node at a time. The leader gives out these claims
 //! ([`crate::core::claim`]).
 
-use super::client::{ATTEMPT, attempt};
+use super::client::{ATTEMPT_TIMEOUT, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use crate::core::claim::{ClaimAnswer, EXPIRY, Renewal};
@@ -18,22 +18,22 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
 /// Between two renewals.
-const RENEWAL: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for one attempt to renew a claim. The leader may be far away, and has to hear from a quorum.
-const RENEWING: Duration = Duration::from_secs(2);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts of a node that stands by.
-const STANDING_BY: Duration = Duration::from_millis(500);
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for a node that has the claim.
-const AGAIN: Duration = Duration::from_millis(50);
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The same after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a claim that it couldn't renew for this long, which is before the leader does.
-const GIVE_UP: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
+const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
 /// How often an app's start waits for databases that lag. Another app may keep one from catching up, and must
 /// not delay this start for ever.
-const MAX_BEHIND: u32 = 5;
+const MAX_CATCH_UP_WAITS: u32 = 5;
 /// Limit for the last holder's proposals to reach Raft.
-const SENDING: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The refusal for a connection that the leader doesn't let write.
 pub(crate) const NOT_HERE: &str = "the leader doesn't know this app as the one that runs; try again";
@@ -56,7 +56,7 @@ pub(super) async fn serve(
 ) -> Result<PeerResponse, PeerResponse> {
     // A leader that doesn't know yet that it was deposed must not renew claims.
     if number.is_some() {
-        node.raft().read_barrier(RENEWING).await?;
+        node.raft().read_barrier(RENEW_TIMEOUT).await?;
     }
     let term = node.leadership().leading()?;
     let claim = |number| PeerResponse::Claim { number, node_id: None, address: String::new() };
@@ -99,7 +99,7 @@ pub(super) async fn serve(
 async fn end_leases(node: &Arc<Node>, other: NodeId) {
     for database in node.registry().open_databases() {
         if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
-            let _ = timeout(SENDING, sent).await;
+            let _ = timeout(DRAIN_TIMEOUT, sent).await;
         }
     }
 }
@@ -166,9 +166,9 @@ impl Claim {
                 number: self.number,
             };
             // Gives the claim up in time, even without an answer.
-            let left = GIVE_UP.saturating_sub(renewed.elapsed());
-            let patience = if self.number.is_some() { left.min(RENEWING) } else { ATTEMPT };
-            let answer = attempt(&self.node, &request, patience, patience).await;
+            let left = LOCAL_EXPIRY.saturating_sub(renewed.elapsed());
+            let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
+            let answer = attempt(&self.node, &request, limit, limit).await;
             let holder = match answer {
                 PeerResponse::Claim { node_id, .. } => node_id,
                 _ => None,
@@ -182,18 +182,18 @@ impl Claim {
                     }
                     if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
                         // The app starts once this node has everything that was written before.
-                        if timeout(RENEWAL, self.node.wait_taken(number)).await.is_err() {
+                        if timeout(RENEW_INTERVAL, self.node.wait_taken(number)).await.is_err() {
                             continue;
                         }
-                        behind += u32::from(timeout(RENEWAL, self.caught_up()).await.is_err());
-                        if (1..MAX_BEHIND).contains(&behind) {
+                        behind += u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());
+                        if (1..MAX_CATCH_UP_WAITS).contains(&behind) {
                             continue;
                         }
                         self.set(ClaimState::Holds(number));
                         let since = Some(crate::core::clock::unix_millis());
                         self.node.apps.update_claim(self.session, |report| report.since = since);
                     }
-                    RENEWAL
+                    RENEW_INTERVAL
                 }
                 PeerResponse::Claim { .. } if self.number.is_some() => {
                     return self.lose("another node has taken it over");
@@ -201,15 +201,15 @@ impl Claim {
                 PeerResponse::Claim { node_id, address, .. } => {
                     self.set(ClaimState::StandsBy { node: node_id, address });
                     // A command that restarts its app has just given up its claim, and goes first.
-                    if node_id == Some(self.node.id()) { AGAIN } else { STANDING_BY }
+                    if node_id == Some(self.node.id()) { HOLDER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
                 }
                 PeerResponse::Refused(why) => return self.refuse(&why),
                 other => {
                     debug!(app = self.app, "no claim yet: {other:?}");
-                    PAUSE
+                    RETRY_DELAY
                 }
             };
-            if self.number.is_some() && renewed.elapsed() >= GIVE_UP {
+            if self.number.is_some() && renewed.elapsed() >= LOCAL_EXPIRY {
                 return self.lose("no leader could be reached");
             }
             // A new leader learns of the claim at once.
@@ -254,7 +254,7 @@ impl Drop for Claim {
         let request =
             PeerRequest::GiveUp { node_id: self.node.id(), session: self.session, app: self.app.clone() };
         let node = self.node.clone();
-        self.node.spawn(async move { attempt(&node, &request, ATTEMPT, ATTEMPT).await });
+        self.node.spawn(async move { attempt(&node, &request, ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT).await });
     }
 }
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Between attempts.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limit for one attempt at one node.
-pub(super) const ATTEMPT: Duration = Duration::from_secs(5);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for the leader's read index. The leader may be dead, and this node its successor.
-const READ_INDEX: Duration = Duration::from_secs(2);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the leader did not serve a request.
 #[derive(Debug, thiserror::Error)]
@@ -38,15 +38,15 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    pub(super) fn within(patience: Duration) -> Attempts {
+    pub(super) fn within(timeout: Duration) -> Attempts {
         let why = "there is no leader".to_owned();
-        Attempts { deadline: Instant::now() + patience, has_begun: false, why }
+        Attempts { deadline: Instant::now() + timeout, has_begun: false, why }
     }
 
     /// Waits until the next attempt is due, and returns the time that is left for it. `None`: the deadline has passed.
     pub(super) async fn next(&mut self) -> Option<Duration> {
         if std::mem::replace(&mut self.has_begun, true) {
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Some(self.deadline.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero())
     }
@@ -77,12 +77,12 @@ impl Attempts {
 pub(crate) async fn ask_leader(
     node: &Arc<Node>,
     request: PeerRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<u64, LeaderError> {
-    let mut attempts = Attempts::within(patience);
+    let mut attempts = Attempts::within(timeout);
     while let Some(left) = attempts.next().await {
         // Boxed, as it takes several KiB, which each caller's future would contain and copy.
-        let answer = Box::pin(attempt(node, &request, left, ATTEMPT)).await;
+        let answer = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
         if let Some(result) = attempts.settled(answer) {
             return result;
         }
@@ -94,7 +94,7 @@ pub(crate) async fn ask_leader(
 pub(crate) fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
     Box::pin(async move {
         let request = PeerRequest::ReadIndex { confirm: true };
-        match attempt(&node, &request, READ_INDEX, READ_INDEX).await {
+        match attempt(&node, &request, READ_INDEX_TIMEOUT, READ_INDEX_TIMEOUT).await {
             PeerResponse::Index(index) => Confirmation::Confirmed(index),
             PeerResponse::Refused(why) => Confirmation::Refused(why),
             PeerResponse::Unavailable(why) => Confirmation::Failed(why),

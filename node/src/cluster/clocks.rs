@@ -16,15 +16,15 @@ use tokio::time::{Instant, sleep};
 
 /// The longest pause between questions to the others. It is shorter at first, as answers are inexact while
 /// nodes start.
-const ROUND: Duration = Duration::from_secs(10);
+const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Answers that take longer are ignored, as the time in them may be wrong by half of that.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often this node checks whether somebody has set its clock.
-const LOOK: Duration = Duration::from_millis(500);
+const STEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Clocks that differ by no more than this many milliseconds aren't corrected.
-const AGREED: i64 = 500;
+const SKEW_TOLERANCE_MS: i64 = 500;
 /// How many entries a node reads at its start to find the last transaction.
-const SEARCHED: usize = 64;
+const MAX_SEARCHED_ENTRIES: usize = 64;
 
 /// How far another node's clock is ahead of this one's, and how exact that is, both in milliseconds.
 #[derive(Debug, Clone, Copy)]
@@ -39,24 +39,24 @@ pub(crate) async fn run(node: Weak<Node>) {
         Some(node) => last_date(&node).await,
         None => return,
     };
-    let (mut next, mut pause) = (Instant::now(), LOOK);
+    let (mut next, mut pause) = (Instant::now(), STEP_POLL_INTERVAL);
     while let Some(node) = node.upgrade() {
         if !node.machine().calendar().is_compared() {
-            (next, pause) = (Instant::now(), LOOK);
+            (next, pause) = (Instant::now(), STEP_POLL_INTERVAL);
         }
         if Instant::now() >= next {
             compare(&node, stored).await;
             next = Instant::now() + pause;
-            pause = (2 * pause).min(ROUND);
+            pause = (2 * pause).min(MAX_COMPARE_INTERVAL);
         }
         drop(node);
-        sleep(LOOK).await;
+        sleep(STEP_POLL_INTERVAL).await;
     }
 }
 
 /// The time of the last applied transaction in the log. After a clean stop, the calendar doesn't get it again.
 async fn last_date(node: &Node) -> Option<u64> {
-    for index in (1..=node.taken()).rev().take(SEARCHED) {
+    for index in (1..=node.taken()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
         if let Payload::Command(command) = entry.payload
             && let Some(date) = date_of(&command)
@@ -95,9 +95,9 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
     match *others {
         [] => None,
         // Of two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
-        [other] => match before.filter(|before| log.is_none_or(|log| log - before <= AGREED)) {
-            Some(before) if (other.ahead - before).abs() <= AGREED => Some(before),
-            _ if other.ahead.abs() <= AGREED => Some(0),
+        [other] => match before.filter(|before| log.is_none_or(|log| log - before <= SKEW_TOLERANCE_MS)) {
+            Some(before) if (other.ahead - before).abs() <= SKEW_TOLERANCE_MS => Some(before),
+            _ if other.ahead.abs() <= SKEW_TOLERANCE_MS => Some(0),
             Some(_) => None,
             // The clock that is closer to the log counts. Without a log, the earlier one does, as transactions
             // after a time in the future would have to wait for it.
@@ -110,7 +110,7 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
 /// Asks another node for its time. Earlier versions don't say it.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
     let asked = Instant::now();
-    let answer = ask(node, id, &PeerRequest::Hello, PATIENCE).await;
+    let answer = ask(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;
     let PeerResponse::Hello { time: Some(time), .. } = answer else { return None };
     let way = asked.elapsed().as_millis() as i64 / 2;
     // Each of the times is cut to a millisecond.
@@ -134,7 +134,7 @@ impl Difference {
     /// The correction by this one clock, rounded down, as a transaction's time must not be after its commit
     /// by the other clock.
     fn correction(&self) -> i64 {
-        if self.ahead.abs() > AGREED { self.ahead - self.within } else { 0 }
+        if self.ahead.abs() > SKEW_TOLERANCE_MS { self.ahead - self.within } else { 0 }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Has a node enter a cluster: the one that it is told to join, or a new one that it starts with others.
 
-use super::client::{ATTEMPT, RETRY_PAUSE, ask_address};
+use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, ask_address};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::StreamExt;
@@ -17,13 +17,13 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 /// Limit for a node to say which cluster it belongs to.
-const GLANCE: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
-const JOIN_ROUND: Duration = Duration::from_secs(10);
+const JOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 const OTHER_KEY: &str =
     "; is its cluster key another, or was it rotated since this invitation or key file was made?";
 /// Pause between log lines about the same fact.
-const COMPLAIN: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
@@ -37,12 +37,12 @@ pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -
     if !node.raft().is_admitted() {
         let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
         let request = PeerRequest::MayJoin { node_id: node.id(), raft_addr, http_addr };
-        ask_to_join(node, addresses, &request, ATTEMPT).await?;
+        ask_to_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
         admit(node).await?;
     }
     let request =
         PeerRequest::Join { node_id: node.id(), raft_addr: me.raft_addr, http_addr: me.http_addr, voter };
-    ask_to_join(node, addresses, &request, node.config().catch_up + ATTEMPT).await
+    ask_to_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
 }
 
 /// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the
@@ -57,7 +57,7 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Str
         return Ok(());
     }
     let ask =
-        |address| async move { (address, ask_address(node, address, &PeerRequest::Hello, GLANCE).await) };
+        |address| async move { (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await) };
     for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
         match answer {
             Err(why) if is_of_another_key(&why) => {
@@ -95,11 +95,11 @@ async fn ask_to_join(
     node: &Arc<Node>,
     addresses: &[String],
     request: &PeerRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     let addresses: BTreeSet<&String> = addresses.iter().collect();
     let mut asked: FuturesUnordered<_> =
-        addresses.into_iter().map(|address| ask_one_to_join(node, address, request, patience)).collect();
+        addresses.into_iter().map(|address| ask_one_to_join(node, address, request, timeout)).collect();
     asked.next().await.unwrap_or(Ok(()))
 }
 
@@ -117,7 +117,7 @@ async fn ask_one_to_join(
     node: &Arc<Node>,
     address: &str,
     request: &PeerRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     let mut complaint = Instant::now();
     let mut round = 0;
@@ -125,9 +125,9 @@ async fn ask_one_to_join(
         let mut all = resolve(address).await;
         let mut address = all.swap_remove(round % all.len());
         round += 1;
-        let mut answer = ask_address(node, &address, request, patience).await;
+        let mut answer = ask_address(node, &address, request, timeout).await;
         if let Ok(PeerResponse::NotLeader(Some(leader))) = answer {
-            answer = ask_address(node, &leader, request, patience).await;
+            answer = ask_address(node, &leader, request, timeout).await;
             address = leader;
         }
         match answer {
@@ -141,7 +141,7 @@ async fn ask_one_to_join(
             // Not now: added, perhaps, but not caught up yet, or without a quorum. It is asked again.
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
-            Err(why) if complaint.elapsed() > COMPLAIN => {
+            Err(why) if complaint.elapsed() > LOG_INTERVAL => {
                 let hint = if is_of_another_key(&why) {
                     OTHER_KEY
                 } else {
@@ -152,7 +152,7 @@ async fn ask_one_to_join(
             }
             Err(_) => {}
         }
-        tokio::time::sleep(2 * RETRY_PAUSE).await;
+        tokio::time::sleep(2 * RETRY_DELAY).await;
     }
     info!("taken in by the cluster");
     Ok(())
@@ -187,7 +187,7 @@ pub async fn bootstrap(
             ));
         }
         for address in &all {
-            match ask_address(node, address, &PeerRequest::Hello, ATTEMPT).await {
+            match ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
                 Ok(PeerResponse::Hello {
                     node_id,
                     initialized,
@@ -208,7 +208,7 @@ pub async fn bootstrap(
                 // A node that is starting answers so, and is asked again in a moment.
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
                 Ok(other) => return Err(format!("{address} answered {other:?}")),
-                Err(why) if is_of_another_key(&why) && complaint.elapsed() > COMPLAIN => {
+                Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {
                     warn!(address, "not met yet: {why}{OTHER_KEY}");
                 }
                 Err(why) => debug!(address, "not met yet: {why}"),
@@ -221,13 +221,13 @@ pub async fn bootstrap(
             // Either the node with the lowest id has just started the cluster, or there was one before.
             let mut status = node.raft().watch();
             if node.raft().is_admitted()
-                && matches!(timeout(ATTEMPT, status.wait_for(|s| !s.voters.is_empty())).await, Ok(Ok(_)))
+                && matches!(timeout(ATTEMPT_TIMEOUT, status.wait_for(|s| !s.voters.is_empty())).await, Ok(Ok(_)))
             {
                 return Ok(());
             }
             info!("joining the cluster that another node has; that takes a majority of its voters");
             // A cluster without a quorum takes nobody in, and its last nodes may lose their disks, too.
-            match timeout(JOIN_ROUND, join_cluster(node, addresses, voter)).await {
+            match timeout(JOIN_ROUND_TIMEOUT, join_cluster(node, addresses, voter)).await {
                 Ok(joined) => return joined,
                 Err(_) => continue,
             }
@@ -245,11 +245,11 @@ pub async fn bootstrap(
             }
             return start(met, archives.pop_first()).await;
         }
-        if complaint.elapsed() > COMPLAIN {
+        if complaint.elapsed() > LOG_INTERVAL {
             let met: Vec<_> = met.keys().collect();
             info!(?met, expect, "waiting for the nodes that are to start the cluster");
             complaint = Instant::now();
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -43,20 +43,20 @@ use tracing::{debug, warn};
 /// The longest wait for a lease in one request.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// How much longer than that the answer may take. A lease that comes then is returned.
-const SLACK: Duration = Duration::from_secs(2);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Limit for the answer to a proposal; longer than Raft's own.
-const PROPOSE: Duration = Duration::from_secs(40);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The same once another node leads, as the old leader may still answer.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the leader to open a database's files.
-const OPEN: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for a request that needs no wait.
-const PROMPT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for a barrier, and for the proposals before it to reach Raft.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between attempts.
-const PAUSE: Duration = Duration::from_millis(25);
-const SETTLE_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(25);
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A token that no lease has.
 const NO_TOKEN: u64 = 0;
 
@@ -84,7 +84,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
     if !status.peers.contains_key(&from) {
         return LeaseAnswer::refused(format!("node {from} is not a member of this cluster"));
     }
-    let database = match timeout(OPEN, node.registry().open(request.database())).await {
+    let database = match timeout(OPEN_TIMEOUT, node.registry().open(request.database())).await {
         Ok(Ok(Some(database))) => database,
         Ok(Ok(None)) => return LeaseAnswer::refused("the leader does not know the database yet"),
         Ok(Err(why)) => return LeaseAnswer::refused(format!("on the leader, {why}")),
@@ -216,13 +216,13 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
             }
             answer => debug!(database = database.name, "a proposal's fate is still open: {answer:?}"),
         }
-        tokio::time::sleep(SETTLE_PAUSE).await;
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
     }
 }
 
 /// Appends an entry after everything that Raft has.
 async fn barrier(node: &Node) -> LeaseAnswer {
-    match timeout(SETTLE, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode())).await {
+    match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode())).await {
         Ok(Ok(position)) => LeaseAnswer::Done(position.index),
         Ok(Err(ProposeError::NotLeader { .. })) => LeaseAnswer::NotLeader,
         Ok(Err(error)) => LeaseAnswer::refused(error.to_string()),
@@ -271,7 +271,7 @@ async fn propose_there(
             command: Bytes::new(),
         };
         let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
-        node.consensus().request(route.lessor, message, PROPOSE).await
+        node.consensus().request(route.lessor, message, PROPOSE_TIMEOUT).await
     };
     let sent = async {
         match send(ahead).await {
@@ -284,7 +284,7 @@ async fn propose_there(
     let term = status.borrow().term;
     let replaced = async {
         let _ = replaced(status, term, route.lessor).await;
-        tokio::time::sleep(LAST_WORD).await;
+        tokio::time::sleep(OLD_LEADER_TIMEOUT).await;
     };
     let answer = tokio::select! {
         biased;
@@ -325,15 +325,15 @@ impl Leases for Node {
     }
 
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool) {
-        const ATTEMPTS: u32 = 3;
+        const MAX_ATTEMPTS: u32 = 3;
         let request = LeaseRequest::Release { database, token, linger }.message();
         self.clone().spawn(async move {
-            for _ in 0..ATTEMPTS {
-                match self.consensus().request(lessor, request.clone(), PROMPT).await {
+            for _ in 0..MAX_ATTEMPTS {
+                match self.consensus().request(lessor, request.clone(), REQUEST_TIMEOUT).await {
                     Ok(_) => return,
                     Err(error) => debug!(%database, lessor, "a lease was not given back: {error}"),
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
     }
@@ -350,7 +350,7 @@ impl Leases for Node {
 /// lease.
 pub async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<Sign> {
     let request = LeaseRequest::Look { database, token, session: who.session };
-    let answered = node.consensus().request(who.node, request.message(), PROMPT).await;
+    let answered = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
     match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
         Ok(Some(LeaseAnswer::Sign(sign))) => Some(sign),
         answer => {
@@ -392,7 +392,7 @@ async fn acquire(
             };
             database.write_path(|path| path.record_refusal(session, ticket, why));
             // Any change of the status may bring a leader.
-            let _ = timeout(PAUSE, status.changed()).await;
+            let _ = timeout(RETRY_DELAY, status.changed()).await;
             continue;
         };
         let wait = deadline.saturating_duration_since(clock::now());
@@ -401,7 +401,7 @@ async fn acquire(
         let request =
             LeaseRequest::Acquire { database: database.id, session, ticket, life, wait_ms, attempts, claim };
         database.write_path(|path| path.record_request(session, ticket));
-        let asked = node.consensus().request(leader, request.message(), wait + SLACK);
+        let asked = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;
@@ -417,7 +417,7 @@ async fn acquire(
         };
         debug!(database = database.name, session, leader, "no lease yet: {why}");
         database.write_path(|path| path.record_refusal(session, ticket, why));
-        tokio::time::sleep(PAUSE.min(deadline.saturating_duration_since(clock::now()))).await;
+        tokio::time::sleep(RETRY_DELAY.min(deadline.saturating_duration_since(clock::now()))).await;
     }
     database.poll_writers();
 }
@@ -433,7 +433,7 @@ async fn settle_here(
     id: TxnId,
 ) -> LeaseAnswer {
     if let Some(sent) = database.write_path(|path| path.bar(from, life, token, id))
-        && timeout(SETTLE, sent).await.is_err()
+        && timeout(SETTLE_TIMEOUT, sent).await.is_err()
     {
         return LeaseAnswer::refused("the proposal is not with Raft yet");
     }
@@ -455,7 +455,7 @@ pub async fn settle(
         Some(leader) if leader == node.id() => settle_here(node, database, (leader, life, token), id).await,
         Some(leader) => {
             let request = LeaseRequest::Settle { database: database.id, token, life, id }.message();
-            let answered = node.consensus().request(leader, request, 2 * SETTLE + SLACK).await;
+            let answered = node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
             let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
             LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?
         }
@@ -488,6 +488,6 @@ pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, tok
             }
             Err(_) => {}
         }
-        tokio::time::sleep(SETTLE_PAUSE).await;
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
     }
 }

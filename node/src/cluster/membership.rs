@@ -233,8 +233,8 @@ pub(crate) async fn end_interrupted_changes(node: Arc<Node>) {
 }
 
 /// Removes a member of the cluster, whichever node leads.
-pub async fn remove(node: &Arc<Node>, id: NodeId, patience: Duration) -> Result<(), LeaderError> {
-    let mut attempts = Attempts::within(patience);
+pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), LeaderError> {
+    let mut attempts = Attempts::within(timeout);
     let mut tried = false;
     while let Some(left) = attempts.next().await {
         let answer = attempt(node, &PeerRequest::Remove { node_id: id }, left, left).await;
@@ -265,9 +265,9 @@ pub async fn step_down(
     node: &Arc<Node>,
     to: Option<NodeId>,
     wait: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), LeaderError> {
-    let mut attempts = Attempts::within(patience);
+    let mut attempts = Attempts::within(timeout);
     let (mut from, mut done) = (None, false);
     let has_changed = |leader: Option<NodeId>, from| leader.is_some() && leader != from;
     let is_over = |from| {

@@ -16,7 +16,7 @@ use tracing::debug;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polls after which all members are asked again, as a restart may rename one.
 const REFRESH_POLLS: u64 = 10;
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the names up to date, for as long as the node runs.
 pub(crate) async fn learn(node: Arc<Node>) {
@@ -27,7 +27,7 @@ pub(crate) async fn learn(node: Arc<Node>) {
         }
         let members = node.raft_status().peers;
         let due = members.keys().copied().filter(|id| *id != node.id() && !answered.contains(id));
-        let hello = async |id| (id, ask(&node, id, &PeerRequest::Hello, ASK_TIMEOUT).await);
+        let hello = async |id| (id, ask(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
         for (id, answer) in join_all(due.map(hello)).await {
             let PeerResponse::Hello { name, .. } = answer else { continue };
             answered.insert(id);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Limit for the cluster to make the outcome certain.
-const CERTAINTY: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LACKING: &str =
     "it is in the log, but this node lacks entries that tell whether it counts; ask another node";
@@ -49,15 +49,15 @@ pub(crate) struct Absent {
 /// Looks for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
 /// known.
 pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
-    let look = || {
+    let search = || {
         let seen = node.registry().fates(id, base, only).into_iter();
         look_up(seen.map(|(db, fate, reaches)| Evidence { db, fate, reaches }))
     };
-    if let found @ TxnOutcome::Logged { .. } = look() {
+    if let found @ TxnOutcome::Logged { .. } = search() {
         return found;
     }
     let doubt = match only {
-        Some(database) => match timeout(CERTAINTY, certainty(node, database, id)).await {
+        Some(database) => match timeout(SETTLE_TIMEOUT, certainty(node, database, id)).await {
             Ok(Ok(())) => None,
             Ok(Err(why)) => Some(why),
             Err(_) => Some("the cluster did not answer in time".into()),
@@ -65,7 +65,7 @@ pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: 
         None if node.registry().ids().is_empty() => None,
         None => Some("it is not in this node's log so far; name its database (db) for certainty".into()),
     };
-    match look() {
+    match search() {
         TxnOutcome::Absent(absent) => {
             // Looked at after it was looked for in there.
             let is_gone = only.is_some_and(|database| !node.registry().contains(database));

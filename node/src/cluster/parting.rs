@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 /// Limit for a stopping node to lend its vote.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node takes to end after that, in a test.
-const LINGER: Duration = Duration::from_millis(1500);
+const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 
 /// The file that makes this node ask for its vote back, whatever its flags are.
 fn path(node: &Node) -> PathBuf {
@@ -49,16 +49,16 @@ pub(crate) async fn lend_vote(node: &Arc<Node>) {
             node.raft().transfer_leader(other).await.map_err(|error| error.to_string())?;
         }
         std::fs::write(path(node), "").map_err(|error| format!("{}: {error}", path(node).display()))?;
-        let lent = ask_leader(node, PeerRequest::LendVote { node_id: node.id() }, PATIENCE).await;
+        let lent = ask_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await;
         lent.map_err(|error| error.to_string())
     };
-    match timeout(PATIENCE, lend).await {
+    match timeout(LEND_TIMEOUT, lend).await {
         Ok(Ok(_)) => info!(to = other, "lent its vote until it is back: the other node can write alone"),
         Ok(Err(why)) => info!("keeps its vote: {why}"),
         Err(_) => info!("keeps its vote: node {other} did not answer in time"),
     }
     if fault::delays_shutdown() {
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(TEST_EXIT_DELAY).await;
     }
 }
 

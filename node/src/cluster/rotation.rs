@@ -4,7 +4,7 @@
 //! up: one that missed it would be locked out. An interrupted rotation leaves a working cluster that may still trust the
 //! old key, and the next rotation cleans up after it.
 
-use super::client::{ATTEMPT, Attempts, LeaderError, ask, ask_leader};
+use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, ask, ask_leader};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve;
 use crate::node::Node;
@@ -72,7 +72,7 @@ async fn ask_all(
             let Some(left) = attempts.next().await else { break attempts.failed() };
             let answer = match id == node.id() {
                 true => serve::serve(node, request.clone()).await,
-                false => ask(node, id, request, left.min(ATTEMPT)).await,
+                false => ask(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
             };
             match attempts.settled(answer) {
                 Some(Ok(number)) => return Ok(number),

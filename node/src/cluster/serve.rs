@@ -1,7 +1,7 @@
 //! Answers requests of other nodes, and those of this node to itself while it leads.
 
 use super::claims;
-use super::client::ATTEMPT;
+use super::client::ATTEMPT_TIMEOUT;
 use super::membership;
 use super::message::{PeerRequest, PeerResponse};
 use super::parting;
@@ -93,7 +93,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
         }
         PeerRequest::AwaitArchive { index } => {
-            return match node.archive().wait(index, ATTEMPT.mul_f32(0.8)).await {
+            return match node.archive().wait(index, ATTEMPT_TIMEOUT.mul_f32(0.8)).await {
                 true => Ok(PeerResponse::Index(index)),
                 false => Err(PeerResponse::Unavailable(format!("the archive has yet to get entry {index}"))),
             };
@@ -137,7 +137,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(node.raft().announced_commit()));
         }
         PeerRequest::ReadIndex { confirm: true } => {
-            return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT).await?));
+            return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT_TIMEOUT).await?));
         }
         PeerRequest::Void { database, transaction } => {
             Command::Void { database: DbId(database), transaction: TxnId(transaction) }

@@ -4,7 +4,7 @@
 //! answered that it can read them, and from then on no earlier version may join. Until then, each node goes by its
 //! own flags.
 
-use super::client::{ATTEMPT, LeaderError, ask, ask_address, ask_leader, read_index};
+use super::client::{ATTEMPT_TIMEOUT, LeaderError, ask, ask_address, ask_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
 use crate::config::shared::{SharedSettings, check_key};
 use crate::core::command::Command;
@@ -147,7 +147,7 @@ fn next_change(node: &Node) -> Option<SettingChange> {
 
 async fn propose_next(node: &Arc<Node>) -> Result<(), String> {
     // The log may have the change already.
-    let index = confirmed::newest(node, read_index, Instant::now() + ATTEMPT).await?;
+    let index = confirmed::newest(node, read_index, Instant::now() + ATTEMPT_TIMEOUT).await?;
     node.wait_taken(index).await;
     let Some(next) = next_change(node) else { return Ok(()) };
     change(node, next.clone()).await.map_err(|why| why.to_string())?;

@@ -29,9 +29,9 @@ pub(crate) fn pause<'a, T>(
     changed.wait_timeout(guard, time).unwrap_or_else(PoisonError::into_inner).0
 }
 
-pub(crate) fn receive<T>(from: &Receiver<T>, patience: Duration) -> Result<T, RecvTimeoutError> {
-    simulated!(receive(from, patience));
-    from.recv_timeout(patience)
+pub(crate) fn receive<T>(from: &Receiver<T>, timeout: Duration) -> Result<T, RecvTimeoutError> {
+    simulated!(receive(from, timeout));
+    from.recv_timeout(timeout)
 }
 
 pub(crate) fn sleep(time: Duration) {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The kernel's name for the time since it was started.
-const ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The file with the last one, in the directory of databases.
 const FILE: &str = ".boot";
 
@@ -96,5 +96,5 @@ fn now() -> Option<(String, SystemTime)> {
     let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
     let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
     let began = SystemTime::now().checked_sub(Duration::try_from_secs_f64(seconds).ok()?)?;
-    Some((std::fs::read_to_string(ID).ok()?, began))
+    Some((std::fs::read_to_string(BOOT_ID_PATH).ok()?, began))
 }

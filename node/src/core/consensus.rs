@@ -49,7 +49,7 @@ pub trait Consensus: Debug + Send + Sync + 'static {
         &self,
         to: NodeId,
         message: Message,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
     fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
@@ -77,10 +77,10 @@ impl Consensus for Raft {
         &self,
         to: NodeId,
         message: Message,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         let raft = self.clone();
-        Box::pin(async move { raft.request(to, message, patience).await })
+        Box::pin(async move { raft.request(to, message, timeout).await })
     }
 
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {

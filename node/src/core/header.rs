@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Mutex;
 
-const SMALLEST_PAGE: u64 = 512;
+const MIN_PAGE_SIZE: u64 = 512;
 
 /// Device and inode of each locked database. The mutex is held while a file is open here.
 static LOCKED: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
@@ -40,7 +40,7 @@ impl Drop for Locked {
 /// Whether a file, and not a link, begins as a SQLite database does.
 pub(crate) fn has_sqlite_header(path: &Path) -> bool {
     // Devices, pipes and files in /proc aren't even opened.
-    let found = path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() >= SMALLEST_PAGE);
+    let found = path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() >= MIN_PAGE_SIZE);
     let Some(found) = found else { return false };
     let locked = lock(&LOCKED);
     let open = || File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);

@@ -18,7 +18,7 @@ use quire_vfs::format::transaction::{Transaction, TxnId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How many transactions of a database are remembered.
-pub const REMEMBERED: usize = 4096;
+pub const MAX_RECENT: usize = 4096;
 
 /// What the log shows about a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +167,7 @@ impl Heads {
             let has_gap = before.is_none_or(|before| !before.is_verified() || before.last < head.base);
             recent.reach = if has_gap { head.base } else { recent.reach.min(head.base) };
         }
-        recent.truncate(REMEMBERED - 1);
+        recent.truncate(MAX_RECENT - 1);
         recent.since = recent.since.or(Some(at.index));
         recent.decided.push_back(Decided {
             index: at.index,

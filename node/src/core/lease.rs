@@ -48,7 +48,7 @@ pub const MAX_WAITING: usize = 4096;
 const MAX_BARRED: usize = 64;
 
 /// The leader doesn't ask about a holder that has made progress within this time.
-pub const LONG: Duration = Duration::from_secs(1);
+pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long a writer may keep others waiting.
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +152,7 @@ struct Seat {
 pub struct LeaseTable {
     next_token: u64,
     next_place: u64,
-    patience: LeaseTimeouts,
+    timeouts: LeaseTimeouts,
     holder: Option<Holder>,
     /// Transactions that the holder may not send any more.
     barred: Vec<TxnId>,
@@ -165,8 +165,8 @@ pub struct LeaseTable {
 
 impl LeaseTable {
     /// An empty table whose tokens begin after `first_token`.
-    pub fn new(first_token: u64, patience: LeaseTimeouts) -> LeaseTable {
-        LeaseTable { next_token: first_token, patience, ..LeaseTable::default() }
+    pub fn new(first_token: u64, timeouts: LeaseTimeouts) -> LeaseTable {
+        LeaseTable { next_token: first_token, timeouts, ..LeaseTable::default() }
     }
 
     pub fn holder(&self) -> Option<(Who, Lease)> {
@@ -182,7 +182,7 @@ impl LeaseTable {
     pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
         let is_waited_for = !self.waiters.is_empty();
         let holder = self.holder.as_mut().filter(|holder| {
-            let is_slow = now.saturating_duration_since(holder.progress) >= LONG;
+            let is_slow = now.saturating_duration_since(holder.progress) >= SLOW_WRITER_THRESHOLD;
             holder.sign.is_some() || is_waited_for && is_slow
         })?;
         holder.sign.get_or_insert(now);
@@ -371,14 +371,14 @@ impl LeaseTable {
     }
 
     pub fn set_timeouts(&mut self, timeouts: LeaseTimeouts) {
-        self.patience = timeouts;
+        self.timeouts = timeouts;
     }
 
     /// Whether a holder has kept others waiting for too long.
     fn is_overdue(&self, holder: &Holder, now: Instant) -> bool {
-        let (since, most) = match (self.patience.progress, holder.sign) {
+        let (since, most) = match (self.timeouts.progress, holder.sign) {
             (Some(most), _) => (holder.progress, most),
-            (None, Some(sign)) => (sign.max(holder.progress), self.patience.silence),
+            (None, Some(sign)) => (sign.max(holder.progress), self.timeouts.silence),
             (None, None) => return false,
         };
         now.saturating_duration_since(since) >= most
@@ -601,9 +601,9 @@ mod tests {
 
     #[test]
     fn a_holder_that_lives_keeps_its_lease() {
-        let patience = LeaseTimeouts::default();
-        let silence = patience.silence;
-        let (mut t, mut now) = (LeaseTable::new(100, patience), Instant::now());
+        let timeouts = LeaseTimeouts::default();
+        let silence = timeouts.silence;
+        let (mut t, mut now) = (LeaseTable::new(100, timeouts), Instant::now());
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
         now += 100 * silence;
@@ -694,8 +694,8 @@ mod tests {
             limited in any::<bool>(),
         ) {
             let mut now = Instant::now();
-            let patience = if limited { Some(30 * MS) } else { None };
-            let mut t = LeaseTable::new(0, LeaseTimeouts { silence: 30 * MS, progress: patience });
+            let progress = if limited { Some(30 * MS) } else { None };
+            let mut t = LeaseTable::new(0, LeaseTimeouts { silence: 30 * MS, progress });
             let mut tokens = BTreeSet::new();
             let mut waiting = BTreeMap::new();
             let (mut ticket, mut head, mut moved) = (0, 0, now);

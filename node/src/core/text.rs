@@ -10,9 +10,9 @@ use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 /// The byte-order mark of UTF-8.
-const MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
+const UTF8_BOM: [u8; 3] = [0xef, 0xbb, 0xbf];
 /// Bytes decoded at once.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// Whether a text begins with the byte-order mark of UTF-16.
 pub(crate) fn is_utf_16(head: &[u8]) -> bool {
@@ -78,13 +78,13 @@ impl<R: Read> Utf8<R> {
 
     fn begin(&mut self) -> io::Result<()> {
         let mut head = Vec::new();
-        self.inner.by_ref().take(MARK.len() as u64).read_to_end(&mut head)?;
-        if is_utf_16(&head) || (self.encoding != UTF_8 && !head.starts_with(&MARK)) {
+        self.inner.by_ref().take(UTF8_BOM.len() as u64).read_to_end(&mut head)?;
+        if is_utf_16(&head) || (self.encoding != UTF_8 && !head.starts_with(&UTF8_BOM)) {
             self.form = Form::Decoded(self.encoding.new_decoder());
             self.raw = head;
         } else {
             self.form = Form::Plain;
-            self.at = if head.starts_with(&MARK) { MARK.len() } else { 0 };
+            self.at = if head.starts_with(&UTF8_BOM) { UTF8_BOM.len() } else { 0 };
             self.ready = head;
         }
         Ok(())
@@ -96,9 +96,9 @@ impl<R: Read> Utf8<R> {
         self.at = 0;
         while self.ready.is_empty() {
             let Form::Decoded(decoder) = &mut self.form else { return Ok(()) };
-            let is_end = self.inner.by_ref().take(PIECE as u64).read_to_end(&mut self.raw)? == 0;
+            let is_end = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.raw)? == 0;
             let most = decoder.max_utf8_buffer_length_without_replacement(self.raw.len());
-            self.ready.resize(most.unwrap_or(4 * PIECE), 0);
+            self.ready.resize(most.unwrap_or(4 * CHUNK_BYTES), 0);
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(&self.raw, &mut self.ready, is_end);
             self.ready.truncate(written);
@@ -174,7 +174,7 @@ mod tests {
             let utf_16 = |order: fn(u16) -> [u8; 2]| -> Vec<u8> {
                 std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(order).collect()
             };
-            let marked = [&MARK[..], text.as_bytes()].concat();
+            let marked = [&UTF8_BOM[..], text.as_bytes()].concat();
             for saved in [text.into(), marked, utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
                 assert_eq!(all(&saved).unwrap(), text.as_bytes());
             }

@@ -17,7 +17,7 @@ use tracing::debug;
 
 /// Limit for telling the leader that a large transaction won't end. If that fails, the leader voids it by
 /// itself.
-const FORGET: Duration = Duration::from_secs(5);
+const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A large transaction of which parts were sent, and no Commit succeeded.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,7 @@ impl Session {
         let (node, database) = (self.node.clone(), database.clone());
         self.node.spawn(async move {
             let request = PeerRequest::Void { database: database.id.0, transaction: transaction.0 };
-            if let Err(error) = cluster::ask_leader(&node, request, FORGET).await {
+            if let Err(error) = cluster::ask_leader(&node, request, VOID_TIMEOUT).await {
                 debug!(database = database.name, %transaction, "its end was not logged: {error}");
             }
         });

@@ -14,8 +14,8 @@ use tokio::task::spawn_blocking;
 const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Most connections to past states. Each takes up to 16 MiB for pages, and 24 bytes for each page of the
 /// database.
-const MOST: usize = 32;
-static PLACES: Semaphore = Semaphore::const_new(MOST);
+const MAX_CONNECTIONS: usize = 32;
+static PERMITS: Semaphore = Semaphore::const_new(MAX_CONNECTIONS);
 
 impl Session {
     /// Finds the state, and sends its pages until the app closes the connection.
@@ -26,8 +26,8 @@ impl Session {
         at: &str,
         wait: Duration,
     ) -> Result<(), SessionError> {
-        let Ok(_place) = PLACES.try_acquire() else {
-            let why = format!("{MOST} connections to past states are open on this node; close one");
+        let Ok(_place) = PERMITS.try_acquire() else {
+            let why = format!("{MAX_CONNECTIONS} connections to past states are open on this node; close one");
             return self.send(&Response::Refused(Refusal::new(RefusalCode::Busy, why))).await;
         };
         let past = match self.find_past(pasts, name, at, wait.min(MAX_WAIT)).await {
@@ -56,8 +56,8 @@ impl Session {
     ) -> Result<Arc<HistoricalView>, Refusal> {
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
         crate::core::name::check(name).map_err(|why| invalid(why.to_string()))?;
-        let moment = at.parse().map_err(invalid)?;
-        Box::pin(pasts.get(&self.node, name, moment, wait)).await.map_err(|error| {
+        let point = at.parse().map_err(invalid)?;
+        Box::pin(pasts.get(&self.node, name, point, wait)).await.map_err(|error| {
             let code = if error.is_absent() { RefusalCode::NotFound } else { RefusalCode::Unavailable };
             Refusal::new(code, error.to_string())
         })

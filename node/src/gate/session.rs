@@ -31,15 +31,15 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, trace, warn};
 
 /// The first message must come within this time.
-const HELLO_DEADLINE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message that has begun must be complete within this time.
-const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session that asks for the lease again within this time is retrying the same transaction.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// How often a session whose time is over checks for a late answer of the leader.
-const ANSWER_POLL: Duration = Duration::from_millis(100);
+const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes that are allocated for the next message; enough for most transactions.
-const ROOM: usize = 9 << 10;
+const BUFFER_CAPACITY: usize = 9 << 10;
 /// The longest wait in the queue.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 
@@ -80,13 +80,13 @@ impl Inbox {
             }
             let is_idle = self.buffer.is_empty();
             if is_idle {
-                self.buffer.reserve(ROOM);
+                self.buffer.reserve(BUFFER_CAPACITY);
             }
             let read = self.stream.read_buf(&mut self.buffer);
             let n = if is_idle {
                 read.await?
             } else {
-                timeout(MESSAGE_DEADLINE, read).await.map_err(|_| SessionError::Slow)??
+                timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| SessionError::Slow)??
             };
             if n == 0 {
                 return Ok(None);
@@ -181,7 +181,7 @@ pub(crate) async fn run(
     pasts: Arc<ViewResolver>,
 ) -> Result<(), SessionError> {
     let mut session = Session::new(id, node, stream, out);
-    let first = timeout(HELLO_DEADLINE, session.inbox.next()).await.map_err(|_| SessionError::Slow)?;
+    let first = timeout(HELLO_TIMEOUT, session.inbox.next()).await.map_err(|_| SessionError::Slow)?;
     let hello = match first {
         Ok(None) => return Ok(()),
         Ok(Some(bytes)) => Request::decode(&bytes),
@@ -223,7 +223,7 @@ pub(crate) async fn run(
 impl Session {
     pub(super) async fn send(&mut self, response: &Response) -> Result<(), SessionError> {
         let bytes = response.encode();
-        timeout(MESSAGE_DEADLINE, self.out.write_all(&bytes)).await.map_err(|_| SessionError::Slow)??;
+        timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::Slow)??;
         Ok(())
     }
 
@@ -347,7 +347,7 @@ impl Session {
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
         // A writer that gets BUSY, or finds its snapshot old, tries again after a pause. After a longer one
         // it counts as new.
-        let before = if self.attempts.1.elapsed() < RETRY { self.attempts.0 } else { 0 };
+        let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
         let mut answer = database
             .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
         let mut deadline = Instant::now() + wait;
@@ -358,7 +358,7 @@ impl Session {
                 () = tokio::time::sleep_until(deadline) => {
                     database.poll_writers();
                     // If the session still waits after this, the leader's answer is on its way.
-                    deadline = Instant::now() + ANSWER_POLL;
+                    deadline = Instant::now() + RESPONSE_POLL_INTERVAL;
                 }
                 message = self.inbox.next() => {
                     // The app must not send anything now. If the connection ends, its place in the queue is

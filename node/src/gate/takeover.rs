@@ -28,9 +28,9 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 /// How long one attempt waits for its turn to write.
-const WAIT: Duration = Duration::from_secs(10);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 enum Attempt {
     Done,
@@ -52,7 +52,7 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
                 match ours.registry().open(id).await {
                     Ok(Some(database)) => break database,
                     Ok(None) => return,
-                    Err(_) => tokio::time::sleep(PAUSE).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             };
             while database.may_be_ahead() && !database.is_dropped() {
@@ -60,7 +60,7 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
                     ours.wait_taken(index).await;
                     break;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             database.settled().await;
             database.prove().await;
@@ -92,7 +92,7 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
             warn!(database = database.name, "what was changed in its file is not taken over yet: {why}");
             said = why;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -120,7 +120,7 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, 
 }
 
 async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attempt, SessionError> {
-    let token = match session.queue_up(database, WAIT, false).await? {
+    let token = match session.queue_up(database, LEASE_TIMEOUT, false).await? {
         Response::Granted { token, .. } => token,
         Response::Refused(refusal) => return Ok(Attempt::Later(refusal.to_string())),
         _ => return Err(SessionError::Order("no answer to Acquire")),

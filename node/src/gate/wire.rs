@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
 
 /// The most that is read at once, in bytes.
-const READ: usize = 256 << 10;
+const MAX_READ_BYTES: usize = 256 << 10;
 
 /// Messages from the app.
 pub(super) struct ReadHalf {
@@ -45,7 +45,7 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.fd.poll_read_ready(cx))?;
-            let room = buf.initialize_unfilled_to(buf.remaining().min(READ));
+            let room = buf.initialize_unfilled_to(buf.remaining().min(MAX_READ_BYTES));
             match recv(self.fd.as_raw_fd(), room, MsgFlags::empty()) {
                 Err(Errno::EAGAIN) => ready.clear_ready(),
                 Err(Errno::EINTR) => {}

@@ -19,20 +19,20 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 /// Databases that changed are checkpointed this often even if their WAL is short.
-const ALL_INTERVAL: Duration = Duration::from_secs(60);
+const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and looks for readers that prevent checkpoints.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Most idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
 const MAX_IDLE: usize = 8;
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
 const MAX_REPLAY: u64 = 256 << 20;
 /// The pause after a checkpoint that a reader or another checkpoint has prevented.
-const HELD_UP: Duration = Duration::from_secs(1);
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The pause after a checkpoint that failed: a full disk is not emptied in a second.
-const FAILED: Duration = Duration::from_secs(10);
+const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
-const ON_REQUEST: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most bytes of log that are kept for the change feed.
 const MAX_FEED: u64 = 1 << 30;
 
@@ -92,8 +92,8 @@ impl Due {
                 self.again.remove(&id);
                 return;
             }
-            Ok(false) => (HELD_UP, false),
-            Err(_) => (FAILED, true),
+            Ok(false) => (BLOCKED_RETRY_DELAY, false),
+            Err(_) => (FAILED_RETRY_DELAY, true),
         };
         self.again.insert(id, Pause { until: Instant::now() + pause, at_any_rate });
     }
@@ -102,8 +102,8 @@ impl Due {
 /// Checkpoints databases for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
     let mut due = Due { asked, again: BTreeMap::new() };
-    let mut all = tokio::time::interval(ALL_INTERVAL);
-    let mut look = tokio::time::interval(LOOK_INTERVAL);
+    let mut all = tokio::time::interval(CHECKPOINT_ALL_INTERVAL);
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
     loop {
         let databases = tokio::select! {
             ids = due.next() => match ids {
@@ -112,7 +112,7 @@ pub(crate) async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
                 None => return,
             },
             _ = all.tick() => node.registry().open_databases(),
-            _ = look.tick() => {
+            _ = poll.tick() => {
                 for database in node.registry().open_databases() {
                     database.watch_readers();
                     database.watch_recovery(node.taken());
@@ -200,7 +200,7 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
 /// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
 /// `trailing` ones. False if there is nothing to purge.
 pub(crate) async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, String> {
-    let (ours, deadline) = (node.clone(), clock::now() + ON_REQUEST);
+    let (ours, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
     let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
     done.map_err(|_| "the checkpoint failed; the node's log says why")??;
     let durable = node.machine().durable().map_or(0, |position| position.index);

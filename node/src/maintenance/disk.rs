@@ -24,9 +24,9 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for a voter to answer whether it has room.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Free bytes below which the databases' disk counts as full.
-const ROOM: u64 = 1 << 20;
+const MIN_FREE_BYTES: u64 = 1 << 20;
 
 /// Counts the checks that have found the same operation unfinished.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ fn probe(databases: &Path) -> Option<String> {
     let _ =
         File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
     let left = crate::node::limits::free(databases).ok()?;
-    (left < ROOM).then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
+    (left < MIN_FREE_BYTES).then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
 }
 
 /// Checks the disks for as long as the node runs.
@@ -98,7 +98,7 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
             said = false;
             continue;
         };
-        match with_room(node).await {
+        match with_free_space(node).await {
             Some(to) => {
                 warn!(to, "handing the lead over: this node's {why}");
                 if let Err(error) = node.raft().hand_over(Some(to)).await {
@@ -115,13 +115,13 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
 }
 
 /// The voter with the longest log of those that answer and whose disks work.
-async fn with_room(node: &Arc<Node>) -> Option<NodeId> {
+async fn with_free_space(node: &Arc<Node>) -> Option<NodeId> {
     let status = node.raft_status();
     let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
     voters.retain(|id| node.raft().is_responsive(*id));
     voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
     for id in voters {
-        match cluster::ask(node, id, &PeerRequest::HasRoom, ASK_TIMEOUT).await {
+        match cluster::ask(node, id, &PeerRequest::HasRoom, REQUEST_TIMEOUT).await {
             PeerResponse::Index(_) => return Some(id),
             other => debug!(peer = id, ?other, "can't lead"),
         }

@@ -31,16 +31,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 /// Pauses between attempts at a repair.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a leader's copy may be unusable before another node leads.
-const LEAD_PATIENCE: Duration = Duration::from_secs(2);
+const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 /// Shortest time between two such changes of leadership.
-const LEAD_PAUSE: Duration = Duration::from_secs(60);
+const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks whether other programs have changed the files.
-const WATCH_LOOK: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause before the node looks for databases that are due for a scrub.
-const SCRUB_LOOK: Duration = Duration::from_secs(30);
+const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A scrub records its progress after this many pieces.
 const RECORD_EVERY: u32 = 4;
 
@@ -69,7 +69,7 @@ impl RepairError {
     /// The reason with its remedy. `lacked_room` says that the database needs a repair because of a full
     /// disk. The text only recommends a backup when no node has the pages, as it replaces the database on all
     /// nodes.
-    fn way_out(&self, name: &str, directory: &Path, lacked_room: bool) -> String {
+    fn remedy(&self, name: &str, directory: &Path, lacked_room: bool) -> String {
         let backup = format!("restore a backup: quire restore FILE --db {name} --force");
         let disk = directory.display();
         match self {
@@ -132,7 +132,7 @@ fn needs_repair(database: &Arc<Database>) -> bool {
 
 /// Repairs a database, in as many attempts as necessary.
 async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
-    let mut pause = PAUSE_MIN;
+    let mut pause = MIN_BACKOFF;
     let mut said = String::new();
     while let Some(database) = node.registry().get(id) {
         let ours = database.clone();
@@ -146,7 +146,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                 error!(%id, "new files: {error}");
             }
             // The program that removed the files may still be running.
-            sleep(PAUSE_MIN).await;
+            sleep(MIN_BACKOFF).await;
             continue;
         }
         if !needs_repair(&database) {
@@ -155,7 +155,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
         // No state can be installed while an app is stalled in the database.
         let has_let_go = async {
             while database.is_blocked_by_app() && !database.is_dropped() {
-                sleep(PAUSE_MIN).await;
+                sleep(MIN_BACKOFF).await;
             }
         };
         lead.unless_soon(node, None, has_let_go).await;
@@ -169,12 +169,12 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                     warn!(database = database.name, "not repaired yet: {why}");
                     said = why;
                 }
-                let way_out = error.way_out(
+                let remedy = error.remedy(
                     &database.name,
                     node.registry().directory(),
                     database.with_health(|health| health.fence().is_some_and(Fence::is_disk_full)),
                 );
-                database.set_unrepaired(format!("not repaired yet: {way_out}"));
+                database.set_unrepaired(format!("not repaired yet: {remedy}"));
                 drop(database);
                 match error {
                     // The repair may wait for a member that needs a snapshot, which this node can't send.
@@ -183,7 +183,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                     }
                     _ => sleep(pause).await,
                 }
-                pause = (pause * 2).min(PAUSE_MAX);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
         }
     }
@@ -200,7 +200,7 @@ struct Lead {
 impl Lead {
     fn may_give(&self) -> bool {
         let mut given = lock(&self.given);
-        let may = given.is_none_or(|at| at.elapsed() >= LEAD_PAUSE);
+        let may = given.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
         *given = if may { Some(Instant::now()) } else { *given };
         may
     }
@@ -209,7 +209,7 @@ impl Lead {
     /// the longest log of those that answer.
     async fn unless_soon<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        if let Ok(done) = timeout(LEAD_PATIENCE, &mut work).await {
+        if let Ok(done) = timeout(HANDOVER_DELAY, &mut work).await {
             return done;
         }
         let status = node.raft_status();
@@ -267,10 +267,10 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>, lead: &Lead) -> Res
 
 /// Checks every few seconds whether another program has changed the databases' files.
 pub async fn watch(node: Arc<Node>) {
-    let mut look = interval(WATCH_LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poll = interval(WATCH_INTERVAL);
+    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        look.tick().await;
+        poll.tick().await;
         let registry = node.registry().clone();
         let looked = node.context().on_thread(move || {
             registry.open_databases().iter().for_each(|database| database.watch_files());
@@ -307,16 +307,16 @@ pub async fn scrub(node: Arc<Node>) {
                 Ok(None) => continue,
                 Err(why) => {
                     warn!(%id, "scrub: {why}");
-                    later.insert(id, Instant::now() + SCRUB_LOOK);
+                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                     continue;
                 }
             };
             match scrub_one(&database, pace, pause).await {
                 Ok(true) => {}
-                Ok(false) => _ = later.insert(id, Instant::now() + SCRUB_LOOK),
+                Ok(false) => _ = later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
                 Err(why) => {
                     warn!(database = database.name, "scrub: {why}; it goes on there later");
-                    later.insert(id, Instant::now() + SCRUB_LOOK);
+                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                 }
             }
             let registry = node.registry().clone();
@@ -324,7 +324,7 @@ pub async fn scrub(node: Arc<Node>) {
                 warn!(%id, "scrub: {error}");
             }
         }
-        sleep(pause.clamp(Duration::from_secs(1), SCRUB_LOOK)).await;
+        sleep(pause.clamp(Duration::from_secs(1), SCRUB_POLL_INTERVAL)).await;
     }
 }
 
@@ -343,8 +343,8 @@ fn due(mut all: Vec<Scrubbable>, now: u64, pause: Duration) -> Vec<Scrubbable> {
 /// The pause before a closed database is opened for its scrub. All of them together take half of the time
 /// between two scrubs, or a second each.
 fn between(pause: Duration, closed: usize) -> Duration {
-    const MOST: Duration = Duration::from_secs(1);
-    (pause / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MOST)
+    const MAX_DELAY: Duration = Duration::from_secs(1);
+    (pause / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
 /// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
@@ -401,7 +401,7 @@ mod tests {
             RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
         };
         let full = ErrorKind::StorageFull;
-        let way_out = |error: &RepairError, lacked_room| error.way_out("app", Path::new("/db"), lacked_room);
+        let remedy = |error: &RepairError, lacked_room| error.remedy("app", Path::new("/db"), lacked_room);
         for (error, lacked_room, advice) in [
             (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
             (RepairError::Alone, true, "make room on the disk of /db, and restart the node"),
@@ -414,7 +414,7 @@ mod tests {
             (failed(Obstacle::Network), false, "start the others"),
             (failed(Obstacle::Time), false, "the node tries again"),
         ] {
-            let said = way_out(&error, lacked_room);
+            let said = remedy(&error, lacked_room);
             assert!(said.contains(advice), "{said}");
             assert!(!lacked_room || !said.contains("restore"), "{said}");
         }

@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
-const OWN: [&str; 11] = [
+const NODE_FILES: [&str; 11] = [
     "lock",
     "identity",
     "flags",
@@ -90,7 +90,7 @@ impl Access {
     /// Removes others' rights to the node's own files in `data_dir`: with `--socket-group`, earlier versions
     /// permitted access to the user's group.
     pub fn close(data_dir: &Path) -> Result<(), AccessError> {
-        for name in OWN {
+        for name in NODE_FILES {
             let path = data_dir.join(name);
             let mode = match std::fs::symlink_metadata(&path) {
                 Ok(metadata) if metadata.is_symlink() => continue,
@@ -138,7 +138,7 @@ impl Access {
             let (path, owner, group) = (data_dir.to_owned(), directory.uid(), directory.gid());
             return if is_roots { Ok(()) } else { Err(AccessError::Root { path, owner, group }) };
         }
-        let mut files: Vec<_> = OWN.iter().chain(&["db"]).map(|name| data_dir.join(name)).collect();
+        let mut files: Vec<_> = NODE_FILES.iter().chain(&["db"]).map(|name| data_dir.join(name)).collect();
         while let Some(file) = files.pop() {
             // Some don't exist, or are created and removed while apps use databases.
             let Ok(metadata) = std::fs::symlink_metadata(&file) else { continue };

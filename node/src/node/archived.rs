@@ -16,10 +16,10 @@ use tracing::warn;
 
 /// Uploads count as stalled if a transaction has waited this long without any upload. One part may take
 /// minutes.
-const STILL: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the delay of the last upload is shown.
-const LATELY: Duration = Duration::from_secs(60);
+const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
 
 /// The state of the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -191,10 +191,10 @@ impl ArchiveStatus {
     fn fault(&self, node: u64) -> Option<(u64, String)> {
         let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
         let still = || {
-            let is_still = self.moved.is_none_or(|moved| moved.elapsed() > STILL);
+            let is_still = self.moved.is_none_or(|moved| moved.elapsed() > STALL_TIMEOUT);
             // Uploading all pages of a large database takes long.
             let is_uploading = self.uploads && self.waits_since.is_some() && self.lacks_since.is_none();
-            let is_late = is_uploading && is_still && self.delay_ms > STILL.as_millis() as u64;
+            let is_late = is_uploading && is_still && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
             is_late.then(|| {
                 format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
             })
@@ -205,7 +205,7 @@ impl ArchiveStatus {
 }
 
 /// How long this node waits for a missing archive, whose disk may return, before it begins a new one.
-const GONE: Duration = Duration::from_secs(10);
+const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress of this node's stop. The last node of a cluster to stop uploads the rest, as no other leader
 /// will.
@@ -250,7 +250,7 @@ struct Seen {
 
 impl Seen {
     fn may_begin(&self) -> bool {
-        !self.is_known || self.gone.is_some_and(|since| since.elapsed() >= GONE)
+        !self.is_known || self.gone.is_some_and(|since| since.elapsed() >= MISSING_TIMEOUT)
     }
 }
 
@@ -300,7 +300,7 @@ impl ArchiveState {
         status.waits_since = status.waits_since.into_iter().chain(status.lacks_since).min();
         status.delay_ms = match status.waits_since {
             Some(since) => unix_millis().saturating_sub(since),
-            None if status.moved.is_none_or(|moved| moved.elapsed() < LATELY) => status.delay_ms,
+            None if status.moved.is_none_or(|moved| moved.elapsed() < DELAY_REPORT_WINDOW) => status.delay_ms,
             None => 0,
         };
         (status.failed_on, status.error) = status.fault(self.node).unzip();
@@ -410,9 +410,9 @@ impl ArchiveState {
 
     /// Waits until everything up to an entry is archived, which is uploaded at once if this node uploads.
     /// False: it wasn't in time.
-    pub(crate) async fn wait(&self, index: u64, patience: Duration) -> bool {
+    pub(crate) async fn wait(&self, index: u64, timeout: Duration) -> bool {
         self.hurry(index);
-        self.wait_for(patience, |status| status.index >= Some(index)).await
+        self.wait_for(timeout, |status| status.index >= Some(index)).await
     }
 
     /// Requests that everything up to an entry is uploaded at once.
@@ -425,17 +425,17 @@ impl ArchiveState {
     }
 
     /// The same, but no longer than until the next attempt fails.
-    pub(crate) async fn wait_once(&self, index: u64, patience: Duration) -> bool {
+    pub(crate) async fn wait_once(&self, index: u64, timeout: Duration) -> bool {
         self.hurry(index);
         let failures = self.status.borrow().as_ref().map_or(0, |status| status.failures);
         let is_settled = |status: &ArchiveStatus| status.index >= Some(index) || status.failures > failures;
-        self.wait_for(patience, is_settled).await && self.has(index)
+        self.wait_for(timeout, is_settled).await && self.has(index)
     }
 
-    async fn wait_for(&self, patience: Duration, is_met: impl Fn(&ArchiveStatus) -> bool) -> bool {
+    async fn wait_for(&self, timeout: Duration, is_met: impl Fn(&ArchiveStatus) -> bool) -> bool {
         let mut status = self.status.subscribe();
         let waited = status.wait_for(|status| status.as_ref().is_some_and(&is_met));
-        tokio::time::timeout(patience, waited).await.is_ok_and(|waited| waited.is_ok())
+        tokio::time::timeout(timeout, waited).await.is_ok_and(|waited| waited.is_ok())
     }
 
     pub(crate) fn ending(&self) -> Ending {
@@ -453,10 +453,10 @@ impl ArchiveState {
     }
 
     /// Waits until the rest is uploaded, after [`Ending::Now`]. Fails with the reason if it can't be.
-    pub(crate) async fn over(&self, patience: Duration) -> Result<(), String> {
+    pub(crate) async fn over(&self, timeout: Duration) -> Result<(), String> {
         let mut ending = self.ending.subscribe();
         let over = ending.wait_for(|ending| matches!(ending, Ending::Over(_)));
-        match tokio::time::timeout(patience, over).await {
+        match tokio::time::timeout(timeout, over).await {
             Ok(Ok(ending)) => match &*ending {
                 Ending::Over(done) => done.clone(),
                 _ => Ok(()),

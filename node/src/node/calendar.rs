@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 /// How many times are remembered, and the shortest distance between them, in milliseconds.
-const REMEMBERED: usize = 1 << 16;
-const APART: u64 = 50;
+const MAX_SAMPLES: usize = 1 << 16;
+const SAMPLE_INTERVAL_MS: u64 = 50;
 /// Differences of clocks from which the log names them, in milliseconds, and how often it does.
-const AHEAD: u64 = 5000;
-const WARN: Duration = Duration::from_secs(60);
+const SKEW_WARNING_MS: u64 = 5000;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A step of the wall clock from which it counts as set, in milliseconds.
-const STEP: u64 = 500;
+const STEP_THRESHOLD_MS: u64 = 500;
 
 /// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Calendar(Mutex<Dates>);
 
 #[derive(Debug, Default)]
 struct Dates {
-    /// Entries with their times. Entries between them are up to [`APART`] later.
+    /// Entries with their times. Entries between them are up to [`SAMPLE_INTERVAL_MS`] later.
     all: VecDeque<(u64, u64)>,
     last: u64,
     /// The log's time.
@@ -90,7 +90,7 @@ impl Calendar {
         }
         // During a replay, `now` is the time of the previous entry.
         let now = dates.compared.map_or_else(unix_millis, SteadyClock::now);
-        if time > now + AHEAD && dates.warned.is_none_or(|at| clock::since(at) > WARN) {
+        if time > now + SKEW_WARNING_MS && dates.warned.is_none_or(|at| clock::since(at) > WARNING_INTERVAL) {
             dates.warned = Some(clock::now());
             warn!(
                 seconds = (time - now) / 1000,
@@ -98,8 +98,8 @@ impl Calendar {
                  can't tell transactions apart by their times"
             );
         }
-        if dates.all.back().is_none_or(|(_, before)| before + APART <= time) {
-            if dates.all.len() == REMEMBERED {
+        if dates.all.back().is_none_or(|(_, before)| before + SAMPLE_INTERVAL_MS <= time) {
+            if dates.all.len() == MAX_SAMPLES {
                 dates.all.pop_front();
             }
             dates.all.push_back((index, time));
@@ -121,7 +121,7 @@ impl Calendar {
     pub(crate) fn is_compared(&self) -> bool {
         let dates = lock(&self.0);
         let expected = unix_millis().saturating_add_signed(dates.behind);
-        dates.compared.is_some() && dates.now().abs_diff(expected) <= STEP
+        dates.compared.is_some() && dates.now().abs_diff(expected) <= STEP_THRESHOLD_MS
     }
 
     /// Corrects this node's clock, which is this many milliseconds behind most others.
@@ -130,7 +130,7 @@ impl Calendar {
         dates.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));
         let before = std::mem::replace(&mut dates.behind, behind);
         drop(dates);
-        if before.abs_diff(behind) > AHEAD {
+        if before.abs_diff(behind) > SKEW_WARNING_MS {
             let seconds = behind.abs() / 1000;
             match behind / 1000 {
                 0 => warn!("this node's clock agrees with those of most nodes again"),
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn a_replay_of_old_entries_raises_no_warning() {
         let (calendar, now) = (Calendar::default(), unix_millis());
-        calendar.take(1, Some(now - 20 * AHEAD));
-        calendar.take(2, Some(now - 10 * AHEAD));
+        calendar.take(1, Some(now - 20 * SKEW_WARNING_MS));
+        calendar.take(2, Some(now - 10 * SKEW_WARNING_MS));
         assert!(lock(&calendar.0).warned.is_none());
-        calendar.take(3, Some(now + 1000 * AHEAD));
+        calendar.take(3, Some(now + 1000 * SKEW_WARNING_MS));
         assert!(lock(&calendar.0).warned.is_some());
     }
 
@@ -257,9 +257,9 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let calendar = Calendar::default();
-        let most = REMEMBERED as u64;
-        (1..=most + 9).for_each(|index| calendar.take(index, Some(APART * index)));
-        assert_eq!(lock(&calendar.0).all.len(), REMEMBERED);
-        assert_eq!((calendar.time(1), calendar.last_by(0)), (APART * 10, Some(9)));
+        let most = MAX_SAMPLES as u64;
+        (1..=most + 9).for_each(|index| calendar.take(index, Some(SAMPLE_INTERVAL_MS * index)));
+        assert_eq!(lock(&calendar.0).all.len(), MAX_SAMPLES);
+        assert_eq!((calendar.time(1), calendar.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! A confirmation takes a round trip from the leader to a quorum, and on a follower one more to the leader.
 //! It serves all readers that asked before it began. The next round begins when the last one has ended, or
-//! after `GAP` if the nodes are far apart. So many readers cost little more than one, and none waits much
+//! after `ROUND_INTERVAL` if the nodes are far apart. So many readers cost little more than one, and none waits much
 //! longer than for a round of its own. A read that permits an older state uses the last round, if that is
 //! recent enough.
 
@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause between the beginnings of two rounds, if the first one takes longer.
-const GAP: Duration = Duration::from_millis(20);
+const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause between two rounds, if the first one has failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of one question to the leader.
 #[derive(Clone, Debug)]
@@ -102,13 +102,13 @@ pub(crate) async fn get(node: &Arc<Node>, question: AskLeader, since: Instant) -
         let answer = async { answer.wait_for(Option::is_some).await.ok()?.clone() };
         if at < since {
             // This round began too early to answer the question.
-            let _ = timeout_at(at + GAP, answer).await;
+            let _ = timeout_at(at + ROUND_INTERVAL, answer).await;
             continue;
         }
         match answer.await {
             Some(Confirmation::Confirmed(index)) => return Ok(Confirmed { at, index }),
             Some(Confirmation::Refused(why)) => return Err(why),
-            Some(Confirmation::Failed(_)) | None => sleep(RETRY_PAUSE).await,
+            Some(Confirmation::Failed(_)) | None => sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -117,7 +117,7 @@ pub(crate) async fn get(node: &Arc<Node>, question: AskLeader, since: Instant) -
 fn join(node: &Arc<Node>, question: AskLeader) -> Round {
     let mut round = lock(&node.confirmations.round);
     let is_recent = |round: &&Round| {
-        round.answer.borrow().is_none() && round.answer.has_changed().is_ok() && round.began.elapsed() < GAP
+        round.answer.borrow().is_none() && round.answer.has_changed().is_ok() && round.began.elapsed() < ROUND_INTERVAL
     };
     if let Some(round) = round.as_ref().filter(is_recent) {
         return round.clone();

@@ -8,7 +8,7 @@ use quire_raft::{NodeId, Peer};
 use std::time::Duration;
 
 /// How long a request waits for an election, after the leader counts as gone.
-const ELECTION: Duration = Duration::from_secs(5);
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// The leader. `None` if this node hears none, or was removed from its cluster.
 pub(crate) fn current(node: &Node) -> Option<(NodeId, Peer)> {
@@ -38,6 +38,6 @@ pub(crate) async fn given_up(node: &Node) {
 }
 
 fn left(node: &Node) -> Duration {
-    let most = ELECTION + node.raft().liveness_timeout();
+    let most = ELECTION_WAIT + node.raft().liveness_timeout();
     node.raft().leader().map_or_else(|silence| most.saturating_sub(silence), |_| most)
 }

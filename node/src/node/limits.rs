@@ -7,22 +7,22 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// The node needs no more open files than this.
-const WANTED: u64 = 65_536;
+const MAX_OPEN_FILES: u64 = 65_536;
 /// Assumed if the limit can't be read.
-const UNKNOWN: u64 = 1024;
+const ASSUMED_OPEN_FILES: u64 = 1024;
 
 /// Raises the soft limit on open files as far as possible, and returns it.
 pub fn open_files() -> u64 {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return UNKNOWN };
-    let raised = hard.min(WANTED).max(soft);
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return ASSUMED_OPEN_FILES };
+    let raised = hard.min(MAX_OPEN_FILES).max(soft);
     if setrlimit(Resource::RLIMIT_NOFILE, raised, hard).is_ok() { raised } else { soft }
 }
 
 /// Whether a new connection leaves one in `divisor` of the descriptors for the node's own files: without
 /// one, its log fails. The kernel hands out the lowest free number, so all below this one are in use.
 pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
-    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(UNKNOWN, |(soft, _)| soft);
-    u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number < limit - limit.min(WANTED) / divisor)
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(ASSUMED_OPEN_FILES, |(soft, _)| soft);
+    u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number < limit - limit.min(MAX_OPEN_FILES) / divisor)
 }
 
 /// Free bytes on a disk.

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 /// Limit for the log to have an entry on disk that the manifest is to name.
-const FLUSH: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first version of the protocol between nodes whose snapshots have heads.
 const PROTOCOL_WITH_HEADS: u8 = 4;
@@ -295,7 +295,7 @@ impl Machine {
             }
         };
         // Neither the position nor a head may come from an entry that this log can still lose.
-        if !self.context.wait_flushed(taken.map_or(0, |at| at.index), FLUSH) {
+        if !self.context.wait_flushed(taken.map_or(0, |at| at.index), FLUSH_TIMEOUT) {
             return Ok(());
         }
         let index = manifest.position.map_or(0, |position| position.index);

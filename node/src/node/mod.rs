@@ -46,7 +46,7 @@ use tokio::sync::{Semaphore, watch};
 
 /// Most requests for a lease that a node sends to the leader at a time; more wait here. They are fewer than a
 /// connection's streams, which proposals need, too.
-const MAX_ASKING: usize = 160;
+const MAX_LEASE_REQUESTS: usize = 160;
 
 /// Bytes of pages in an entry between near nodes.
 const SHORT_PART: u32 = 1 << 20;
@@ -138,7 +138,7 @@ impl Node {
             disk_stalled: Mutex::default(),
             life,
             sessions: AtomicU64::new(life),
-            asking: Semaphore::new(MAX_ASKING),
+            asking: Semaphore::new(MAX_LEASE_REQUESTS),
         })
     }
 

@@ -25,9 +25,9 @@ use receive::receive;
 use std::sync::Arc;
 
 /// Hashes in one frame.
-const HASHES: usize = 64 << 10;
+const MAX_HASHES_PER_FRAME: usize = 64 << 10;
 /// Frames between the network and the disk.
-const BACKLOG: usize = 8;
+const MAX_QUEUED_FRAMES: usize = 8;
 
 /// A transfer failed; what was received is kept for the next attempt.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! The receiver of a transfer.
 
 use super::frames::{Frame, Offer, TransferRequest, decode_pages, encode_hashes};
-use super::{BACKLOG, HASHES, TransferError};
+use super::{MAX_QUEUED_FRAMES, MAX_HASHES_PER_FRAME, TransferError};
 use crate::core::blocking;
 use crate::core::command::DbId;
 use crate::core::consensus::{Consensus, Frames};
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 /// How often progress is logged.
-const REPORT: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// For this node's log to come to the state that a source offers.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -53,7 +53,7 @@ async fn request(
     hashes: &[u64],
 ) -> Result<Offer, TransferError> {
     stream.send(vec![TransferRequest { hashes: hashes.len() as u32, database, at_least }.encode()]).await?;
-    for some in hashes.chunks(HASHES) {
+    for some in hashes.chunks(MAX_HASHES_PER_FRAME) {
         stream.send(vec![encode_hashes(some)]).await?;
     }
     match next(stream, peer).await? {
@@ -203,7 +203,7 @@ async fn take(
     mut staging: Staging,
     (pages, total): (u32, u64),
 ) -> Result<Staging, TransferError> {
-    let (frames, mut staged) = mpsc::channel::<Bytes>(BACKLOG);
+    let (frames, mut staged) = mpsc::channel::<Bytes>(MAX_QUEUED_FRAMES);
     let ours = database.clone();
     let writing = database.context.on_thread(move || {
         let (mut received, mut reported) = (0, Instant::now());
@@ -218,7 +218,7 @@ async fn take(
             }
             fault::point("transfer.staged");
             ours.set_transfer(Some(Progress { received, total }));
-            if reported.elapsed() >= REPORT {
+            if reported.elapsed() >= PROGRESS_INTERVAL {
                 reported = Instant::now();
                 info!(database = ours.name, peer, received, total, "receiving state");
             }

@@ -1,7 +1,7 @@
 //! The source of a transfer.
 
 use super::frames::{DONE, Offer, TransferRequest, encode_refusal, pages_frame};
-use super::{BACKLOG, HASHES, TransferError};
+use super::{MAX_QUEUED_FRAMES, MAX_HASHES_PER_FRAME, TransferError};
 use crate::core::blocking;
 use crate::core::consensus::Frames;
 use crate::db::database::Database;
@@ -17,9 +17,9 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, info};
 
 /// Approximate bytes of pages in one frame.
-const PAGES: usize = 256 << 10;
+const FRAME_BYTES: usize = 256 << 10;
 /// How long a source that lags may take to catch up.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves one transfer, which another node has requested by this frame. `taken` is the last entry that this
 /// node has handed to its databases.
@@ -59,14 +59,14 @@ async fn give(
     let (mut theirs, mut left) = (Vec::<u64>::new(), ask.hashes as usize);
     while left > 0 {
         let frame = stream.recv().await?.ok_or_else(lost)?;
-        if frame.is_empty() || frame.len() % 8 != 0 || frame.len() > 8 * HASHES {
+        if frame.is_empty() || frame.len() % 8 != 0 || frame.len() > 8 * MAX_HASHES_PER_FRAME {
             return Err(refused("malformed list of page hashes".into()));
         }
         left = left.saturating_sub(frame.len() / 8);
         let hashes = frame.chunks_exact(8).map(|b| b.first_chunk().map_or(0, |b| u64::from_le_bytes(*b)));
         theirs.extend(hashes.take(ours - theirs.len().min(ours)));
     }
-    let caught_up = tokio::time::timeout(CATCH_UP, async {
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, async {
         let _ = taken.wait_for(|at| at.is_some_and(|at| at >= ask.at_least)).await;
         let as_of = taken.borrow().unwrap_or_default();
         database.settled().await;
@@ -75,7 +75,7 @@ async fn give(
     let late = |_| refused(format!("it hasn't applied entry {} yet", ask.at_least));
     let as_of = caught_up.await.map_err(late)?.max(ask.at_least);
 
-    let (frames, mut ready) = mpsc::channel(BACKLOG);
+    let (frames, mut ready) = mpsc::channel(MAX_QUEUED_FRAMES);
     let ours = database.clone();
     let reading = ours.context.on_thread(move || {
         if let Some(why) = database.fenced() {
@@ -140,7 +140,7 @@ fn read_out(
     };
     send(vec![offer.encode()])?;
     let mut image = vec![0; size.bytes()];
-    for pages in differing.chunks((PAGES / size.bytes()).max(1)) {
+    for pages in differing.chunks((FRAME_BYTES / size.bytes()).max(1)) {
         let mut frame = pages_frame(pages, size);
         for page in pages {
             if !view.read_verified(*page, &mut image)? {

@@ -40,7 +40,7 @@ use quire_vfs::gate::proto::{Refusal, RefusalCode};
 
 const VERSION: u8 = 1;
 /// Bytes of a request before what is of its kind.
-const HEAD: usize = 16;
+const HEADER_LEN: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseRequest {
@@ -142,7 +142,7 @@ impl LeaseRequest {
     pub(crate) fn decode(bytes: &Bytes) -> Option<LeaseRequest> {
         let [kind, VERSION, flags @ (0 | 1), 0, 0, 0, 0, 0] = *bytes.first_chunk::<8>()? else { return None };
         let database = DbId(word(bytes, 8)?);
-        let word = |n: usize| word(bytes, HEAD + 8 * n);
+        let word = |n: usize| word(bytes, HEADER_LEN + 8 * n);
         let (request, len) = match kind {
             1 | 5 => {
                 let (session, ticket, life, both) = (word(0)?, word(1)?, word(2)?, word(3)?);
@@ -153,7 +153,7 @@ impl LeaseRequest {
             }
             2 | 6 => {
                 let ahead = if kind == 6 { Some((word(1)?, word(2)?)) } else { None };
-                let begin = HEAD + if kind == 6 { 24 } else { 8 };
+                let begin = HEADER_LEN + if kind == 6 { 24 } else { 8 };
                 let (token, command) = (word(0)?, bytes.slice(begin..));
                 (LeaseRequest::Propose { database, token, ahead, command }, bytes.len())
             }

@@ -107,11 +107,11 @@ proptest! {
 #[test]
 fn memory_is_bounded_and_says_how_far_it_reaches() {
     let mut heads = created();
-    let last = REMEMBERED as u64 + 11;
+    let last = MAX_RECENT as u64 + 11;
     for index in 2..=last {
         assert_eq!(Written::on(index - 1, index).decide(&mut heads), Decision::Accepted);
     }
-    assert_eq!(heads.recent[&DB].decided.len(), REMEMBERED);
+    assert_eq!(heads.recent[&DB].decided.len(), MAX_RECENT);
     assert_eq!(heads.fate(DB, id(11)), Some(Fate::Absent(Some(12))));
     assert_eq!(heads.fate(DB, id(12)), Some(Fate::Committed(12)));
     assert_eq!((heads.reaches(DB, 10), heads.reaches(DB, 11)), (false, true));

@@ -15,7 +15,7 @@ use quire_vfs::format::transaction::Transaction;
 use std::sync::Arc;
 
 /// How many pages are compared to find a database that may have most of them.
-const SAMPLE: usize = 16;
+const SAMPLE_PAGES: usize = 16;
 
 impl PageSource for Arc<Database> {
     fn page_size(&self) -> usize {
@@ -36,7 +36,7 @@ impl Machine {
         };
         let txn = Transaction::decode(&body).ok()?;
         let pages: Vec<_> = txn.pages().map(|(page, image)| (page, page_hash(page, image))).collect();
-        let sample: Vec<_> = pages.iter().step_by(pages.len().div_ceil(SAMPLE)).copied().collect();
+        let sample: Vec<_> = pages.iter().step_by(pages.len().div_ceil(SAMPLE_PAGES)).copied().collect();
         let half_of = |database: &Database, pages: &[(PageNo, u64)]| {
             let has = database.with_applied(|applied| applied.has_pages(pages));
             (2 * has.iter().filter(|has| **has).count() >= has.len()).then_some(has)

@@ -42,9 +42,9 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 /// A snapshot leaves a database behind that couldn't get its state for this long.
-const GIVE_UP: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the node checks for an app that prevents an installation.
-const LOOK: Duration = Duration::from_millis(500);
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The results of fetching databases' states.
 #[derive(Debug, Default)]
@@ -143,7 +143,7 @@ impl Machine {
             Err(FetchError::Lost(why)) => return Err(io::Error::other(format!("{name}: {why}"))),
             Err(FetchError::Failed(why)) => {
                 let since = *lock(&self.fetches).failing.entry(id).or_insert_with(clock::now);
-                if clock::since(since) < GIVE_UP {
+                if clock::since(since) < FETCH_TIMEOUT {
                     return Err(io::Error::other(format!("{name}: {why}")));
                 }
                 self.leave_behind(id, name, at, &why).await?;
@@ -192,7 +192,7 @@ impl Machine {
                 got = &mut getting => {
                     return got.unwrap_or_else(|_| Err(FetchError::Lost("the node is shutting down".into())));
                 }
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(BLOCKED_POLL_INTERVAL) => {}
             }
             if database.has_stalled_app() {
                 let why = "an app on this node has stopped in the middle of a transaction; its state comes from another node when the \
@@ -212,8 +212,8 @@ impl Machine {
         from: NodeId,
         at_least: u64,
     ) -> Result<u64, FetchError> {
-        const ATTEMPTS: usize = 20;
-        for _ in 0..ATTEMPTS {
+        const MAX_ATTEMPTS: usize = 20;
+        for _ in 0..MAX_ATTEMPTS {
             let at_least = at_least.max(database.processed_index());
             match transfer::get(consensus, database, from, at_least, transfer::Purpose::Snapshot).await {
                 Ok(as_of) => {
@@ -371,7 +371,7 @@ mod tests {
         machine.registry.expect(&manifest.databases).unwrap();
         let why = machine.registry.prepare(&database).unwrap_err().to_string();
         assert!(machine.settle(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(), "at first");
-        lock(&machine.fetches).failing.insert(id, clock::now() - GIVE_UP);
+        lock(&machine.fetches).failing.insert(id, clock::now() - FETCH_TIMEOUT);
         machine.settle(id, "x", 5, Err(FetchError::Failed(why))).await.unwrap();
         machine.install_all(manifest.applied(), &manifest.encode().into()).await.unwrap();
         assert_eq!(machine.durable(), position);
