@@ -7,7 +7,7 @@ use crate::cluster::leases::message as writers;
 use crate::cluster::{PeerRequest, PeerResponse};
 use crate::core::command::{Command, DbId, Described, TransactionHead, date, date_of};
 use crate::core::head_table::HeadTable;
-use crate::core::lease::{Lease, Sign};
+use crate::core::lease::{Lease, ProbeReply};
 use crate::core::settings::{ClusterSettings, Epoch, SettingChange};
 use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
 use crate::db::storage::side_file::{Durable, Record, SideFile, Stamp, side_path};
@@ -253,7 +253,7 @@ fn golden_requests_of_writers() {
         database: DB,
         session: 5,
         ticket: 6,
-        life: 4,
+        incarnation: 4,
         wait_ms: 5000,
         attempts: 2,
         claim,
@@ -262,10 +262,10 @@ fn golden_requests_of_writers() {
         acquire(None),
         writers::LeaseRequest::Propose { database: DB, token: 7, ahead: None, command: Bytes::new() },
         writers::LeaseRequest::Release { database: DB, token: 7, linger: true },
-        writers::LeaseRequest::Settle { database: DB, token: 7, life: 4, id: ID },
+        writers::LeaseRequest::Settle { database: DB, token: 7, incarnation: 4, id: ID },
         acquire(Some(77)),
         writers::LeaseRequest::Propose { database: DB, token: 7, ahead: Some((5, 6)), command: Bytes::new() },
-        writers::LeaseRequest::Look { database: DB, token: 7, session: 5 },
+        writers::LeaseRequest::Probe { database: DB, token: 7, session: 5 },
     ];
     let names = ["acquire", "propose", "release", "settle", "acquire-claimed", "propose-ahead", "look"];
     for (name, request) in names.iter().zip(requests) {
@@ -279,7 +279,7 @@ fn golden_requests_of_writers() {
         writers::LeaseAnswer::Done(78),
         writers::LeaseAnswer::Unknown("who knows".into()),
         writers::LeaseAnswer::NotLeader,
-        writers::LeaseAnswer::Sign(Sign { pid: 4711, goes_on: true }),
+        writers::LeaseAnswer::Probed(ProbeReply { pid: 4711, is_alive: true }),
     ];
     for (name, answer) in ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(answers) {
         let kept = golden(&format!("writers-1-{name}"), &answer.encode());

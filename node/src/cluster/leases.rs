@@ -11,8 +11,8 @@
 //!   none, as the lessor sees the commit itself.
 //! - The next lease may come with the answer to a Propose ([`crate::db::write::prefetch`]). If that answer is lost, the
 //!   lease ends as if its Release was.
-//! - **Look** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
-//!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as no sign of life.
+//! - **Probe** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
+//!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
 //!
 //! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
 //! for leases at once what was committed (`Raft::notify_eagerly`).
@@ -24,7 +24,7 @@ use crate::cluster::serve::nonce;
 use crate::core::clock;
 use crate::core::command::{Command, DbId, date};
 use crate::core::consensus::replaced;
-use crate::core::lease::{Lease, SessionId, Sign, Who};
+use crate::core::lease::{Lease, SessionId, ProbeReply, Who};
 use crate::db::context::Leases;
 use crate::db::database::Database;
 use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
@@ -77,8 +77,8 @@ pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
 
 async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseAnswer {
     let status = node.raft_status();
-    let is_look = matches!(request, LeaseRequest::Look { .. });
-    if status.leader != Some(node.id()) && !is_look {
+    let is_probe = matches!(request, LeaseRequest::Probe { .. });
+    if status.leader != Some(node.id()) && !is_probe {
         return LeaseAnswer::NotLeader;
     }
     if !status.peers.contains_key(&from) {
@@ -91,7 +91,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
         Err(_) => return LeaseAnswer::refused("the leader has not opened the database in time"),
     };
     match request {
-        LeaseRequest::Acquire { session, ticket, life, wait_ms, attempts, claim, .. } => {
+        LeaseRequest::Acquire { session, ticket, incarnation, wait_ms, attempts, claim, .. } => {
             let full = node.disk_full().map(|why| ("full", why));
             if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
                 // This leader hands over if another node can lead, which the app's next attempt finds.
@@ -101,7 +101,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
             node.consensus().hurry(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
             let mut lease = database.write_path(|path| {
-                path.acquire_remote(Who { node: from, session }, (ticket, attempts), life, deadline)
+                path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
             });
             let answer = loop {
                 match tokio::time::timeout_at(deadline.into(), &mut lease).await {
@@ -111,7 +111,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                         break LeaseAnswer::refused(claims::NOT_HERE);
                     }
                     Ok(Ok(Ok(lease))) => break LeaseAnswer::Leased(lease),
-                    // Its node looks for the leader itself.
+                    // Its node finds the leader itself.
                     Ok(Ok(Err(refusal))) if refusal.code == RefusalCode::NotLeader => {
                         break LeaseAnswer::NotLeader;
                     }
@@ -156,12 +156,12 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
             database.write_path(|path| path.release_remote(from, token, linger));
             LeaseAnswer::Done(0)
         }
-        LeaseRequest::Look { token, session, .. } => match database.probe_writer(session, token) {
-            Some(sign) => LeaseAnswer::Sign(sign),
+        LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
+            Some(reply) => LeaseAnswer::Probed(reply),
             None => LeaseAnswer::refused("it has no such lease"),
         },
-        LeaseRequest::Settle { token, life, id, .. } => {
-            settle_here(node, &database, (from, life, token), id).await
+        LeaseRequest::Settle { token, incarnation, id, .. } => {
+            settle_here(node, &database, (from, incarnation, token), id).await
         }
     }
 }
@@ -348,11 +348,11 @@ impl Leases for Node {
 
 /// Asks the node of a lease's holder whether the holder is alive. `None`: that node doesn't answer, or knows no such
 /// lease.
-pub async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<Sign> {
-    let request = LeaseRequest::Look { database, token, session: who.session };
+pub async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<ProbeReply> {
+    let request = LeaseRequest::Probe { database, token, session: who.session };
     let answered = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
     match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
-        Ok(Some(LeaseAnswer::Sign(sign))) => Some(sign),
+        Ok(Some(LeaseAnswer::Probed(reply))) => Some(reply),
         answer => {
             debug!(%database, node = who.node, "no sign of its writer: {answer:?}");
             None
@@ -372,10 +372,10 @@ async fn acquire(
         let one = database.lease_requests.acquire().await.ok()?;
         Some((one, node.asking.acquire().await.ok()?))
     };
-    // If no place is free in time, the session is told so by [`Database::poll_writers`].
+    // If no permit is free in time, the session is notified by [`Database::poll_writers`].
     let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };
     let mut status = node.consensus().watch();
-    let life = node.life;
+    let incarnation = node.incarnation;
     while clock::now() < deadline {
         status.mark_unchanged();
         let refusal = match database.write_path(|path| path.request_locally(session, ticket)) {
@@ -399,7 +399,7 @@ async fn acquire(
         let wait_ms = wait.as_millis().min(u32::MAX.into()) as u32;
         let claim = node.claims.of(session);
         let request =
-            LeaseRequest::Acquire { database: database.id, session, ticket, life, wait_ms, attempts, claim };
+            LeaseRequest::Acquire { database: database.id, session, ticket, incarnation, wait_ms, attempts, claim };
         database.write_path(|path| path.record_request(session, ticket));
         let asked = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
@@ -429,10 +429,10 @@ fn no_leader(why: &str) -> Refusal {
 async fn settle_here(
     node: &Arc<Node>,
     database: &Arc<Database>,
-    (from, life, token): (NodeId, u64, u64),
+    (from, incarnation, token): (NodeId, u64, u64),
     id: TxnId,
 ) -> LeaseAnswer {
-    if let Some(sent) = database.write_path(|path| path.bar(from, life, token, id))
+    if let Some(sent) = database.write_path(|path| path.bar(from, incarnation, token, id))
         && timeout(SETTLE_TIMEOUT, sent).await.is_err()
     {
         return LeaseAnswer::refused("the proposal is not with Raft yet");
@@ -449,12 +449,12 @@ pub async fn settle(
     id: TxnId,
 ) -> Result<u64, String> {
     let token = token.unwrap_or(NO_TOKEN);
-    let life = node.life;
+    let incarnation = node.incarnation;
     let answer = match node.raft_status().leader {
         None => return Err("there is no leader".into()),
-        Some(leader) if leader == node.id() => settle_here(node, database, (leader, life, token), id).await,
+        Some(leader) if leader == node.id() => settle_here(node, database, (leader, incarnation, token), id).await,
         Some(leader) => {
-            let request = LeaseRequest::Settle { database: database.id, token, life, id }.message();
+            let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
             let answered = node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
             let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
             LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?

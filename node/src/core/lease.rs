@@ -10,9 +10,9 @@
 //!   that entry.
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader
 //!   asks the holder's node whether it does ([`LeaseTable::suspect`]). It loses the lease after a while
-//!   without a sign of life, as when its app is stopped; sooner if its node is dead. Where a limit is set
+//!   without a successful liveness probe, as when its app is stopped; sooner if its node is dead. Where a limit is set
 //!   ([`LeaseTimeouts::progress`]), only progress counts. If it still sends its transaction, the token is refused.
-//! - SQLite asks in short attempts with pauses. A writer whose attempt has ended keeps its *seat*: if it
+//! - SQLite asks in short attempts with pauses. A writer whose attempt has ended has a *reservation*: if it
 //!   returns soon, it gets its old place in the queue.
 //! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused,
 //!   pauses, and tries again, and the same could happen again. So it *lingers*: nobody else gets the lease
@@ -25,7 +25,7 @@ use quire_vfs::format::transaction::TxnId;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A connection to a gate; unique on its node across the node's lives.
+/// A connection to a gate; unique on its node across restarts.
 pub type SessionId = u64;
 
 /// How long the table waits for a writer whose snapshot was old, by the number of failed attempts: SQLite's
@@ -37,14 +37,14 @@ fn linger(attempts: u32) -> Duration {
     Duration::from_millis(ms.copied().unwrap_or_default())
 }
 
-/// How long a writer that gets BUSY keeps its seat: longer than the pauses of SQLite's busy handler, also on
+/// How long a writer that gets BUSY keeps its reservation: longer than the pauses of SQLite's busy handler, also on
 /// a busy machine. Otherwise the writers that were just served would always return first.
-const SEAT: Duration = Duration::from_secs(2);
-/// Most writers of one node that may wait, and that may have a seat.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of writers of one node that may wait, and that may have a reservation.
 pub const MAX_WAITING_PER_NODE: usize = 1024;
-/// Most writers of all nodes that may wait, and that may have a seat.
+/// Maximum number of writers of all nodes that may wait, and that may have a reservation.
 pub const MAX_WAITING: usize = 4096;
-/// Most transactions that are barred under one lease; one more ends the lease.
+/// Maximum number of transactions that are barred under one lease; one more ends the lease.
 const MAX_BARRED: usize = 64;
 
 /// The leader doesn't ask about a holder that has made progress within this time.
@@ -53,7 +53,7 @@ pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a writer may keep others waiting.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseTimeouts {
-    /// Limit without a sign of life.
+    /// Timeout without a successful liveness probe.
     pub silence: Duration,
     /// Limit without progress in its transaction, alive or not; none by default.
     pub progress: Option<Duration>,
@@ -65,13 +65,13 @@ impl Default for LeaseTimeouts {
     }
 }
 
-/// A node's answer about its writer that has the lease.
+/// A node's reply to a liveness probe of the lease's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sign {
+pub struct ProbeReply {
     /// The app's process; 0 if the node doesn't know it.
     pub pid: u32,
     /// Whether it has the lease, and isn't stopped.
-    pub goes_on: bool,
+    pub is_alive: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -134,13 +134,13 @@ struct Holder {
     since: Instant,
     /// When its transaction last made progress.
     progress: Instant,
-    /// When its node last confirmed that it lives, or was first asked; `None` if it was never asked.
-    sign: Option<Instant>,
+    /// When its node last confirmed that it is alive, or was first asked; `None` if it was never asked.
+    alive_at: Option<Instant>,
 }
 
 /// A place that is kept for a writer.
 #[derive(Clone, Copy, Debug)]
-struct Seat {
+struct Reservation {
     who: Who,
     place: u64,
     attempts: u32,
@@ -158,9 +158,9 @@ pub struct LeaseTable {
     barred: Vec<TxnId>,
     /// By their places.
     waiters: VecDeque<Waiter>,
-    seats: VecDeque<Seat>,
+    reservations: VecDeque<Reservation>,
     /// The lingering writer that others wait for.
-    linger: Option<Seat>,
+    linger: Option<Reservation>,
 }
 
 impl LeaseTable {
@@ -178,21 +178,21 @@ impl LeaseTable {
         self.holder.map(|holder| holder.since)
     }
 
-    /// The holder and its token, if its node has to be asked whether it lives, as others wait.
+    /// The holder and its token, if its node has to be asked whether it is alive, as others wait.
     pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
         let is_waited_for = !self.waiters.is_empty();
         let holder = self.holder.as_mut().filter(|holder| {
             let is_slow = now.saturating_duration_since(holder.progress) >= SLOW_WRITER_THRESHOLD;
-            holder.sign.is_some() || is_waited_for && is_slow
+            holder.alive_at.is_some() || is_waited_for && is_slow
         })?;
-        holder.sign.get_or_insert(now);
+        holder.alive_at.get_or_insert(now);
         Some((holder.who, holder.lease.token))
     }
 
-    /// Notes that the holder's node has confirmed that it lives.
-    pub fn lives(&mut self, token: u64, now: Instant) {
+    /// Notes that the holder's node has confirmed that it is alive.
+    pub fn record_alive(&mut self, token: u64, now: Instant) {
         if let Some(holder) = self.holder.as_mut().filter(|holder| holder.lease.token == token) {
-            holder.sign = Some(now);
+            holder.alive_at = Some(now);
         }
     }
 
@@ -229,10 +229,10 @@ impl LeaseTable {
         if self.waiters.len() >= MAX_WAITING {
             return Err("too many writers wait for it");
         }
-        let seat = self.seats.iter().position(|seat| seat.who == who).and_then(|n| self.seats.remove(n));
-        let seat = self.linger.filter(|seat| seat.who == who).or(seat.filter(|seat| seat.until > now));
-        let (place, attempts) = match seat {
-            Some(seat) => (seat.place, seat.attempts.max(attempts)),
+        let reservation = self.reservations.iter().position(|reservation| reservation.who == who).and_then(|n| self.reservations.remove(n));
+        let reservation = self.linger.filter(|reservation| reservation.who == who).or(reservation.filter(|reservation| reservation.until > now));
+        let (place, attempts) = match reservation {
+            Some(reservation) => (reservation.place, reservation.attempts.max(attempts)),
             None => {
                 self.next_place += 1;
                 (self.next_place, attempts)
@@ -243,12 +243,12 @@ impl LeaseTable {
         Ok(None)
     }
 
-    /// Keeps the seat of a writer whose attempt has failed.
-    fn keep(&mut self, seat: Seat) {
-        if self.seats.len() == MAX_WAITING {
-            self.seats.pop_front();
+    /// Keeps the reservation of a writer whose attempt has failed.
+    fn keep(&mut self, reservation: Reservation) {
+        if self.reservations.len() == MAX_WAITING {
+            self.reservations.pop_front();
         }
-        self.seats.push_back(seat);
+        self.reservations.push_back(reservation);
     }
 
     /// Takes a lease back; with `lingers`, because its writer's snapshot was old. False if it isn't the
@@ -258,7 +258,7 @@ impl LeaseTable {
             Some(Holder { who, lease, place, attempts, .. }) if lease.token == token => {
                 self.holder = None;
                 let until = now + linger(attempts);
-                self.linger = lingers.then_some(Seat { who, place, attempts: attempts + 1, until });
+                self.linger = lingers.then_some(Reservation { who, place, attempts: attempts + 1, until });
                 true
             }
             _ => false,
@@ -286,7 +286,7 @@ impl LeaseTable {
 
     /// How long the table waits for a lingering writer, if there is one.
     pub fn lingers_until(&self) -> Option<Instant> {
-        self.linger.map(|seat| seat.until)
+        self.linger.map(|reservation| reservation.until)
     }
 
     /// Notes that the holder has made progress.
@@ -300,8 +300,8 @@ impl LeaseTable {
     /// waiting.
     pub fn forget(&mut self, gone: impl Fn(Who) -> bool) -> Vec<Who> {
         self.holder = self.holder.filter(|holder| !gone(holder.who));
-        self.linger = self.linger.filter(|seat| !gone(seat.who));
-        self.seats.retain(|seat| !gone(seat.who));
+        self.linger = self.linger.filter(|reservation| !gone(reservation.who));
+        self.reservations.retain(|reservation| !gone(reservation.who));
         let waited = self.waiters.iter().map(|waiter| waiter.who).filter(|who| gone(*who)).collect();
         self.waiters.retain(|waiter| !gone(waiter.who));
         waited
@@ -321,11 +321,11 @@ impl LeaseTable {
         open: Option<GrantCondition>,
         alive: impl Fn(u64, Instant) -> bool,
     ) -> Vec<Action> {
-        self.seats.retain(|seat| seat.until > now);
-        if let Some(seat) = self.linger.take_if(|seat| seat.until <= now) {
+        self.reservations.retain(|reservation| reservation.until > now);
+        if let Some(reservation) = self.linger.take_if(|reservation| reservation.until <= now) {
             // A lingering writer that is late, or that waits again already.
-            if self.waiters.iter().all(|waiter| waiter.who != seat.who) {
-                self.keep(Seat { until: now + SEAT, ..seat });
+            if self.waiters.iter().all(|waiter| waiter.who != reservation.who) {
+                self.keep(Reservation { until: now + RESERVATION_TIMEOUT, ..reservation });
             }
         }
         // First the grant: on a busy machine, a writer's time may be over before the table is asked at all.
@@ -333,7 +333,7 @@ impl LeaseTable {
         let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
         for Waiter { who, place, attempts, .. } in over {
             actions.push(Action::Expire(who));
-            self.keep(Seat { who, place, attempts: attempts + 1, until: now + SEAT });
+            self.keep(Reservation { who, place, attempts: attempts + 1, until: now + RESERVATION_TIMEOUT });
         }
         self.waiters.retain(|waiter| waiter.deadline > now);
         actions
@@ -376,9 +376,9 @@ impl LeaseTable {
 
     /// Whether a holder has kept others waiting for too long.
     fn is_overdue(&self, holder: &Holder, now: Instant) -> bool {
-        let (since, most) = match (self.timeouts.progress, holder.sign) {
+        let (since, most) = match (self.timeouts.progress, holder.alive_at) {
             (Some(most), _) => (holder.progress, most),
-            (None, Some(sign)) => (sign.max(holder.progress), self.timeouts.silence),
+            (None, Some(alive_at)) => (alive_at.max(holder.progress), self.timeouts.silence),
             (None, None) => return false,
         };
         now.saturating_duration_since(since) >= most
@@ -391,7 +391,7 @@ impl LeaseTable {
         self.barred.clear();
         let lease = Lease { token: self.next_token, term: open.term, head: open.head };
         self.holder =
-            Some(Holder { who, ticket, lease, place, attempts, since: now, progress: now, sign: None });
+            Some(Holder { who, ticket, lease, place, attempts, since: now, progress: now, alive_at: None });
         lease
     }
 
@@ -614,8 +614,8 @@ mod tests {
             assert_eq!(t.suspect(now), Some((who(1, 1), lease.token)));
             now += silence - MS;
             assert!(t.poll(now, open(1, 0), up).is_empty(), "it lives");
-            t.lives(lease.token, now);
-            t.lives(lease.token + 1, now + 100 * silence);
+            t.record_alive(lease.token, now);
+            t.record_alive(lease.token + 1, now + 100 * silence);
         }
         // Now it is stopped. That others pause doesn't matter.
         t.forget(|who| who.node == 2);
@@ -636,7 +636,7 @@ mod tests {
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
         t.request(who(2, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
-        t.lives(lease.token, now + TIMEOUT);
+        t.record_alive(lease.token, now + TIMEOUT);
         assert_eq!(t.poll(now + TIMEOUT, open(1, 0), up)[0], Action::GaveWay(who(1, 1)));
     }
 
@@ -682,7 +682,7 @@ mod tests {
         assert_eq!(t.request(who(1, 5), (2, 0), 0, now + MS, now), Ok(None), "has its place already");
         assert_eq!(t.request(who(2, 1), (1, 0), 0, now + MS, now), Ok(None));
         t.poll(now + MS, None, up);
-        assert!(t.seats.len() <= MAX_WAITING && t.waiting() == 0);
+        assert!(t.reservations.len() <= MAX_WAITING && t.waiting() == 0);
     }
 
     proptest! {
@@ -718,7 +718,7 @@ mod tests {
                     },
                     3 => for gone in t.forget(|other| other == w) { waiting.remove(&gone); },
                     4 => if let Some((_, lease)) = t.holder() {
-                        if limited || flag { t.progress(lease.token, now) } else { t.lives(lease.token, now) }
+                        if limited || flag { t.progress(lease.token, now) } else { t.record_alive(lease.token, now) }
                         moved = now;
                     },
                     5 if flag && session == 1 => for gone in t.close() { prop_assert!(waiting.remove(&gone).is_some()); },

@@ -100,7 +100,7 @@ pub struct Node {
     /// Which write has not finished, while a disk is stalled.
     disk_stalled: Mutex<Option<String>>,
     /// The first session id of this process. Lower ids are of earlier processes.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// The next session's id.
     sessions: AtomicU64,
     /// Places for requests to the leader that wait for a lease there.
@@ -114,7 +114,7 @@ impl Node {
         parts.settings.refresh();
         let archive = ArchiveState::new(parts.config.node_id, &parts.config.data_dir);
         archive.reset(parts.settings.get(|shared| shared.archive.clone()));
-        let life = parts.context.first_token();
+        let incarnation = parts.context.first_token();
         parts.machine.attach(Arc::downgrade(&parts.consensus));
         Arc::new(Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
@@ -136,8 +136,8 @@ impl Node {
             started_at: Instant::now(),
             no_room: Mutex::default(),
             disk_stalled: Mutex::default(),
-            life,
-            sessions: AtomicU64::new(life),
+            incarnation,
+            sessions: AtomicU64::new(incarnation),
             asking: Semaphore::new(MAX_LEASE_REQUESTS),
         })
     }

@@ -139,7 +139,7 @@ impl World {
             context.spawn(uploader::run(self.this(), node.clone()));
         }
         Ok(Live {
-            sessions: AtomicU64::new(node.life),
+            sessions: AtomicU64::new(node.incarnation),
             is_receiving: AtomicBool::new(false),
             node,
             machine,

@@ -5,18 +5,18 @@
 //!   0 u8 kind, u8 version 1, u8 flags, 5 × 0            0 u8 kind, u8 code, 6 × 0
 //!   8 u64 database                                      1 Leased   8 u64 token · 16 u64 term · 24 u64 head
 //!   1 Acquire  16 u64 session · 24 u64 ticket           2 Refused  code of the refusal · 8 message, UTF-8
-//!              32 u64 life · 40 u32 wait in ms          3 Done     8 u64 index, or 0
+//!              32 u64 incarnation · 40 u32 wait in ms   3 Done     8 u64 index, or 0
 //!              44 u32 attempts before
 //!   2 Propose  16 u64 token · 24 an entry               4 Unknown  8 message
 //!   3 Release  flags 1: linger · 16 u64 token           5 NotLeader
-//!   4 Settle   16 u64 token · 24 u64 life · 32 [u8;16] transaction
-//!   5 Acquire under a claim: as 1, and 48 u64 claim     6 Sign     code 1: it goes on · 8 u64 process, or 0
+//!   4 Settle   16 u64 token · 24 u64 incarnation · 32 [u8;16] transaction
+//!   5 Acquire under a claim: as 1, and 48 u64 claim     6 Probed   code 1: it is alive · 8 u64 process, or 0
 //!   6 Propose, with the next lease: 16 u64 token · 24 u64 session · 32 u64 ticket · 40 an entry
-//!   7 Look, from the leader: 16 u64 token · 24 u64 session
+//!   7 Probe, from the leader: 16 u64 token · 24 u64 session
 //! ```
 //!
 //! A *session* is one app's connection; its number is unique on its node, across restarts. A *ticket* numbers the session's
-//! attempts. A *life* is the node's start time in microseconds, which all its session numbers exceed.
+//! attempts. An *incarnation* is the node's start time in microseconds, which all its session numbers exceed.
 //!
 //! | request | answers |
 //! |---|---|
@@ -24,7 +24,7 @@
 //! | Propose | Done: the entry is in the log. Refused: it isn't and never will be. Unknown |
 //! | Release | Done |
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
-//! | Look | Sign. Refused: the session has no lease with this token |
+//! | Probe | Probed. Refused: the session has no lease with this token |
 //!
 //! [`LeaseRequest::since`] says since which version of the protocol nodes know a kind.
 //!
@@ -32,7 +32,7 @@
 //! ([`crate::sql::forward`]), and everything else is JSON (`cluster/message.rs`).
 
 use crate::core::command::DbId;
-use crate::core::lease::{Lease, SessionId, Sign};
+use crate::core::lease::{Lease, SessionId, ProbeReply};
 use bytes::{BufMut, Bytes, BytesMut};
 use quire_raft::Message;
 use quire_vfs::format::transaction::TxnId;
@@ -48,7 +48,7 @@ pub(crate) enum LeaseRequest {
         database: DbId,
         session: SessionId,
         ticket: u64,
-        life: u64,
+        incarnation: u64,
         wait_ms: u32,
         attempts: u32,
         /// That of an app that runs on one node at a time ([`crate::core::claim`]).
@@ -69,11 +69,11 @@ pub(crate) enum LeaseRequest {
     Settle {
         database: DbId,
         token: u64,
-        life: u64,
+        incarnation: u64,
         id: TxnId,
     },
     /// Does this writer of yours live?
-    Look {
+    Probe {
         database: DbId,
         token: u64,
         session: SessionId,
@@ -87,7 +87,7 @@ pub(crate) enum LeaseAnswer {
     Done(u64),
     Unknown(String),
     NotLeader,
-    Sign(Sign),
+    Probed(ProbeReply),
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u64> {
@@ -98,7 +98,7 @@ impl LeaseRequest {
     /// Since which version of the protocol between nodes it is known.
     pub(super) fn since(&self) -> u8 {
         match self {
-            LeaseRequest::Look { .. } => 3,
+            LeaseRequest::Probe { .. } => 3,
             LeaseRequest::Acquire { claim: Some(_), .. } | LeaseRequest::Propose { ahead: Some(_), .. } => 2,
             _ => 1,
         }
@@ -112,9 +112,9 @@ impl LeaseRequest {
     /// The bytes; of a Propose, those before its entry.
     pub(crate) fn encode(&self) -> Bytes {
         let (kind, flags, database, words) = match self {
-            LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim } => {
+            LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim } => {
                 let both = u64::from(*wait_ms) | u64::from(*attempts) << 32;
-                let mut words = vec![*session, *ticket, *life, both];
+                let mut words = vec![*session, *ticket, *incarnation, both];
                 words.extend(claim);
                 (if claim.is_some() { 5 } else { 1 }, 0, database, words)
             }
@@ -125,8 +125,8 @@ impl LeaseRequest {
             LeaseRequest::Release { database, token, linger } => {
                 (3, u8::from(*linger), database, vec![*token])
             }
-            LeaseRequest::Settle { database, token, life, .. } => (4, 0, database, vec![*token, *life]),
-            LeaseRequest::Look { database, token, session } => (7, 0, database, vec![*token, *session]),
+            LeaseRequest::Settle { database, token, incarnation, .. } => (4, 0, database, vec![*token, *incarnation]),
+            LeaseRequest::Probe { database, token, session } => (7, 0, database, vec![*token, *session]),
         };
         let mut out = BytesMut::with_capacity(64);
         out.put_slice(&[kind, VERSION, flags, 0, 0, 0, 0, 0]);
@@ -145,11 +145,11 @@ impl LeaseRequest {
         let word = |n: usize| word(bytes, HEADER_LEN + 8 * n);
         let (request, len) = match kind {
             1 | 5 => {
-                let (session, ticket, life, both) = (word(0)?, word(1)?, word(2)?, word(3)?);
+                let (session, ticket, incarnation, both) = (word(0)?, word(1)?, word(2)?, word(3)?);
                 let (wait_ms, attempts) = (both as u32, (both >> 32) as u32);
                 let claim = if kind == 5 { Some(word(4)?) } else { None };
                 let len = if kind == 5 { 56 } else { 48 };
-                (LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim }, len)
+                (LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim }, len)
             }
             2 | 6 => {
                 let ahead = if kind == 6 { Some((word(1)?, word(2)?)) } else { None };
@@ -160,9 +160,9 @@ impl LeaseRequest {
             3 => (LeaseRequest::Release { database, token: word(0)?, linger: flags == 1 }, 24),
             4 => {
                 let id = TxnId(*bytes.get(32..)?.first_chunk()?);
-                (LeaseRequest::Settle { database, token: word(0)?, life: word(1)?, id }, 48)
+                (LeaseRequest::Settle { database, token: word(0)?, incarnation: word(1)?, id }, 48)
             }
-            7 => (LeaseRequest::Look { database, token: word(0)?, session: word(1)? }, 32),
+            7 => (LeaseRequest::Probe { database, token: word(0)?, session: word(1)? }, 32),
             _ => return None,
         };
         (bytes.len() == len && (flags == 0 || kind == 3)).then_some(request)
@@ -174,7 +174,7 @@ impl LeaseRequest {
             | LeaseRequest::Propose { database, .. }
             | LeaseRequest::Release { database, .. }
             | LeaseRequest::Settle { database, .. }
-            | LeaseRequest::Look { database, .. } => *database,
+            | LeaseRequest::Probe { database, .. } => *database,
         }
     }
 }
@@ -205,8 +205,8 @@ impl LeaseAnswer {
                 out.put_slice(why.as_bytes());
             }
             LeaseAnswer::NotLeader => head(5, 0),
-            LeaseAnswer::Sign(Sign { pid, goes_on }) => {
-                head(6, u8::from(*goes_on));
+            LeaseAnswer::Probed(ProbeReply { pid, is_alive }) => {
+                head(6, u8::from(*is_alive));
                 out.put_u64_le((*pid).into());
             }
         }
@@ -226,7 +226,7 @@ impl LeaseAnswer {
             3 => LeaseAnswer::Done(word(bytes, 8)?),
             4 => LeaseAnswer::Unknown(text()),
             5 => LeaseAnswer::NotLeader,
-            6 => LeaseAnswer::Sign(Sign { pid: word(bytes, 8)?.try_into().ok()?, goes_on: code == 1 }),
+            6 => LeaseAnswer::Probed(ProbeReply { pid: word(bytes, 8)?.try_into().ok()?, is_alive: code == 1 }),
             _ => return None,
         })
     }
@@ -256,9 +256,9 @@ mod tests {
     fn request() -> impl Strategy<Value = LeaseRequest> {
         prop_oneof![
             any::<(u64, u64, u64, u64, u32, u32, Option<u64>)>().prop_map(
-                |(db, session, ticket, life, wait_ms, attempts, claim)| {
+                |(db, session, ticket, incarnation, wait_ms, attempts, claim)| {
                     let database = DbId(db);
-                    LeaseRequest::Acquire { database, session, ticket, life, wait_ms, attempts, claim }
+                    LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim }
                 }
             ),
             any::<(u64, u64, Option<(u64, u64)>, Vec<u8>)>().prop_map(|(db, token, ahead, command)| {
@@ -269,13 +269,13 @@ mod tests {
                 token,
                 linger
             }),
-            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, life, id)| LeaseRequest::Settle {
+            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, incarnation, id)| LeaseRequest::Settle {
                 database: DbId(db),
                 token,
-                life,
+                incarnation,
                 id: TxnId(id)
             }),
-            any::<(u64, u64, u64)>().prop_map(|(db, token, session)| LeaseRequest::Look {
+            any::<(u64, u64, u64)>().prop_map(|(db, token, session)| LeaseRequest::Probe {
                 database: DbId(db),
                 token,
                 session
@@ -296,7 +296,7 @@ mod tests {
             any::<u64>().prop_map(LeaseAnswer::Done),
             "\\PC{0,40}".prop_map(LeaseAnswer::Unknown),
             Just(LeaseAnswer::NotLeader),
-            any::<(u32, bool)>().prop_map(|(pid, goes_on)| LeaseAnswer::Sign(Sign { pid, goes_on })),
+            any::<(u32, bool)>().prop_map(|(pid, is_alive)| LeaseAnswer::Probed(ProbeReply { pid, is_alive })),
         ]
     }
 

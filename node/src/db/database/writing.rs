@@ -3,7 +3,7 @@
 
 use super::{Database, State};
 use crate::core::clock;
-use crate::core::lease::{Lease, SessionId, Sign};
+use crate::core::lease::{Lease, SessionId, ProbeReply};
 use crate::core::rule::Candidate;
 use crate::core::run::LastPart;
 use crate::db::apply::parts;
@@ -204,17 +204,17 @@ impl Database {
     }
 
     /// Probes the app of a session with this lease; `None` if the session doesn't have the lease.
-    pub fn probe_writer(self: &Arc<Self>, session: SessionId, token: u64) -> Option<Sign> {
+    pub fn probe_writer(self: &Arc<Self>, session: SessionId, token: u64) -> Option<ProbeReply> {
         let (pid, process) = self.write_path(|path| path.probe_target(session, token))?;
-        let Some(process) = process else { return Some(Sign { pid, goes_on: true }) };
+        let Some(process) = process else { return Some(ProbeReply { pid, is_alive: true }) };
         #[cfg(test)]
         if let Some(is_stopped) = self.context.sim.is_stopped(process) {
-            return Some(Sign { pid, goes_on: !is_stopped });
+            return Some(ProbeReply { pid, is_alive: !is_stopped });
         }
         let (is_stopped, ticks) = process::probe(process);
         // An app that is stopped again and again, to limit its processor time, still makes progress.
         let has_run = self.write_path(|path| path.record_cpu_time(ticks));
-        Some(Sign { pid, goes_on: !is_stopped || has_run })
+        Some(ProbeReply { pid, is_alive: !is_stopped || has_run })
     }
 }
 

@@ -14,7 +14,7 @@
 
 use super::{Transition, WriteAction};
 use crate::core::clock::rfc3339;
-use crate::core::lease::{SLOW_WRITER_THRESHOLD, SessionId, Sign, Who};
+use crate::core::lease::{SLOW_WRITER_THRESHOLD, SessionId, ProbeReply, Who};
 use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
 use std::fmt;
 use std::ops::ControlFlow;
@@ -78,12 +78,12 @@ impl Transition<'_> {
     }
 
     /// Takes the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.
-    pub fn record_probe(&mut self, token: u64, reply: Option<Sign>) {
+    pub fn record_probe(&mut self, token: u64, reply: Option<ProbeReply>) {
         let Some((who, _)) = self.lessor.leases.holder().filter(|(_, lease)| lease.token == token) else {
             return;
         };
-        if reply.is_some_and(|reply| reply.goes_on) {
-            self.lessor.leases.lives(token, self.now);
+        if reply.is_some_and(|reply| reply.is_alive) {
+            self.lessor.leases.record_alive(token, self.now);
         }
         let previous = self.lessor.probed.filter(|probed| probed.token == token);
         let since = self.lessor.leases.held_since().map_or(0, |since| self.cluster.unix_time(since));
