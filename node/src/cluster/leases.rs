@@ -98,7 +98,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                 let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
                 return LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
-            node.consensus().hurry(from);
+            node.consensus().notify_eagerly(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
             let mut lease = database.write_path(|path| {
                 path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
@@ -120,11 +120,11 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                     Err(_) => database.poll_writers(),
                 }
             };
-            node.consensus().hurry(from);
+            node.consensus().notify_eagerly(from);
             answer
         }
         LeaseRequest::Propose { token, ahead, command, .. } => {
-            node.consensus().hurry(from);
+            node.consensus().notify_eagerly(from);
             let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
                 database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
             });

@@ -32,7 +32,7 @@ pub(crate) async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest)
     }
     if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
         // A reader there waits for the entry that the answer names.
-        node.consensus().hurry(from);
+        node.consensus().notify_eagerly(from);
     }
     serve(node, request).await
 }

@@ -53,9 +53,9 @@ pub trait Consensus: Debug + Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
     fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
-    fn hurry(&self, member: NodeId);
+    fn notify_eagerly(&self, member: NodeId);
     fn disk_full(&self) -> Option<String>;
-    fn answers(&self, member: NodeId) -> bool;
+    fn is_responsive(&self, member: NodeId) -> bool;
     fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>>;
 }
 
@@ -92,7 +92,7 @@ impl Consensus for Raft {
         Box::pin(Raft::read_barrier(self, timeout))
     }
 
-    fn hurry(&self, member: NodeId) {
+    fn notify_eagerly(&self, member: NodeId) {
         Raft::notify_eagerly(self, member);
     }
 
@@ -100,7 +100,7 @@ impl Consensus for Raft {
         Raft::disk_full(self)
     }
 
-    fn answers(&self, member: NodeId) -> bool {
+    fn is_responsive(&self, member: NodeId) -> bool {
         Raft::is_responsive(self, member)
     }
 

@@ -126,7 +126,7 @@ impl Head {
 
     /// Applies the commit rule.
     fn admit(&mut self, entry: &Candidate) -> Result<(), Decision> {
-        match rule::judge(self.last, entry) {
+        match rule::validate(self.last, entry) {
             Verdict::Apply => Ok(()),
             Verdict::Known => Err(Decision::Unknown),
             Verdict::LateTerm => Err(Decision::Rejected(Rejection::LateTerm)),

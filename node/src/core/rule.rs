@@ -1,6 +1,6 @@
 //! The commit rule. Every transaction names its *base*, the last entry that was applied to its database when
 //! it was written, and the term of the lease under which it was written. It changes the database if and only
-//! if that base is still the last entry, and the leader of that term appended it. Every node judges the same
+//! if that base is still the last entry, and the leader of that term appended it. Every node validates the same
 //! entries in the same order, and reaches the same result.
 //!
 //! The term makes outcomes definite: once an entry of a later term has committed before it, a transaction can't take
@@ -43,9 +43,9 @@ pub enum Verdict {
     Known,
 }
 
-/// Judges the next entry in log order. `last` is the index of the last entry that changed the database: at first, of the
+/// Validates the next entry in log order. `last` is the index of the last entry that changed the database: at first, of the
 /// one that created it.
-pub fn judge(last: u64, entry: &Candidate) -> Verdict {
+pub fn validate(last: u64, entry: &Candidate) -> Verdict {
     if entry.index <= last {
         Verdict::Known
     } else if entry.term != entry.lease_term && holds!(Term) {
@@ -79,7 +79,7 @@ mod tests {
             let run = |mut last: u64, log: &[Candidate]| {
                 let mut states = vec![last];
                 for entry in log {
-                    if judge(last, entry) == Verdict::Apply { last = entry.index; }
+                    if validate(last, entry) == Verdict::Apply { last = entry.index; }
                     states.push(last);
                 }
                 states
@@ -95,10 +95,10 @@ mod tests {
     #[test]
     fn the_rule_case_by_case() {
         let entry = Candidate { index: 9, term: 3, base: 7, lease_term: 3 };
-        assert_eq!(judge(7, &entry), Verdict::Apply);
-        assert_eq!(judge(7, &Candidate { base: 6, ..entry }), Verdict::Conflict);
-        assert_eq!(judge(7, &Candidate { base: 8, ..entry }), Verdict::Missing);
-        assert_eq!(judge(7, &Candidate { term: 4, ..entry }), Verdict::LateTerm);
-        assert_eq!(judge(7, &Candidate { index: 7, ..entry }), Verdict::Known);
+        assert_eq!(validate(7, &entry), Verdict::Apply);
+        assert_eq!(validate(7, &Candidate { base: 6, ..entry }), Verdict::Conflict);
+        assert_eq!(validate(7, &Candidate { base: 8, ..entry }), Verdict::Missing);
+        assert_eq!(validate(7, &Candidate { term: 4, ..entry }), Verdict::LateTerm);
+        assert_eq!(validate(7, &Candidate { index: 7, ..entry }), Verdict::Known);
     }
 }

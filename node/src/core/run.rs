@@ -152,7 +152,7 @@ impl Runs {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rule::{Verdict, judge};
+    use super::super::rule::{Verdict, validate};
     use super::*;
     use proptest::prelude::*;
 
@@ -188,13 +188,13 @@ mod tests {
             match entry {
                 Entry::Part { part, base, lease_term } => {
                     let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
-                    if judge(self.last, &candidate) == Verdict::Apply {
+                    if validate(self.last, &candidate) == Verdict::Apply {
                         self.runs.part(&candidate, part);
                     }
                 }
                 Entry::Last { last, base, lease_term } => {
                     let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
-                    if judge(self.last, &candidate) == Verdict::Apply
+                    if validate(self.last, &candidate) == Verdict::Apply
                         && self.runs.is_complete(&candidate, last)
                     {
                         self.last = index;
@@ -204,7 +204,7 @@ mod tests {
                 }
                 Entry::Whole { base, lease_term } => {
                     let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
-                    if judge(self.last, &candidate) == Verdict::Apply {
+                    if validate(self.last, &candidate) == Verdict::Apply {
                         self.last = index;
                         self.runs.moved_to(index);
                     }

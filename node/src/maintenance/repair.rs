@@ -214,7 +214,7 @@ impl Lead {
         }
         let status = node.raft_status();
         let is_voter =
-            |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().answers(*id);
+            |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().is_responsive(*id);
         let to = match to {
             Some(to) => Some(to).filter(is_voter),
             None => status

@@ -327,13 +327,13 @@ impl Consensus for Seat {
         self.watch.clone()
     }
 
-    fn answers(&self, member: NodeId) -> bool {
+    fn is_responsive(&self, member: NodeId) -> bool {
         self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
     }
 
     fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, quire_raft::RaftError>> {
-        let to = to.or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.answers(*id)));
-        let to = to.filter(|to| self.world.leader() == Some(self.id) && self.answers(*to));
+        let to = to.or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.is_responsive(*id)));
+        let to = to.filter(|to| self.world.leader() == Some(self.id) && self.is_responsive(*to));
         to.into_iter().for_each(|to| self.world.rush(to));
         Box::pin(std::future::ready(to.ok_or(quire_raft::RaftError::Refused("no voter can lead".into()))))
     }
@@ -419,7 +419,7 @@ impl Consensus for Seat {
         Box::pin(Seat::stream(self.world.clone(), self.id, to))
     }
 
-    fn hurry(&self, _: NodeId) {}
+    fn notify_eagerly(&self, _: NodeId) {}
 
     fn disk_full(&self) -> Option<String> {
         None
