@@ -433,7 +433,7 @@ const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 async fn become_ready(node: Arc<Node>) {
     let status = node.raft_status();
     if let Some(index) = status.committed_index {
-        node.wait_taken(index).await;
+        node.wait_dispatched(index).await;
     }
     for database in node.registry().open_databases() {
         // An app that holds the gate lock may be paused, or wait inside COMMIT for this node to be ready.

@@ -146,7 +146,7 @@ async fn missing_tables(
         return Err(missing::message(name, table).into());
     }
     // The feed must have the drop of such a table before the reader reaches its end.
-    let (now, mut position) = (api.node.taken(), feeds.position());
+    let (now, mut position) = (api.node.dispatched_index(), feeds.position());
     if !timeout(VISIBILITY_TIMEOUT, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
         return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
     }
@@ -182,7 +182,7 @@ async fn begin(
     if let Some(from) = from.max(last) {
         position::check(&node, from, params.get("epoch")).await?;
     }
-    let now = node.taken();
+    let now = node.dispatched_index();
     let missing = || format!("there is no database {name}");
     let id = catalog::find(&node, &name).await?.ok_or_else(missing)?;
     // A database has no changes before the entry that has created it.

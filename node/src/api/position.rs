@@ -23,7 +23,7 @@ pub(super) fn epoch(node: &Node) -> Result<Option<String>, Refused> {
 
 /// Refuses a position of another history: its reader would skip commits, or keep lost ones.
 pub(super) async fn check(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
-    if from > node.taken() {
+    if from > node.dispatched_index() {
         let newest = newest(node, Instant::now() + CONFIRM_TIMEOUT).await?;
         if from > newest {
             let why =
@@ -42,7 +42,7 @@ pub(super) async fn check_epoch(node: &Arc<Node>, from: u64, epoch: Option<&str>
     if foreign().is_some() {
         // This node may have yet to apply the entry that begins the epoch.
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
-        let applied = timeout_at(deadline, node.wait_taken(newest(node, deadline).await?)).await;
+        let applied = timeout_at(deadline, node.wait_dispatched(newest(node, deadline).await?)).await;
         applied.map_err(|_| Refused::unavailable("this node is too far behind to check the position"))?;
     }
     self::epoch(node)?;

@@ -112,7 +112,7 @@ async fn confirmed(
 
 /// Waits until this node has applied everything up to an entry.
 async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
-    node.wait_taken(index).await;
+    node.wait_dispatched(index).await;
     // A closed database has all its entries.
     for id in node.registry().in_use() {
         if let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? {

@@ -68,7 +68,7 @@ pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenErro
 async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
     let caught_up = timeout_at(Instant::now() + OPEN_TIMEOUT, async {
         let newest = confirmed::get(node, read_index, Instant::now()).await?;
-        node.wait_taken(newest.index).await;
+        node.wait_dispatched(newest.index).await;
         Ok(())
     });
     let caught_up = caught_up.await.unwrap_or_else(|_| Err("this node hasn't all of the log yet".to_owned()));
@@ -163,7 +163,7 @@ async fn create_by(
         LeaderError::Refused(why) => OpenError::Invalid(why),
         LeaderError::Unavailable(why) => OpenError::Unavailable(format!("can't create {name}: {why}")),
     })?;
-    let applied = timeout_at(deadline, node.wait_taken(index)).await;
+    let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
     applied.map_err(|_| OpenError::Unavailable(format!("creating {name} took too long; try again")))?;
     node.registry().id_of(name).ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped again")))
 }
@@ -181,7 +181,7 @@ fn has_pages(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), 
 pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
     let deadline = Instant::now() + timeout;
     let index = ask_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
-    let applied = timeout_at(deadline, node.wait_taken(index)).await;
+    let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
     applied.map_err(|_| LeaderError::Unavailable("dropping it takes long; look again".into()))
 }
 

@@ -182,7 +182,7 @@ impl Claim {
                     }
                     if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
                         // The app starts once this node has everything that was written before.
-                        if timeout(RENEW_INTERVAL, self.node.wait_taken(number)).await.is_err() {
+                        if timeout(RENEW_INTERVAL, self.node.wait_dispatched(number)).await.is_err() {
                             continue;
                         }
                         behind += u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());

@@ -56,7 +56,7 @@ pub(crate) async fn run(node: Weak<Node>) {
 
 /// The time of the last applied transaction in the log. After a clean stop, the calendar doesn't get it again.
 async fn last_date(node: &Node) -> Option<u64> {
-    for index in (1..=node.taken()).rev().take(MAX_SEARCHED_ENTRIES) {
+    for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
         if let Payload::Command(command) = entry.payload
             && let Some(date) = date_of(&command)

@@ -211,7 +211,7 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     while database.write_path(|path| path.is_in_flight(proposal)) {
         match barrier(&node).await {
             LeaseAnswer::Done(index) => {
-                node.wait_taken(index).await;
+                node.wait_dispatched(index).await;
                 return database.write_path(|path| path.end_proposal(proposal));
             }
             answer => debug!(database = database.name, "a proposal's fate is still open: {answer:?}"),
@@ -476,7 +476,7 @@ pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, tok
     while database.write_path(|path| path.is_pending(id)) {
         match settle(node, database, token, id).await {
             Ok(index) => {
-                node.wait_taken(index).await;
+                node.wait_dispatched(index).await;
 
                 return database.conclude(id).await;
             }

@@ -88,7 +88,7 @@ async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(),
     // Waits for the entries that the leader knows to be committed, as they may remove members. A node without
     // a cluster has none to wait for.
     if let Some(committed) = status.committed_index {
-        node.wait_taken(committed).await;
+        node.wait_dispatched(committed).await;
     }
     if !status.peers.contains_key(&id) && node.machine().was_removed(id) {
         return Err(RaftError::Refused(format!(

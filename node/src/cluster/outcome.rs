@@ -117,6 +117,6 @@ async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), St
     let database =
         node.registry().open(database).await.map_err(|error| error.to_string())?.ok_or("it was dropped")?;
     let index = leases::settle(node, &database, None, id).await?;
-    node.wait_taken(index).await;
+    node.wait_dispatched(index).await;
     Ok(())
 }

@@ -56,7 +56,7 @@ pub(crate) async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
 async fn current_members(node: &Arc<Node>) -> Result<BTreeSet<NodeId>, LeaderError> {
     let index = ask_leader(node, PeerRequest::ReadIndex { confirm: true }, PHASE_TIMEOUT).await?;
     let behind = |_| LeaderError::Unavailable("this node is behind: ask another one".into());
-    tokio::time::timeout(PHASE_TIMEOUT, node.wait_taken(index)).await.map_err(behind)?;
+    tokio::time::timeout(PHASE_TIMEOUT, node.wait_dispatched(index)).await.map_err(behind)?;
     Ok(node.raft_status().peers.into_keys().collect())
 }
 

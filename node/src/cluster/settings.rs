@@ -31,7 +31,7 @@ pub(crate) async fn change(node: &Arc<Node>, change: SettingChange) -> Result<()
     let index = ask_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
     let late =
         |_| LeaderError::Unavailable("the change is committed, but this node has not applied it yet".into());
-    timeout(CHANGE_TIMEOUT, node.wait_taken(index)).await.map_err(late)?;
+    timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await.map_err(late)?;
     node.settings().refresh();
     Ok(())
 }
@@ -51,7 +51,7 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
     }
     let proposed = node.consensus().propose(Command::Configure(change).encode()).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
-    node.wait_taken(index).await;
+    node.wait_dispatched(index).await;
     drop(no_join);
     Ok(PeerResponse::Index(index))
 }
@@ -148,7 +148,7 @@ fn next_change(node: &Node) -> Option<SettingChange> {
 async fn propose_next(node: &Arc<Node>) -> Result<(), String> {
     // The log may have the change already.
     let index = confirmed::newest(node, read_index, Instant::now() + ATTEMPT_TIMEOUT).await?;
-    node.wait_taken(index).await;
+    node.wait_dispatched(index).await;
     let Some(next) = next_change(node) else { return Ok(()) };
     change(node, next.clone()).await.map_err(|why| why.to_string())?;
     node.settings().applied(&next);

@@ -77,26 +77,26 @@ pub struct Heads {
     table: HeadTable,
     /// Entries up to this one are replayed.
     restored: u64,
-    /// The last entry that was taken from the log.
-    taken: u64,
+    /// The last entry that was dispatched.
+    dispatched: u64,
     recent: BTreeMap<DbId, Recent>,
 }
 
 impl Heads {
-    /// Continues from a table; the log continues after the entry `taken`.
-    pub fn new(node: NodeId, table: HeadTable, taken: u64) -> Heads {
-        let recent = |head: &Head| Recent { reach: head.last.min(taken), ..Recent::default() };
+    /// Continues from a table; the log continues after the entry `dispatched`.
+    pub fn new(node: NodeId, table: HeadTable, dispatched: u64) -> Heads {
+        let recent = |head: &Head| Recent { reach: head.last.min(dispatched), ..Recent::default() };
         let recent = table.heads.iter().map(|(id, head)| (*id, recent(head))).collect();
-        Heads { node, restored: table.decided, table, taken, recent }
+        Heads { node, restored: table.decided, table, dispatched, recent }
     }
 
     pub fn table(&self) -> &HeadTable {
         &self.table
     }
 
-    /// The last entry that was taken from the log.
-    pub fn taken(&self) -> u64 {
-        self.taken
+    /// The last entry that was dispatched.
+    pub fn dispatched_index(&self) -> u64 {
+        self.dispatched
     }
 
     /// Whether the table was made from another log than the one with this entry. That happens if `quire
@@ -107,7 +107,7 @@ impl Heads {
 
     /// Notes that the log has come to an entry.
     pub fn advance(&mut self, at: LogPosition) {
-        self.taken = self.taken.max(at.index);
+        self.dispatched = self.dispatched.max(at.index);
         if at.index > self.table.decided {
             self.new_term(at.term);
             self.table.decided = at.index;
@@ -191,9 +191,9 @@ impl Heads {
         self.table.heads.get(&id).copied()
     }
 
-    /// A database's head as of the last entry that was taken; `None` until a replay has reached its last commit.
+    /// A database's head as of the last entry that was dispatched; `None` until a replay has reached its last commit.
     pub fn current(&self, id: DbId) -> Option<HeadAt> {
-        self.get(id).filter(|head| head.last <= self.taken).map(|head| HeadAt { head, index: self.taken })
+        self.get(id).filter(|head| head.last <= self.dispatched).map(|head| HeadAt { head, index: self.dispatched })
     }
 
     /// Whether a database had this checksum after the commit at `index`, as far as that is remembered.
@@ -226,7 +226,7 @@ impl Heads {
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
             return false;
         };
-        if head.is_verified() || is_written || self.taken < last.max(self.restored) {
+        if head.is_verified() || is_written || self.dispatched < last.max(self.restored) {
             return false;
         }
         if head.last != last {

@@ -121,7 +121,7 @@ impl Reader {
         let mut is_asked = false;
         let is_current = || node.settings().get(|shared| shared.changes == fed.names());
         while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
-            let end = node.taken() + 1;
+            let end = node.dispatched_index() + 1;
             let entries = match self.next < end {
                 true => node.raft().entries(self.next, end).await?,
                 false => Vec::new(),
@@ -139,14 +139,14 @@ impl Reader {
             let read;
             (self, read) = taking.await.map_err(io::Error::other)?;
             read?;
-            if self.next < node.taken() + 1 {
+            if self.next < node.dispatched_index() + 1 {
                 continue;
             }
             let (next, sync_at) = (self.next, self.synced + SYNC);
             let gather = if self.feeds.are_read() { GATHER.0 } else { GATHER.1 };
             is_asked = false;
             let news = async {
-                node.wait_taken(next).await;
+                node.wait_dispatched(next).await;
                 sleep(gather).await;
             };
             tokio::select! {

@@ -72,7 +72,7 @@ async fn reach(
     };
     let index = confirmed.index;
     let has_all = timeout_at(deadline, async {
-        node.wait_taken(index).await;
+        node.wait_dispatched(index).await;
         database.fresh().await;
     });
     let is_late = has_all.await.is_err();
@@ -89,7 +89,7 @@ async fn reach(
         return Err(Refusal::new(RefusalCode::Fenced, text));
     }
     if is_late {
-        let (name, taken) = (&database.name, node.taken());
+        let (name, taken) = (&database.name, node.dispatched_index());
         return Err(late(if taken < index {
             format!("the log has not come here up to entry {index}, only up to {taken},")
         } else if database.is_unverified() {
@@ -114,7 +114,7 @@ pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
         "leader": leader.as_ref().map(|(id, http_addr)| json!({ "node_id": id, "http_addr": http_addr })),
         "voters": raft.voters.len(),
         "commit_index": raft.committed_index,
-        "applied_index": node.taken(),
+        "applied_index": node.dispatched_index(),
         "database": found.name,
         "page_size": found.page_size,
         "pages": found.pages,

@@ -57,7 +57,7 @@ pub(crate) async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<Db
             };
             while database.may_be_ahead() && !database.is_dropped() {
                 if let Confirmation::Confirmed(index) = cluster::read_index(ours.clone()).await {
-                    ours.wait_taken(index).await;
+                    ours.wait_dispatched(index).await;
                     break;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -115,7 +115,7 @@ pub(crate) async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
             _ = poll.tick() => {
                 for database in node.registry().open_databases() {
                     database.watch_readers();
-                    database.watch_recovery(node.taken());
+                    database.watch_recovery(node.dispatched_index());
                 }
                 let durable = node.machine().durable().map_or(0, |position| position.index);
                 let mut due = node.registry().open_databases();

@@ -243,7 +243,7 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>, lead: &Lead) -> Res
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
-        let got = transfer::get(node.consensus(), database, peer, node.taken(), Purpose::Repair);
+        let got = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
         match lead.unless_soon(node, Some(peer), got).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {

@@ -74,12 +74,12 @@ pub(crate) async fn verify(node: Arc<Node>) {
 
 /// Makes one attempt at verifying a head.
 async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<()> {
-    let (status, since) = (node.raft_status(), node.taken());
+    let (status, since) = (node.raft_status(), node.dispatched_index());
     let seed = node.context().heads().get(id)?.last;
     if seed > since {
         // A snapshot has brought the replica ahead of the log. If `quire recover` has given up those entries,
         // others have to take their indexes before the next commit.
-        while node.leadership().leading().is_ok() && node.taken() < seed {
+        while node.leadership().leading().is_ok() && node.dispatched_index() < seed {
             node.consensus().propose(Command::Barrier { nonce: seed }.encode()).await.ok()?;
         }
         return None;
@@ -116,7 +116,7 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
     let has_majority = 2 * voters.len() > status.voters.len();
     let (state, _) = winner(&votes).filter(|_| has_majority || all_answered && accepts_abstentions)?;
     // The votes are comparable if the log has no entry of this database between them.
-    timeout(VOTE_TIMEOUT, node.wait_taken(until)).await.ok()?;
+    timeout(VOTE_TIMEOUT, node.wait_dispatched(until)).await.ok()?;
     if let Some(leader) = leader.filter(|leader| votes.get(leader).is_some_and(|vote| *vote != state))
         && !node.context().heads().is_written_after(id, since)
     {

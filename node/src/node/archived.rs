@@ -323,26 +323,26 @@ impl ArchiveState {
         self.update(|status| status.moved = Some(Instant::now()));
     }
 
-    /// Notes a failed attempt. `taken` is the last committed entry, and `waits` the commit time of the first
+    /// Notes a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
     /// one that the archive lacks.
-    pub(crate) fn failed(&self, why: String, taken: u64, waits: Option<u64>) {
+    pub(crate) fn failed(&self, why: String, dispatched: u64, waits: Option<u64>) {
         self.update(|status| {
             status.failures += 1;
             status.waits_since = status.waits_since.or(waits);
             let since = status.failing_since().unwrap_or_else(Instant::now);
-            status.fault = Some(Fault { why, until: taken, is_over: false, since });
+            status.fault = Some(Fault { why, until: dispatched, is_over: false, since });
         });
     }
 
     /// Notes that this node uploads from now on. Earlier faults stay until they are over.
-    pub(crate) fn takes_over(&self, taken: u64) {
+    pub(crate) fn takes_over(&self, dispatched: u64) {
         self.update(|status| {
             status.moved = Some(Instant::now());
             if let Some((node, why)) = status.told.take() {
                 let why = format!("node {node}: {why}");
                 status.fault.get_or_insert(Fault {
                     why,
-                    until: taken,
+                    until: dispatched,
                     is_over: false,
                     since: Instant::now(),
                 });

@@ -158,7 +158,7 @@ impl Calendar {
     /// When an entry was committed, or the oldest remembered time.
     pub(crate) fn time(&self, index: u64) -> u64 {
         let dates = lock(&self.0);
-        let after = dates.all.partition_point(|(taken, _)| *taken <= index);
+        let after = dates.all.partition_point(|(sampled, _)| *sampled <= index);
         let found = dates.all.get(after.saturating_sub(1)).map(|(_, time)| *time);
         drop(dates);
         found.unwrap_or_else(|| self.now())

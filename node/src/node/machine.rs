@@ -60,8 +60,8 @@ pub enum MachineError {
 #[derive(Debug, Default)]
 struct State {
     manifest: Manifest,
-    /// The last entry taken.
-    taken: Option<LogPosition>,
+    /// The last entry dispatched.
+    dispatched: Option<LogPosition>,
     /// Memberships since the manifest's position, each with its index.
     memberships: Vec<(u64, Vec<u8>)>,
     /// Ids of members that were removed.
@@ -77,9 +77,9 @@ pub struct Machine {
     registry: Arc<Registry>,
     context: Arc<Context>,
     state: Mutex<State>,
-    /// Permits one writer of the manifest at a time, while entries are still taken.
+    /// Permits one writer of the manifest at a time, while entries are still dispatched.
     storing: Mutex<()>,
-    taken: watch::Sender<Option<u64>>,
+    dispatched: watch::Sender<Option<u64>>,
     /// Changed with the lock of `state`.
     settings: watch::Sender<ClusterSettings>,
     calendar: Calendar,
@@ -108,17 +108,17 @@ impl Machine {
                 registry.start(database);
             }
         }
-        let (taken, removed) = (manifest.position, manifest.removed.clone());
+        let (dispatched, removed) = (manifest.position, manifest.removed.clone());
         let settings = watch::Sender::new(manifest.settings.clone());
-        let state = State { taken, manifest, memberships: Vec::new(), removed, dropped };
-        let taken = watch::Sender::new(state.taken.map(|p| p.index));
+        let state = State { dispatched, manifest, memberships: Vec::new(), removed, dropped };
+        let dispatched = watch::Sender::new(state.dispatched.map(|p| p.index));
         let machine = Machine {
             manifest_path,
             registry,
             context,
             state: Mutex::new(state),
             storing: Mutex::default(),
-            taken,
+            dispatched,
             settings,
             calendar: Calendar::default(),
             consensus: OnceLock::new(),
@@ -130,7 +130,7 @@ impl Machine {
 
     /// Continues with the manifest's heads, or with seeds if it has none.
     fn restore_heads(&self, state: &State) {
-        let table = state.manifest.heads.clone().unwrap_or_else(|| self.seeds(state.taken));
+        let table = state.manifest.heads.clone().unwrap_or_else(|| self.seeds(state.dispatched));
         self.replace_heads(state, table);
     }
 
@@ -143,8 +143,8 @@ impl Machine {
     }
 
     fn replace_heads(&self, state: &State, table: HeadTable) {
-        let taken = state.taken.map_or(0, |at| at.index);
-        *self.context.heads() = Heads::new(self.context.node_id, table, taken);
+        let dispatched = state.dispatched.map_or(0, |at| at.index);
+        *self.context.heads() = Heads::new(self.context.node_id, table, dispatched);
         self.registry.ids().into_iter().for_each(|id| self.registry.sync_head(id));
     }
 
@@ -188,9 +188,9 @@ impl Machine {
         Ok(())
     }
 
-    /// The index of the last entry that was taken, as it moves.
-    pub fn taken(&self) -> watch::Receiver<Option<u64>> {
-        self.taken.subscribe()
+    /// The index of the last entry that was dispatched, as it moves.
+    pub fn watch_dispatched(&self) -> watch::Receiver<Option<u64>> {
+        self.dispatched.subscribe()
     }
 
     /// The cluster's settings, as they change.
@@ -215,7 +215,7 @@ impl Machine {
         let Committed { position, payload } = entry;
         if self.context.heads().is_contradicted_by(position) {
             warn!(%position, "the log differs from the one that the last snapshot was made of");
-            self.replace_heads(state, self.seeds(state.taken));
+            self.replace_heads(state, self.seeds(state.dispatched));
         }
         self.begin_term(position.term);
         let malformed =
@@ -242,10 +242,10 @@ impl Machine {
                     }
                     let logged = Logged { position, head, body: body.clone() };
                     self.registry
-                        .dispatch(head.database, state.taken, |heads| Entry::decide(heads, logged, &txn));
+                        .dispatch(head.database, state.dispatched, |heads| Entry::decide(heads, logged, &txn));
                 }
                 Ok(Command::Void { database, transaction }) => {
-                    self.registry.dispatch(database, state.taken, |heads| {
+                    self.registry.dispatch(database, state.dispatched, |heads| {
                         heads.void(position, database, transaction);
                         Entry::Void { index: position.index }
                     });
@@ -278,7 +278,7 @@ impl Machine {
             },
         }
         self.context.heads().advance(position);
-        state.taken = Some(position);
+        state.dispatched = Some(position);
         Ok(())
     }
 
@@ -287,15 +287,15 @@ impl Machine {
         let _one = blocking::lock(&self.storing);
         let purged = self.context.leadership.status().and_then(|status| status.purged_index);
         self.context.heads().forget(purged.unwrap_or_default());
-        let (manifest, taken) = {
+        let (manifest, dispatched) = {
             let state = lock(&self.state);
             match self.next_manifest(&state) {
-                Some(manifest) if manifest != state.manifest => (manifest, state.taken),
+                Some(manifest) if manifest != state.manifest => (manifest, state.dispatched),
                 _ => return Ok(()),
             }
         };
         // Neither the position nor a head may come from an entry that this log can still lose.
-        if !self.context.wait_flushed(taken.map_or(0, |at| at.index), FLUSH_TIMEOUT) {
+        if !self.context.wait_flushed(dispatched.map_or(0, |at| at.index), FLUSH_TIMEOUT) {
             return Ok(());
         }
         let index = manifest.position.map_or(0, |position| position.index);
@@ -311,7 +311,7 @@ impl Machine {
 
     /// The manifest for the present state; `None` if there is no position yet.
     fn next_manifest(&self, state: &State) -> Option<Manifest> {
-        let mut position = state.taken?;
+        let mut position = state.dispatched?;
         let databases = self.registry.known();
         for complete in databases.iter().filter_map(|database| database.lacks_after) {
             if complete.index < position.index {
@@ -415,7 +415,7 @@ impl StateMachine for Machine {
                 io::Error::other(why.to_string())
             })?;
         }
-        self.taken.send_replace(state.taken.map(|p| p.index));
+        self.dispatched.send_replace(state.dispatched.map(|p| p.index));
         Ok(())
     }
 }

@@ -294,9 +294,9 @@ impl Node {
     }
 
     /// Waits until an entry has been handed to the databases' queues.
-    pub async fn wait_taken(&self, index: u64) {
-        let mut taken = self.parts.machine.taken();
-        let _ = taken.wait_for(|at| at.is_some_and(|at| at >= index)).await;
+    pub async fn wait_dispatched(&self, index: u64) {
+        let mut dispatched = self.parts.machine.watch_dispatched();
+        let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= index)).await;
     }
 
     /// What was decided about the transaction or part at an entry that has been handed over.
@@ -305,7 +305,7 @@ impl Node {
     }
 
     /// The last entry that has been handed to the databases' queues.
-    pub fn taken(&self) -> u64 {
-        self.parts.machine.taken().borrow().unwrap_or_default()
+    pub fn dispatched_index(&self) -> u64 {
+        self.parts.machine.watch_dispatched().borrow().unwrap_or_default()
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn entry(world: &World, entry: &Entry) {
 /// A node has applied entries, or its blocking work has come to wait or to its end.
 pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
-    let taken = live.node.taken();
+    let taken = live.node.dispatched_index();
     for database in live.node.registry().open_databases().into_iter().filter(|database| is_served(database)) {
         let (name, last) = (&database.name, database.with_applied(Applied::last));
         let model = world.model();

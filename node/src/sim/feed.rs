@@ -80,7 +80,7 @@ pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBu
             false => rng.millis(1, 50),
         };
         sleep(world.rng(lag)).await;
-        let entries = world.entries(feed.next, node.taken());
+        let entries = world.entries(feed.next, node.dispatched_index());
         let mut open = BTreeMap::new();
         for database in node.registry().ids() {
             if let Ok(Some(found)) = node.registry().open(database).await {

@@ -194,7 +194,7 @@ impl World {
                 if let Some(why) = database.fenced() {
                     check::fence(self, id, &database, &why);
                 }
-                database.watch_recovery(node.taken());
+                database.watch_recovery(node.dispatched_index());
             }
         }
     }

@@ -59,7 +59,7 @@ fn state(world: &World, id: u64) -> Option<State> {
         }
         databases.push((status.id, status.index, status.checksum));
     }
-    Some((live.node.taken(), databases))
+    Some((live.node.dispatched_index(), databases))
 }
 
 /// Notes how things stand.
@@ -76,7 +76,7 @@ pub(crate) fn describe(world: &World) {
             raft.state,
             raft.term,
             raft.leader,
-            live.node.taken()
+            live.node.dispatched_index()
         );
         for (name, why) in live.node.registry().faults() {
             note!(world, "node {id}: {name}: {why}");

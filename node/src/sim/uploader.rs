@@ -54,7 +54,7 @@ pub(super) async fn run(world: Arc<World>, node: Arc<Node>) {
 
 impl Uploader<'_> {
     async fn read(&mut self) {
-        let taken = self.node.taken();
+        let taken = self.node.dispatched_index();
         if self.next < self.world.inner().members[&self.node.id()].replica.first {
             note!(self.world, "the log of node {} was purged before it was archived", self.node.id());
             self.next = taken + 1;

@@ -117,8 +117,8 @@ async fn wait_applied(
 ) -> Result<(), Reply> {
     let RequestContext { node, deadline, .. } = context;
     let applied = async {
-        if node.taken() < index {
-            node.wait_taken(index).await;
+        if node.dispatched_index() < index {
+            node.wait_dispatched(index).await;
         }
         database.fresh().await;
     };
@@ -155,7 +155,7 @@ async fn check_staleness(node: &Arc<Node>, database: &Database, options: &Option
     {
         return stale;
     }
-    let is_behind = || node.raft_status().committed_index.is_some_and(|committed| node.taken() < committed);
+    let is_behind = || node.raft_status().committed_index.is_some_and(|committed| node.dispatched_index() < committed);
     if options.freshness_strict && (is_behind() || !database.is_idle()) {
         return stale;
     }

@@ -451,7 +451,7 @@ impl Service {
         loop {
             let search = consent::LogSearch {
                 database: node.registry().id_of(&options.database),
-                since: node.taken(),
+                since: node.dispatched_index(),
             };
             let (mut waiting, mut by) = (None, None);
             let response = if node.leadership().leading().is_ok() {

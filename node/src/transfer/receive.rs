@@ -77,7 +77,7 @@ async fn check(
         true
     } else {
         let caught_up = async {
-            while heads().taken() < index {
+            while heads().dispatched_index() < index {
                 tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };

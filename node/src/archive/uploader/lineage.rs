@@ -60,7 +60,7 @@ pub(super) async fn verify(
             let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
             let unconfirmed =
                 |why| ArchiveError::Node(format!("it can't be compared with the log now: {why}"));
-            node.wait_taken(index.map_err(unconfirmed)?).await;
+            node.wait_dispatched(index.map_err(unconfirmed)?).await;
             check(node, archive, manifest).await
         }
         checked => checked,
@@ -101,7 +101,7 @@ async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Re
         return Err(another_cluster());
     }
     let limit = branch_point(&settings, manifest)?;
-    if manifest.index > limit.min(node.taken()) || has_other_term(node, manifest) {
+    if manifest.index > limit.min(node.dispatched_index()) || has_other_term(node, manifest) {
         return Err(lost_transactions(manifest.index));
     }
     if manifest.epochs == settings.epochs {
@@ -126,7 +126,7 @@ pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<
     if ours != theirs || last.is_restored() {
         branch_point(&settings, manifest)?;
     }
-    if manifest.index <= node.taken() && has_other_term(node, manifest) {
+    if manifest.index <= node.dispatched_index() && has_other_term(node, manifest) {
         Err(lost_transactions(manifest.index))
     } else {
         Ok(())
@@ -197,7 +197,7 @@ pub(super) async fn check_files(
 }
 
 async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
-    if file.max > node.taken() {
+    if file.max > node.dispatched_index() {
         // A follower that stops may not know of the last commits.
         return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
     }

@@ -102,7 +102,7 @@ impl Uploader<'_> {
 
     pub(super) fn build_manifest(&self) -> ArchiveManifest {
         let now = self.node.machine().calendar().now();
-        let taken = self.node.taken();
+        let taken = self.node.dispatched_index();
         // An unfinished large transaction needs its first part again.
         let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
         let missing = self.first_missing();

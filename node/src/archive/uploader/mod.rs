@@ -73,14 +73,14 @@ pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
 /// Uploads for as long as this node leads. Returns true if the node is stopping and everything is archived.
 pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
     let leads = node.raft_status().state == ServerState::Leader;
-    if !leads && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.taken()) {
+    if !leads && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.dispatched_index()) {
         // The archive may have entries that this node doesn't know to be committed yet.
         return Ok(true);
     }
     // After a recovery, the new epoch comes first.
     let recovered = node.raft().recovered_at();
     let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
-    node.archive().takes_over(node.taken());
+    node.archive().takes_over(node.dispatched_index());
     let mut uploader = Uploader::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
     while is_uploader(node) {
@@ -97,7 +97,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
         let poll_interval = if ending == Ending::Now { POLL_INTERVAL } else { MANIFEST_INTERVAL };
         let (next, now) = (uploader.next, Instant::now());
         let new_entries = async {
-            node.wait_taken(next).await;
+            node.wait_dispatched(next).await;
             sleep_until(now + POLL_INTERVAL).await;
         };
         tokio::select! {
@@ -212,7 +212,7 @@ impl<'a> Uploader<'a> {
             node,
             archive,
             interval: interval(node, archive),
-            next: node.taken() + 1,
+            next: node.dispatched_index() + 1,
             states: BTreeMap::new(),
             waiting: BTreeMap::new(),
             queued_bytes: 0,
@@ -295,7 +295,7 @@ impl<'a> Uploader<'a> {
 
     /// Whether everything is archived, except for databases that can't be read.
     fn is_complete(&self) -> bool {
-        self.next > self.node.taken()
+        self.next > self.node.dispatched_index()
             && self.waiting.is_empty()
             && self.states.values().all(|state| state.has_base)
     }
@@ -303,7 +303,7 @@ impl<'a> Uploader<'a> {
     /// Queues new transactions from the log.
     async fn read_log(&mut self) -> Result<(), ArchiveError> {
         while self.queued_bytes <= MAX_QUEUED_BYTES {
-            let taken = self.node.taken();
+            let taken = self.node.dispatched_index();
             if self.next > taken {
                 break;
             }

@@ -47,7 +47,7 @@ pub(super) async fn run(node: &Arc<Node>) {
 
 /// Records a failure, and the commit time of the oldest transaction that waits for its upload.
 pub(super) fn record_failure(node: &Node, why: &str) {
-    let (archive, taken) = (node.archive(), node.taken());
+    let (archive, taken) = (node.archive(), node.dispatched_index());
     let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
     let waits = (is_uploader(node) && taken > archived).then(|| node.machine().calendar().time(archived + 1));
     archive.failed(why.to_owned(), taken, waits);

@@ -181,7 +181,7 @@ async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Resu
         index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))
     };
     let index = match point {
-        PointInTime::Entry(index) if index > node.taken() => {
+        PointInTime::Entry(index) if index > node.dispatched_index() => {
             let newest = newest().await?;
             if index > newest {
                 let time = if index >= UNIX_TIME_THRESHOLD {
@@ -202,7 +202,7 @@ async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Resu
         },
         PointInTime::Newest | PointInTime::Ago(_) => newest().await?,
     };
-    let _ = timeout_at(deadline, node.wait_taken(index)).await;
+    let _ = timeout_at(deadline, node.wait_dispatched(index)).await;
     Ok(index)
 }
 

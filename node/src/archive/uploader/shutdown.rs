@@ -76,7 +76,7 @@ impl LastNode<'_> {
     pub(crate) async fn catch_up(&self) {
         let leads = self.node.raft_status().leader == Some(self.node.id());
         let timeout = self.remaining().saturating_sub(MIN_FLUSH_TIME);
-        if leads && !self.node.archive().wait_once(self.node.taken(), timeout).await {
+        if leads && !self.node.archive().wait_once(self.node.dispatched_index(), timeout).await {
             info!("the archive is behind");
         }
     }
@@ -94,7 +94,7 @@ impl LastNode<'_> {
         let status = archive.status().unwrap_or_default();
         let why = status.error.unwrap_or(why);
         warn!(
-            committed = self.node.taken(),
+            committed = self.node.dispatched_index(),
             archived = status.index,
             "the archive lacks the last transactions: {why}. The next start of this node uploads them: keep its directory"
         );

@@ -59,7 +59,7 @@ impl Uploader<'_> {
     /// Snapshots all databases, and continues from there.
     pub(super) async fn snapshot_all(&mut self) -> Result<(), ArchiveError> {
         self.flush(|_| true).await?;
-        self.next = self.node.taken() + 1;
+        self.next = self.node.dispatched_index() + 1;
         self.states.clear();
         for known in self.node.registry().known() {
             self.snapshot_or_defer(known.database.id, &known.database.name).await;
@@ -209,7 +209,7 @@ impl Uploader<'_> {
     /// Uploads tombstones for databases that the cluster no longer has, so that their files can expire.
     pub(super) async fn record_dropped(&mut self, names: Vec<String>) {
         // Read the index first: a database created from now on has a higher one.
-        let index = self.node.taken();
+        let index = self.node.dispatched_index();
         let (Some(_), false) = (self.node.settings().get(|shared| shared.archive_keep), names.is_empty())
         else {
             return;

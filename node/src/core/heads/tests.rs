@@ -52,11 +52,11 @@ impl Written {
     }
 }
 
-/// Stores the heads, and starts again after the entry `taken`.
-fn restarted(heads: &Heads, taken: u64) -> Heads {
+/// Stores the heads, and starts again after the entry `dispatched`.
+fn restarted(heads: &Heads, dispatched: u64) -> Heads {
     let mut bytes = Vec::new();
     heads.table().encode(&mut bytes);
-    Heads::new(1, HeadTable::decode(&bytes).unwrap(), taken)
+    Heads::new(1, HeadTable::decode(&bytes).unwrap(), dispatched)
 }
 
 proptest! {

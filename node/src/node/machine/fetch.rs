@@ -124,7 +124,7 @@ impl Machine {
     fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
         // With the lock, no batch of entries is half applied.
         let state = lock(&self.state);
-        let is_passed = state.taken.is_some_and(|taken| taken.index >= at);
+        let is_passed = state.dispatched.is_some_and(|dispatched| dispatched.index >= at);
         if is_passed && !self.registry.contains(named.id) {
             return Err(io::Error::other(format!(
                 "this node has later entries, which dropped {}",
@@ -322,15 +322,15 @@ impl Machine {
         self.registry.prune_tombstones(&manifest.ids());
         fault::point("install.stored");
         let mut state = lock(&self.state);
-        state.taken = manifest.position;
+        state.dispatched = manifest.position;
         state.memberships.clear();
         state.dropped.clone_from(&manifest.dropped);
         state.removed.clone_from(&manifest.removed);
         self.settings.send_replace(manifest.settings.clone());
         state.manifest = manifest;
         self.restore_heads(&state);
-        self.taken.send_replace(state.taken.map(|p| p.index));
-        state.taken.iter().for_each(|at| self.begin_term(at.term));
+        self.dispatched.send_replace(state.dispatched.map(|p| p.index));
+        state.dispatched.iter().for_each(|at| self.begin_term(at.term));
         Ok(())
     }
 }
