@@ -6,7 +6,7 @@ use super::client::ask;
 use super::message::{PeerRequest, PeerResponse};
 use crate::core::command::date_of;
 use crate::node::Node;
-use crate::node::calendar::SteadyClock;
+use crate::node::commit_clock::SteadyClock;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quire_raft::Payload;
@@ -41,7 +41,7 @@ pub(crate) async fn run(node: Weak<Node>) {
     };
     let (mut next, mut pause) = (Instant::now(), STEP_POLL_INTERVAL);
     while let Some(node) = node.upgrade() {
-        if !node.machine().calendar().is_compared() {
+        if !node.machine().commit_clock().is_compared() {
             (next, pause) = (Instant::now(), STEP_POLL_INTERVAL);
         }
         if Instant::now() >= next {
@@ -54,7 +54,7 @@ pub(crate) async fn run(node: Weak<Node>) {
     }
 }
 
-/// The time of the last applied transaction in the log. After a clean stop, the calendar doesn't get it again.
+/// The time of the last applied transaction in the log. After a clean stop, the commit clock doesn't get it again.
 async fn last_date(node: &Node) -> Option<u64> {
     for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
@@ -69,22 +69,22 @@ async fn last_date(node: &Node) -> Option<u64> {
 
 /// Compares this node's clock with those of the other voters, as their answers come. `stored` is the log's time at the start.
 async fn compare(node: &Arc<Node>, stored: Option<u64>) {
-    let calendar = node.machine().calendar();
+    let commit_clock = node.machine().commit_clock();
     let own = SteadyClock::read();
     let voters = node.raft_status().voters;
     let others: Vec<_> = voters.iter().copied().filter(|id| *id != node.id()).collect();
-    if others.is_empty() && !voters.is_empty() && !calendar.is_compared() {
-        calendar.correct(own, 0);
+    if others.is_empty() && !voters.is_empty() && !commit_clock.is_compared() {
+        commit_clock.correct(own, 0);
     }
-    let before = calendar.correction(own);
+    let before = commit_clock.correction(own);
     let mut asked: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
     let mut found = Vec::new();
     while let Some(answer) = asked.next().await {
         found.extend(answer);
         // The log overrules an earlier correction only if no further answer can.
-        let log = calendar.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
+        let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
         if let Some(correction) = correction(&found, before, log.map(|time| own.until(time))) {
-            calendar.correct(own, correction);
+            commit_clock.correct(own, correction);
         }
     }
 }

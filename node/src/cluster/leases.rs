@@ -181,7 +181,7 @@ pub enum ProposalFate {
 async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> ProposalFate {
     let proposal = database.write_path(|path| path.proposal_of(id));
     // The leader's clock dates it for all nodes, and for the archive.
-    match node.consensus().propose(date(command, node.machine().calendar().now())).await {
+    match node.consensus().propose(date(command, node.machine().commit_clock().now())).await {
         Ok(_) => {
             // The entry has ended the proposal, unless it waits for the database's new files.
             if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {

@@ -196,7 +196,7 @@ impl Reader {
         match Command::decode(bytes).map_err(io::Error::other)? {
             Command::Transaction { head, body } => {
                 let time =
-                    date_of(bytes).unwrap_or_else(|| self.node.machine().calendar().time(position.index));
+                    date_of(bytes).unwrap_or_else(|| self.node.machine().commit_clock().time(position.index));
                 let node = self.node.clone();
                 self.with(head.database, open, |chain, database| {
                     chain.transaction((&node, database), (position, time), &head, &body)

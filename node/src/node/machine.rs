@@ -25,7 +25,7 @@ use crate::db::apply::entry::{Entry, Logged};
 use crate::db::context::Context;
 use crate::db::database::Database;
 use crate::db::registry::Registry;
-use crate::node::calendar::Calendar;
+use crate::node::commit_clock::CommitClock;
 use crate::node::manifest::{Dropped, Manifest, ManifestError};
 use bytes::Bytes;
 use fetch::Fetches;
@@ -82,7 +82,7 @@ pub struct Machine {
     dispatched: watch::Sender<Option<u64>>,
     /// Changed with the lock of `state`.
     settings: watch::Sender<ClusterSettings>,
-    calendar: Calendar,
+    commit_clock: CommitClock,
     /// Raft, for transfers.
     consensus: OnceLock<Weak<dyn Consensus>>,
     fetches: Mutex<Fetches>,
@@ -120,7 +120,7 @@ impl Machine {
             storing: Mutex::default(),
             dispatched,
             settings,
-            calendar: Calendar::default(),
+            commit_clock: CommitClock::default(),
             consensus: OnceLock::new(),
             fetches: Mutex::default(),
         };
@@ -199,8 +199,8 @@ impl Machine {
     }
 
     /// When transactions were committed.
-    pub(crate) fn calendar(&self) -> &Calendar {
-        &self.calendar
+    pub(crate) fn commit_clock(&self) -> &CommitClock {
+        &self.commit_clock
     }
 
     /// Notes the term of the next entry.
@@ -238,7 +238,7 @@ impl Machine {
                 Ok(Command::Transaction { head, body } | Command::Part { head, body }) => {
                     let txn = Transaction::decode(&body).map_err(malformed)?;
                     if !matches!(txn.piece(), Piece::Part { .. }) {
-                        self.calendar.take(position.index, date_of(&bytes));
+                        self.commit_clock.record(position.index, date_of(&bytes));
                     }
                     let logged = Logged { position, head, body: body.clone() };
                     self.registry

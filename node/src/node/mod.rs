@@ -3,7 +3,7 @@
 pub mod access;
 pub(crate) mod apps;
 pub(crate) mod archived;
-pub(crate) mod calendar;
+pub(crate) mod commit_clock;
 pub(crate) mod claims;
 pub(crate) mod confirmed;
 pub mod identity;

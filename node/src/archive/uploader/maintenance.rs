@@ -101,13 +101,13 @@ impl Uploader<'_> {
     }
 
     pub(super) fn build_manifest(&self) -> ArchiveManifest {
-        let now = self.node.machine().calendar().now();
+        let now = self.node.machine().commit_clock().now();
         let taken = self.node.dispatched_index();
         // An unfinished large transaction needs its first part again.
         let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
         let missing = self.first_missing();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
-        let unread = (self.next <= taken).then(|| self.node.machine().calendar().time(self.next));
+        let unread = (self.next <= taken).then(|| self.node.machine().commit_clock().time(self.next));
         let time = self.oldest().into_iter().chain(unread).min().unwrap_or(now);
         let based = self.states.iter().filter(|(_, state)| state.has_base);
         let databases = based
@@ -169,7 +169,7 @@ impl Uploader<'_> {
         let keep = self.node.settings().get(|shared| shared.archive_keep)?;
         // A clock that jumps ahead must not expire everything.
         let latest = self.began.1 + self.began.0.elapsed().as_millis() as u64 + MAX_CLOCK_STEP_MS;
-        Some(Retention::new(keep, self.node.machine().calendar().clock().min(latest)))
+        Some(Retention::new(keep, self.node.machine().commit_clock().clock().min(latest)))
     }
 
     /// Surveys the archive: its size, its oldest state, and missing files.

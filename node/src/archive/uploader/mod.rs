@@ -217,7 +217,7 @@ impl<'a> Uploader<'a> {
             waiting: BTreeMap::new(),
             queued_bytes: 0,
             uploads: JoinSet::new(),
-            began: (now, node.machine().calendar().clock()),
+            began: (now, node.machine().commit_clock().clock()),
             maintained_at: now,
             written: None,
             manifest_checked_at: now,
@@ -341,7 +341,7 @@ impl<'a> Uploader<'a> {
         let malformed =
             |error: &dyn std::fmt::Display| ArchiveError::Node(format!("log entry {position}: {error}"));
         let node = self.node;
-        let time = || date_of(bytes).unwrap_or_else(|| node.machine().calendar().time(position.index));
+        let time = || date_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
         match Command::decode(bytes).map_err(|error| malformed(&error))? {
             Command::CreateDatabase { name, .. } => {
                 // If the name is taken, the new database never gets a transaction.

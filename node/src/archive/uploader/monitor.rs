@@ -49,7 +49,7 @@ pub(super) async fn run(node: &Arc<Node>) {
 pub(super) fn record_failure(node: &Node, why: &str) {
     let (archive, taken) = (node.archive(), node.dispatched_index());
     let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
-    let waits = (is_uploader(node) && taken > archived).then(|| node.machine().calendar().time(archived + 1));
+    let waits = (is_uploader(node) && taken > archived).then(|| node.machine().commit_clock().time(archived + 1));
     archive.failed(why.to_owned(), taken, waits);
 }
 
@@ -85,7 +85,7 @@ fn audit(node: &Node) {
 /// After the leader's clock was set back, records the times that it passes twice: from the last check until well
 /// after the next.
 fn check_clock(node: &Node, since_last: Duration) {
-    let calendar = node.machine().calendar();
+    let calendar = node.machine().commit_clock();
     // After a clean stop, only the archive has the time of the last commit.
     let archived = node.archive().status().map_or(0, |status| status.newest_time);
     let (clock, paused_at) = (calendar.clock(), calendar.now().max(archived));

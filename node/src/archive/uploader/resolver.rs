@@ -165,7 +165,7 @@ async fn through(
 
 /// Converts a relative time to an absolute one, and a time close to now to the newest state.
 fn resolve(node: &Node, point: PointInTime) -> Result<PointInTime, ArchiveError> {
-    let now = node.machine().calendar().now();
+    let now = node.machine().commit_clock().now();
     match point {
         // The clocks of clients and nodes may differ a little.
         PointInTime::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
@@ -196,7 +196,7 @@ async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Resu
             index
         }
         PointInTime::Entry(index) => index,
-        PointInTime::Time(time) => match node.machine().calendar().last_by(time) {
+        PointInTime::Time(time) => match node.machine().commit_clock().last_by(time) {
             Some(index) => index,
             None => newest().await?,
         },

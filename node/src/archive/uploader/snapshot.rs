@@ -130,7 +130,7 @@ impl Uploader<'_> {
             self.states.insert(id, DatabaseState::new(&database.name, last, 0));
             return;
         }
-        let time = self.node.machine().calendar().time(last);
+        let time = self.node.machine().commit_clock().time(last);
         let state = self.states.entry(id).or_insert_with(|| DatabaseState {
             has_base: false,
             ..DatabaseState::new(&database.name, last, last)
@@ -219,7 +219,7 @@ impl Uploader<'_> {
             known.iter().any(|known| known.database.name == name)
                 || self.states.values().any(|state| state.name == name)
         };
-        let time = self.node.machine().calendar().now();
+        let time = self.node.machine().commit_clock().now();
         for name in names.into_iter().filter(|name| !is_known(name)) {
             match compaction::ensure_tombstone(&self.archive.of(&name), index, time).await {
                 Ok(true) => info!(database = name, "recorded in the archive that the database was dropped"),

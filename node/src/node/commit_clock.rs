@@ -1,7 +1,7 @@
-//! Knows when transactions were committed. Their entries have the time; those of earlier versions get the
+//! The commit clock: records when transactions were committed. Their entries have the time; those of earlier versions get the
 //! time at which this node reads them from the log.
 //!
-//! Times never go back, so a time that is a day ahead would stop the calendar for a day. So the node follows
+//! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows
 //! its wall clock only while that runs evenly. A step counts once the clocks of other nodes confirm it
 //! (`cluster::clocks`).
 
@@ -23,7 +23,7 @@ const STEP_THRESHOLD_MS: u64 = 500;
 
 /// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
 #[derive(Debug, Default)]
-pub(crate) struct Calendar(Mutex<Dates>);
+pub(crate) struct CommitClock(Mutex<Dates>);
 
 #[derive(Debug, Default)]
 struct Dates {
@@ -77,9 +77,9 @@ impl SteadyClock {
     }
 }
 
-impl Calendar {
-    /// Takes a transaction's time from the log.
-    pub(crate) fn take(&self, index: u64, date: Option<u64>) {
+impl CommitClock {
+    /// Records a transaction's time from the log.
+    pub(crate) fn record(&self, index: u64, date: Option<u64>) {
         let mut dates = lock(&self.0);
         let now = dates.now();
         let time = date.unwrap_or(now).max(dates.last);
@@ -179,87 +179,87 @@ mod tests {
     /// A lone node said that the clocks of nodes differ, after every crash.
     #[test]
     fn a_replay_of_old_entries_raises_no_warning() {
-        let (calendar, now) = (Calendar::default(), unix_millis());
-        calendar.take(1, Some(now - 20 * SKEW_WARNING_MS));
-        calendar.take(2, Some(now - 10 * SKEW_WARNING_MS));
-        assert!(lock(&calendar.0).warned.is_none());
-        calendar.take(3, Some(now + 1000 * SKEW_WARNING_MS));
-        assert!(lock(&calendar.0).warned.is_some());
+        let (commit_clock, now) = (CommitClock::default(), unix_millis());
+        commit_clock.record(1, Some(now - 20 * SKEW_WARNING_MS));
+        commit_clock.record(2, Some(now - 10 * SKEW_WARNING_MS));
+        assert!(lock(&commit_clock.0).warned.is_none());
+        commit_clock.record(3, Some(now + 1000 * SKEW_WARNING_MS));
+        assert!(lock(&commit_clock.0).warned.is_some());
     }
 
     #[test]
     fn times_are_those_of_the_log_and_never_go_back() {
-        let calendar = Calendar::default();
-        assert_eq!(calendar.last_by(1000), None);
+        let commit_clock = CommitClock::default();
+        assert_eq!(commit_clock.last_by(1000), None);
         for (index, date) in [(5, 1000), (6, 1010), (8, 1200), (9, 900), (12, 1300)] {
-            calendar.take(index, Some(date));
+            commit_clock.record(index, Some(date));
         }
         assert_eq!(
-            [4, 5, 6, 8, 9, 12, 99].map(|index| calendar.time(index)),
+            [4, 5, 6, 8, 9, 12, 99].map(|index| commit_clock.time(index)),
             [1000, 1000, 1000, 1200, 1200, 1300, 1300]
         );
         assert_eq!(
-            [0, 999, 1000, 1199, 1200, 1299].map(|time| calendar.last_by(time)),
+            [0, 999, 1000, 1199, 1200, 1299].map(|time| commit_clock.last_by(time)),
             [4, 4, 7, 7, 11, 11].map(Some)
         );
-        assert_eq!(calendar.last_by(1300), None);
+        assert_eq!(commit_clock.last_by(1300), None);
 
         let future = unix_millis() + 60_000;
-        calendar.take(13, Some(future));
-        assert_eq!(calendar.now(), future);
+        commit_clock.record(13, Some(future));
+        assert_eq!(commit_clock.now(), future);
         // One of an earlier version.
-        calendar.take(14, None);
-        assert_eq!(calendar.time(14), future);
-        calendar.correct(SteadyClock::read(), 300_000);
-        assert!((future + 200_000..future + 300_000).contains(&calendar.now()));
+        commit_clock.record(14, None);
+        assert_eq!(commit_clock.time(14), future);
+        commit_clock.correct(SteadyClock::read(), 300_000);
+        assert!((future + 200_000..future + 300_000).contains(&commit_clock.now()));
     }
 
     /// A clock that was a day ahead for some seconds held up the log's time for that day.
     #[test]
     fn a_clock_that_is_set_counts_once_others_confirm_it() {
-        let calendar = Calendar::default();
+        let commit_clock = CommitClock::default();
         let date = unix_millis() - 60_000;
-        calendar.take(1, Some(date));
-        assert!(calendar.now() < date + 1000, "of a restart, only the log's time is known");
-        calendar.correct(SteadyClock::read(), 0);
-        assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
+        commit_clock.record(1, Some(date));
+        assert!(commit_clock.now() < date + 1000, "of a restart, only the log's time is known");
+        commit_clock.correct(SteadyClock::read(), 0);
+        assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
         // As if the clock had been set by a day.
-        lock(&calendar.0).compared = Some(SteadyClock::starting_at(unix_millis() - 86_400_000));
-        assert!(!calendar.is_compared() && calendar.now() + 50_000 < unix_millis());
-        calendar.correct(SteadyClock::read(), 0);
-        assert!(calendar.is_compared() && calendar.now() + 1000 > unix_millis());
+        lock(&commit_clock.0).compared = Some(SteadyClock::starting_at(unix_millis() - 86_400_000));
+        assert!(!commit_clock.is_compared() && commit_clock.now() + 50_000 < unix_millis());
+        commit_clock.correct(SteadyClock::read(), 0);
+        assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
     }
 
     /// The clock was set right while a comparison waited for a dead node. Its correction was then added to the new time,
     /// which put the log two hours ahead.
     #[test]
     fn a_correction_applies_to_the_clock_that_was_compared() {
-        let calendar = Calendar::default();
+        let commit_clock = CommitClock::default();
         let compared = SteadyClock::starting_at(unix_millis() - 7_200_000);
-        calendar.correct(compared, 7_200_000);
-        assert!(calendar.now().abs_diff(unix_millis()) < 60_000);
-        assert!(!calendar.is_compared(), "the new clock is compared anew");
+        commit_clock.correct(compared, 7_200_000);
+        assert!(commit_clock.now().abs_diff(unix_millis()) < 60_000);
+        assert!(!commit_clock.is_compared(), "the new clock is compared anew");
     }
 
     /// Many commits in a node's first moments held up the log's time, and restores by time had some that came later.
     #[tokio::test(start_paused = true)]
     async fn commits_do_not_slow_down_the_time() {
-        let calendar = Calendar::default();
+        let commit_clock = CommitClock::default();
         let begin = unix_millis() - 60_000;
-        calendar.take(0, Some(begin));
+        commit_clock.record(0, Some(begin));
         for index in 1..=1000 {
             tokio::time::advance(Duration::from_micros(400)).await;
-            calendar.take(index, Some(calendar.now()));
+            commit_clock.record(index, Some(commit_clock.now()));
         }
-        assert_eq!(calendar.now(), begin + 400);
+        assert_eq!(commit_clock.now(), begin + 400);
     }
 
     #[test]
     fn memory_is_bounded() {
-        let calendar = Calendar::default();
+        let commit_clock = CommitClock::default();
         let most = MAX_SAMPLES as u64;
-        (1..=most + 9).for_each(|index| calendar.take(index, Some(SAMPLE_INTERVAL_MS * index)));
-        assert_eq!(lock(&calendar.0).all.len(), MAX_SAMPLES);
-        assert_eq!((calendar.time(1), calendar.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
+        (1..=most + 9).for_each(|index| commit_clock.record(index, Some(SAMPLE_INTERVAL_MS * index)));
+        assert_eq!(lock(&commit_clock.0).all.len(), MAX_SAMPLES);
+        assert_eq!((commit_clock.time(1), commit_clock.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
     }
 }
