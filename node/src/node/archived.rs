@@ -40,7 +40,7 @@ pub(crate) struct ArchiveStatus {
     /// Bytes that this node has uploaded.
     pub bytes: u64,
     pub size: u64,
-    /// Its oldest moment, in milliseconds since 1970.
+    /// Its oldest point in time, in milliseconds since 1970.
     pub oldest: Option<u64>,
     /// The fault, from the first failure until everything that was committed by then is archived.
     pub error: Option<String>,
@@ -71,7 +71,7 @@ pub(crate) struct ArchiveStatus {
     pub read_at: Option<Instant>,
     /// The leader's report.
     #[serde(skip)]
-    told: Option<(u64, String)>,
+    leader_fault: Option<(u64, String)>,
     /// When the last upload succeeded, and how many attempts have failed since.
     #[serde(skip)]
     moved: Option<Instant>,
@@ -104,7 +104,7 @@ struct Fault {
 /// The part of the leader's [`ArchiveStatus`] that the other nodes get.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Told {
+pub(crate) struct LeaderReport {
     waits_since: Option<u64>,
     delay_ms: u64,
     error: Option<String>,
@@ -138,7 +138,7 @@ impl ArchiveStatus {
     }
 
     /// Notes that this node could read the archive's record.
-    pub(crate) fn followed(&mut self, index: Option<u64>) {
+    pub(crate) fn record_followed(&mut self, index: Option<u64>) {
         (self.index, self.fault, self.delayed, self.lacks_since) = (index, None, None, None);
     }
 
@@ -170,11 +170,11 @@ impl ArchiveStatus {
         Some(format!("it has lacked entry {last} of {name}{others} since {}", rfc3339(backlog.since)))
     }
 
-    /// Takes the leader's report.
-    pub(crate) fn hears(&mut self, leader: u64, told: Told) {
-        (self.waits_since, self.delay_ms) = (told.waits_since, told.delay_ms);
-        (self.gaps, self.holes, self.foreign) = (told.gaps, told.holes, told.foreign);
-        self.told = told.error.map(|why| (leader, why));
+    /// Records the leader's report.
+    pub(crate) fn record_report(&mut self, leader: u64, report: LeaderReport) {
+        (self.waits_since, self.delay_ms) = (report.waits_since, report.delay_ms);
+        (self.gaps, self.holes, self.foreign) = (report.gaps, report.holes, report.foreign);
+        self.leader_fault = report.error.map(|why| (leader, why));
     }
 
     /// Whether an attempt has failed, and the archive still lacks what waited then.
@@ -190,16 +190,16 @@ impl ArchiveStatus {
     /// The fault, and the node that has found it; `node` is this one.
     fn fault(&self, node: u64) -> Option<(u64, String)> {
         let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
-        let still = || {
-            let is_still = self.moved.is_none_or(|moved| moved.elapsed() > STALL_TIMEOUT);
+        let stalled = || {
+            let is_idle = self.moved.is_none_or(|moved| moved.elapsed() > STALL_TIMEOUT);
             // Uploading all pages of a large database takes long.
             let is_uploading = self.uploads && self.waits_since.is_some() && self.lacks_since.is_none();
-            let is_late = is_uploading && is_still && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
+            let is_late = is_uploading && is_idle && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
             is_late.then(|| {
                 format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
             })
         };
-        let found = own.cloned().or_else(still).map(|why| (node, why)).or_else(|| self.told.clone());
+        let found = own.cloned().or_else(stalled).map(|why| (node, why)).or_else(|| self.leader_fault.clone());
         found.or_else(|| Some((node, self.overdue()?)))
     }
 }
@@ -319,7 +319,7 @@ impl ArchiveState {
     }
 
     /// Notes that a part of a large upload has succeeded.
-    pub(crate) fn moves(&self) {
+    pub(crate) fn record_progress(&self) {
         self.update(|status| status.moved = Some(Instant::now()));
     }
 
@@ -335,10 +335,10 @@ impl ArchiveState {
     }
 
     /// Notes that this node uploads from now on. Earlier faults stay until they are over.
-    pub(crate) fn takes_over(&self, dispatched: u64) {
+    pub(crate) fn take_over(&self, dispatched: u64) {
         self.update(|status| {
             status.moved = Some(Instant::now());
-            if let Some((node, why)) = status.told.take() {
+            if let Some((node, why)) = status.leader_fault.take() {
                 let why = format!("node {node}: {why}");
                 status.fault.get_or_insert(Fault {
                     why,
@@ -355,7 +355,7 @@ impl ArchiveState {
     pub(crate) fn found(&self, index: Option<u64>) -> bool {
         let mut seen = lock(&self.seen);
         match index {
-            Some(_) => _ = self.sees(&mut seen),
+            Some(_) => _ = self.record_seen(&mut seen),
             None if seen.is_known => _ = seen.gone.get_or_insert_with(Instant::now),
             None => {}
         }
@@ -367,7 +367,7 @@ impl ArchiveState {
     }
 
     /// Notes that the archive exists. Returns whether it was known.
-    fn sees(&self, seen: &mut Seen) -> bool {
+    fn record_seen(&self, seen: &mut Seen) -> bool {
         let before = std::mem::replace(seen, Seen { is_known: true, gone: None });
         if !before.is_known {
             let url = self.url().unwrap_or_default();
@@ -389,8 +389,8 @@ impl ArchiveState {
     }
 
     /// Notes that a new archive has begun. True: there was one before.
-    pub(crate) fn begins_anew(&self) -> bool {
-        self.sees(&mut lock(&self.seen))
+    pub(crate) fn record_new_archive(&self) -> bool {
+        self.record_seen(&mut lock(&self.seen))
     }
 
     /// Whether everything up to an entry is archived.
@@ -411,12 +411,12 @@ impl ArchiveState {
     /// Waits until everything up to an entry is archived, which is uploaded at once if this node uploads.
     /// False: it wasn't in time.
     pub(crate) async fn wait(&self, index: u64, timeout: Duration) -> bool {
-        self.hurry(index);
+        self.request_upload(index);
         self.wait_for(timeout, |status| status.index >= Some(index)).await
     }
 
     /// Requests that everything up to an entry is uploaded at once.
-    fn hurry(&self, index: u64) {
+    fn request_upload(&self, index: u64) {
         self.awaited.send_if_modified(|awaited| {
             let is_later = *awaited < index;
             *awaited = index.max(*awaited);
@@ -426,7 +426,7 @@ impl ArchiveState {
 
     /// The same, but no longer than until the next attempt fails.
     pub(crate) async fn wait_once(&self, index: u64, timeout: Duration) -> bool {
-        self.hurry(index);
+        self.request_upload(index);
         let failures = self.status.borrow().as_ref().map_or(0, |status| status.failures);
         let is_settled = |status: &ArchiveStatus| status.index >= Some(index) || status.failures > failures;
         self.wait_for(timeout, is_settled).await && self.has(index)
@@ -515,26 +515,26 @@ mod tests {
     #[test]
     fn other_nodes_say_what_the_leader_says_and_the_next_one_goes_on() {
         let archive = archive();
-        let told = |error: Option<&str>| Told { error: error.map(str::to_owned), ..Told::default() };
-        let follow = |told: Option<(u64, Told)>| {
+        let report = |error: Option<&str>| LeaderReport { error: error.map(str::to_owned), ..LeaderReport::default() };
+        let follow = |report: Option<(u64, LeaderReport)>| {
             archive.update(|status| {
-                status.followed(Some(7));
-                told.into_iter().for_each(|(leader, told)| status.hears(leader, told));
+                status.record_followed(Some(7));
+                report.into_iter().for_each(|(leader, report)| status.record_report(leader, report));
             });
         };
-        follow(Some((2, told(Some("denied")))));
+        follow(Some((2, report(Some("denied")))));
         assert_eq!(archive.fault().as_deref(), Some("node 2: denied"));
         // The leader doesn't answer now.
         follow(None);
         let status = archive.status().unwrap();
         assert_eq!((status.failed_on, status.error.as_deref()), (Some(2), Some("denied")));
-        archive.takes_over(9);
+        archive.take_over(9);
         assert_eq!(archive.status().unwrap().failed_on, Some(1));
         archive.update(ArchiveStatus::written);
         archive.update(|status| status.reached(Some(9)));
         assert_eq!(archive.fault(), None);
-        follow(Some((3, told(Some("away")))));
-        follow(Some((3, told(None))));
+        follow(Some((3, report(Some("away")))));
+        follow(Some((3, report(None))));
         assert_eq!(archive.fault(), None);
     }
 }

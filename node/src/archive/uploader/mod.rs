@@ -80,7 +80,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
     // After a recovery, the new epoch comes first.
     let recovered = node.raft().recovered_at();
     let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
-    node.archive().takes_over(node.dispatched_index());
+    node.archive().take_over(node.dispatched_index());
     let mut uploader = Uploader::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
     while is_uploader(node) {
@@ -243,7 +243,7 @@ impl<'a> Uploader<'a> {
                 let manifest = uploader.build_manifest();
                 archive.write_manifest(&manifest, true).await?;
                 uploader.written = Some(manifest);
-                if node.archive().begins_anew() && !has_entire_log {
+                if node.archive().record_new_archive() && !has_entire_log {
                     warn!("the archive is gone; starting a new one from snapshots of the current databases");
                     node.archive().update(|status| status.gaps += 1);
                 }

@@ -7,7 +7,7 @@ use crate::archive::ArchiveError;
 use crate::archive::store::{Archive, abort_unfinished};
 use crate::cluster::{self, PeerRequest, PeerResponse};
 use crate::node::Node;
-use crate::node::archived::{Ending, Told};
+use crate::node::archived::{Ending, LeaderReport};
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -189,7 +189,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
             () = node.archive().ends(&ending) => None,
         };
         if let Some((leader, report)) = report {
-            node.archive().update(|status| status.hears(leader, report));
+            node.archive().update(|status| status.record_report(leader, report));
         }
         let began = std::time::Instant::now();
         let manifest = archive.manifest().await?;
@@ -197,7 +197,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         observe(node, manifest.as_ref())?;
         let index = manifest.as_ref().map(|manifest| manifest.index);
         node.archive().update(|status| {
-            status.followed(index);
+            status.record_followed(index);
             status.read_at = index.and(Some(began));
             if let Some(manifest) = &manifest {
                 (status.size, status.oldest) = (manifest.size, manifest.oldest);
@@ -219,11 +219,11 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
 }
 
 /// The leader's report on its uploads, if it responds. Earlier versions refuse the request.
-async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, Told)> {
+async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, LeaderReport)> {
     let leader = node.raft_status().leader.filter(|leader| *leader != node.id())?;
     match cluster::ask(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {
         PeerResponse::Report(report) => Some((leader, serde_json::from_value(report).ok()?)),
-        PeerResponse::Refused(_) => Some((leader, Told::default())),
+        PeerResponse::Refused(_) => Some((leader, LeaderReport::default())),
         _ => None,
     }
 }

@@ -154,7 +154,7 @@ impl LargeUpload {
             bytes += (journal.len() + pages.len()) as u64;
             to_journal.put(journal).await?;
             to_pages.put(pages).await?;
-            node.archive().moves();
+            node.archive().record_progress();
         }
         let (journal, pages) =
             (encoders.journal.finish().map_err(|error| failed(&error))?, encoders.pages.finish());
