@@ -148,7 +148,7 @@ mod tests {
 
     /// Members may be replaced, and nodes be down, while a clock is wrong.
     #[test]
-    fn with_one_other_clock_the_time_goes_on_as_it_was() {
+    fn with_one_other_clock_the_time_is_unchanged() {
         for (other, before, now) in [
             (10, Some(0), Some(0)),
             (-60_000, Some(-60_003), Some(-60_003)),

@@ -370,7 +370,7 @@ async fn acquire(
 ) {
     let places = async {
         let one = database.lease_requests.acquire().await.ok()?;
-        Some((one, node.asking.acquire().await.ok()?))
+        Some((one, node.lease_permits.acquire().await.ok()?))
     };
     // If no permit is free in time, the session is notified by [`Database::poll_writers`].
     let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };

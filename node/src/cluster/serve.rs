@@ -89,7 +89,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::HasRoom => {
             return node
-                .why_not_lead()
+                .disk_fault()
                 .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
         }
         PeerRequest::AwaitArchive { index } => {
@@ -110,7 +110,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
         }
         PeerRequest::ReadsArchive { from } => {
-            if node.why_not_lead().is_some() || node.raft_status().purged_index >= Some(from) {
+            if node.disk_fault().is_some() || node.raft_status().purged_index >= Some(from) {
                 return Err(PeerResponse::Unavailable("this node can't take over the uploads".into()));
             }
             let status = node.archive().status().filter(|status| !status.has_failed());

@@ -162,12 +162,12 @@ impl Config {
         ensure(is_longer, "--election-timeout-ms", "must be at least three heartbeats")?;
         let deadline =
             within(100..=600_000, "--commit-timeout-ms", args.commit_timeout_ms.unwrap_or(10_000))?;
-        let lease_timeout = |flag, ms: Option<u64>| {
+        let parse_timeout = |flag, ms: Option<u64>| {
             ms.map(|ms| within(100..=3_600_000, flag, ms).map(Duration::from_millis)).transpose()
         };
         let lease_timeout = LeaseTimeouts {
             progress: parsed.lease_timeout,
-            silence: lease_timeout("--stopped-timeout-ms", args.stopped_timeout_ms)?
+            silence: parse_timeout("--stopped-timeout-ms", args.stopped_timeout_ms)?
                 .unwrap_or(LeaseTimeouts::default().silence),
         };
         let most = within(1..=65_536, "--max-open-databases", args.max_open_databases.unwrap_or(256))?;

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_no_transaction_and_a_transaction_no_part() {
+    fn parts_and_transactions_are_not_interchangeable() {
         for (piece, wrong) in [(Piece::Whole, 5), (Piece::Part { sequence: 0 }, 1)] {
             let mut bytes = BytesMut::zeroed(TRANSACTION_PREFIX);
             let checksum = DbChecksum(0);

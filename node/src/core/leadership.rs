@@ -51,7 +51,7 @@ impl Leadership {
 
     /// Leader only: whether a member that was last active at this time is up, by its answers to heartbeats.
     /// False for nodes that aren't members.
-    pub fn hears(&self, node: u64, since: Instant) -> bool {
+    pub fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
         let last = status.heard.get(&node).map_or(since, |&heard| heard.max(since));

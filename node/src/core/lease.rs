@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_gives_way_only_to_others_and_not_while_it_goes_on() {
+    fn a_holder_yields_only_to_waiters_and_not_while_it_progresses() {
         let (mut t, now) = table();
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_lives_keeps_its_lease() {
+    fn a_live_holder_keeps_its_lease() {
         let timeouts = LeaseTimeouts::default();
         let silence = timeouts.silence;
         let (mut t, mut now) = (LeaseTable::new(100, timeouts), Instant::now());
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_on_progress_holds_for_who_lives() {
+    fn the_progress_timeout_applies_to_a_live_holder() {
         let (mut t, now) = table();
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();

@@ -239,7 +239,7 @@ impl ClusterView for Context {
     }
 
     fn is_reachable(&self, node: u64, since: Instant) -> bool {
-        self.leadership.hears(node, since)
+        self.leadership.has_heard_from(node, since)
     }
 
     fn lease_timeouts(&self) -> LeaseTimeouts {

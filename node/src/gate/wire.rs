@@ -98,7 +98,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn what_does_not_fit_waits_for_room_and_arrives_whole() {
+    async fn a_large_write_waits_for_capacity_and_arrives_intact() {
         let (app, node) = UnixStream::pair().unwrap();
         let (_reader, mut writer) = split(node).unwrap();
         let (mut reader, _writer) = split(app).unwrap();

@@ -60,7 +60,7 @@ pub async fn watch(node: Arc<Node>) {
         for number in 0.. {
             let databases = node.registry().directory().to_owned();
             probing.send_replace(Some(number));
-            node.set_no_room(spawn_blocking(move || probe(&databases)).await.ok().flatten());
+            node.set_space_error(spawn_blocking(move || probe(&databases)).await.ok().flatten());
             probing.send_replace(None);
             sleep(PROBE_INTERVAL).await;
         }
@@ -94,7 +94,7 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
         sleep(CHECK_INTERVAL).await;
         let leads = node.raft_status().state == ServerState::Leader;
         // Small transactions may still fit in, when larger ones are refused.
-        let Some(why) = node.why_not_lead().filter(|_| leads) else {
+        let Some(why) = node.disk_fault().filter(|_| leads) else {
             said = false;
             continue;
         };

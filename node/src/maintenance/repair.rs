@@ -66,10 +66,10 @@ enum Obstacle {
 }
 
 impl RepairError {
-    /// The reason with its remedy. `lacked_room` says that the database needs a repair because of a full
+    /// The reason with its remedy. `was_disk_full` says that the database needs a repair because of a full
     /// disk. The text only recommends a backup when no node has the pages, as it replaces the database on all
     /// nodes.
-    fn remedy(&self, name: &str, directory: &Path, lacked_room: bool) -> String {
+    fn remedy(&self, name: &str, directory: &Path, was_disk_full: bool) -> String {
         let backup = format!("restore a backup: quire restore FILE --db {name} --force");
         let disk = directory.display();
         match self {
@@ -80,7 +80,7 @@ impl RepairError {
                 format!("{self}; end long reads of {name} on this node: the node goes on by itself")
             }
             RepairError::Files(_) => format!("{self}; see to the disk of {disk}: the node goes on by itself"),
-            _ if lacked_room => format!(
+            _ if was_disk_full => format!(
                 "{self}. Nothing is lost: make room on the disk of {disk}, and restart the node, whose log has the rest"
             ),
             RepairError::Alone => format!("{self}; {backup}"),
@@ -401,8 +401,8 @@ mod tests {
             RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
         };
         let full = ErrorKind::StorageFull;
-        let remedy = |error: &RepairError, lacked_room| error.remedy("app", Path::new("/db"), lacked_room);
-        for (error, lacked_room, advice) in [
+        let remedy = |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
+        for (error, was_disk_full, advice) in [
             (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
             (RepairError::Alone, true, "make room on the disk of /db, and restart the node"),
             (failed(Obstacle::Refused), true, "make room on the disk of /db, and restart the node"),
@@ -414,14 +414,14 @@ mod tests {
             (failed(Obstacle::Network), false, "start the others"),
             (failed(Obstacle::Time), false, "the node tries again"),
         ] {
-            let said = remedy(&error, lacked_room);
+            let said = remedy(&error, was_disk_full);
             assert!(said.contains(advice), "{said}");
-            assert!(!lacked_room || !said.contains("restore"), "{said}");
+            assert!(!was_disk_full || !said.contains("restore"), "{said}");
         }
     }
 
     #[test]
-    fn a_scrub_goes_on_where_it_was_and_begins_when_it_is_time() {
+    fn a_scrub_resumes_and_begins_when_due() {
         let pause = 3600;
         let at = |next, ended, now| begins(ScrubMark { next, ended }, now, Duration::from_secs(pause));
         assert_eq!(at(None, 0, 1 << 40), Some(PageNo(1)), "never before");

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_say_what_the_leader_says_and_the_next_one_goes_on() {
+    fn followers_and_the_next_leader_report_the_leaders_fault() {
         let archive = archive();
         let report = |error: Option<&str>| LeaderReport { error: error.map(str::to_owned), ..LeaderReport::default() };
         let follow = |report: Option<(u64, LeaderReport)>| {

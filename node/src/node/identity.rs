@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_identity_says_what_to_do() {
+    fn an_invalid_identity_gives_a_remedy() {
         let mut cluster = [0; 16];
         (cluster[1], cluster[15]) = (1, 255);
         let identity = Identity { cluster, node: 7 };

@@ -96,7 +96,7 @@ pub struct Node {
     started: SystemTime,
     started_at: Instant,
     /// Why the databases' disk is full ([`crate::maintenance::disk`]).
-    no_room: Mutex<Option<String>>,
+    space_error: Mutex<Option<String>>,
     /// Which write has not finished, while a disk is stalled.
     disk_stalled: Mutex<Option<String>>,
     /// The first session id of this process. Lower ids are of earlier processes.
@@ -104,7 +104,7 @@ pub struct Node {
     /// The next session's id.
     sessions: AtomicU64,
     /// Places for requests to the leader that wait for a lease there.
-    pub(crate) asking: Semaphore,
+    pub(crate) lease_permits: Semaphore,
 }
 
 impl Node {
@@ -134,11 +134,11 @@ impl Node {
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),
-            no_room: Mutex::default(),
+            space_error: Mutex::default(),
             disk_stalled: Mutex::default(),
             incarnation,
             sessions: AtomicU64::new(incarnation),
-            asking: Semaphore::new(MAX_LEASE_REQUESTS),
+            lease_permits: Semaphore::new(MAX_LEASE_REQUESTS),
         })
     }
 
@@ -260,7 +260,7 @@ impl Node {
 
     /// Why writes are refused, if the disk of the log or of the databases is full.
     pub fn disk_full(&self) -> Option<String> {
-        self.parts.consensus.disk_full().or_else(|| self.no_room())
+        self.parts.consensus.disk_full().or_else(|| self.space_error())
     }
 
     /// Why writes are refused, if one of the two is stalled.
@@ -273,20 +273,20 @@ impl Node {
     }
 
     /// Why another node should lead: "disk is full: …", or "disk is stalled: …".
-    pub fn why_not_lead(&self) -> Option<String> {
-        let full = self.raft().log_growth_error().or_else(|| self.no_room());
+    pub fn disk_fault(&self) -> Option<String> {
+        let full = self.raft().log_growth_error().or_else(|| self.space_error());
         full.map(|why| format!("disk is full: {why}"))
             .or_else(|| Some(format!("disk is stalled: {}", self.disk_stalled()?)))
     }
 
     /// Why the databases' disk is full, as of the last check.
-    pub fn no_room(&self) -> Option<String> {
-        lock(&self.no_room).clone()
+    pub fn space_error(&self) -> Option<String> {
+        lock(&self.space_error).clone()
     }
 
     /// Records whether the databases' disk has room.
-    pub fn set_no_room(&self, why: Option<String>) {
-        *lock(&self.no_room) = why;
+    pub fn set_space_error(&self, why: Option<String>) {
+        *lock(&self.space_error) = why;
     }
 
     pub fn socket_path(&self) -> PathBuf {

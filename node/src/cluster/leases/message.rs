@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_what_is_spoken_here() {
+    fn another_version_is_refused_with_the_supported_one() {
         let mut bytes = LeaseRequest::Release { database: DbId(1), token: 2, linger: true }.encode().to_vec();
         bytes[1] = 2;
         assert_eq!(LeaseRequest::decode(&bytes.clone().into()), None);
