@@ -1,4 +1,4 @@
-//! A node's files, its entries, and what nodes say to each other, against golden files: see `tests/golden/golden.rs`.
+//! A node's files, its entries, and the messages between nodes, against golden files: see `tests/golden/golden.rs`.
 
 #[path = "../../tests/golden/golden.rs"]
 mod files;
@@ -372,7 +372,7 @@ fn golden_requests_of_nodes() {
     }
     let (raft_addr, http_addr) = address();
     let responses = [
-        // As earlier versions say it.
+        // As earlier versions send it.
         PeerResponse::Hello {
             node_id: 2,
             initialized: true,

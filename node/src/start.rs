@@ -59,7 +59,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{error, info, warn};
 
-/// Interval between two looks for unused databases.
+/// Interval between checks for unused databases.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a start waits for one database to apply its entries.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -260,7 +260,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(repair::scrub(node.clone()));
     tokio::spawn(repair::watch(node.clone()));
     tokio::spawn(takeover::run(node.clone(), asked.changed));
-    // Databases that were found changed or damaged when they were opened.
+    // Databases that were found changed or corrupt when they were opened.
     for database in node.registry().open_databases().iter().filter(|database| database.fenced().is_some()) {
         warn!(database = database.name, "fenced: {}", database.fenced().unwrap_or_default());
     }
@@ -300,7 +300,7 @@ pub(crate) fn begin(node: &Arc<Node>) {
     node.spawn(runs::void_abandoned(node.clone()));
 }
 
-/// Makes the node part of a cluster, if it isn't: a new one, or the one it is told to join.
+/// Makes the node part of a cluster, if it isn't: a new one, or the one named by `--join`.
 pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     if node.raft().is_initialized() {
         join::check_own(node, &node.config().join).await.map_err(NodeError::Cluster)?;
@@ -462,7 +462,7 @@ pub(crate) fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| NodeError::Locked(path.to_owned()))
 }
 
-/// The key: from the file named, from the directory, or from an invitation; made anew only where a new cluster of one starts.
+/// The key: from the file named, from the directory, or from an invitation; generated only for a new single-node cluster.
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
     let key = key::newest(&config.data_dir, find_key(config)?)?;
     if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {

@@ -4,13 +4,13 @@
 //! configuration, or lists it without the vote that it wants. It may know no leader, and the leader may not
 //! know its address. So it asks every node that it knows, which also tells them its address.
 //!
-//! If the leader has moved, too, neither can reach the other. So a leader looks for silent members at its own
+//! If the leader has moved, too, neither can reach the other. So a leader probes for silent members at its own
 //! `--join` addresses.
 //!
 //! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was removed:
 //! Raft sends nothing to a former member, not even that.
 //!
-//! A member doesn't move while it answers at its old address. The node that claims so is a copy, such as a cloned
+//! A member doesn't move while it answers at its old address. The node that claims so is a duplicate, such as a cloned
 //! VM, and stops: two processes with one id could both be elected in a term.
 
 use super::client::{ATTEMPT_TIMEOUT, ask_address};
@@ -28,12 +28,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-/// A node that has heard from no leader for this many times the usual patience asks whether it still is a
+/// A node that has heard from no leader for this multiple of the usual timeout asks whether it still is a
 /// member.
 const SILENCE_FACTOR: u32 = 2;
-/// The longest pause between announcements.
+/// The longest backoff between announcements.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Pause between log lines about the same fact.
+/// Minimum interval between log lines about the same fact.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason for an announcement.
@@ -69,7 +69,7 @@ enum Answer {
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
-    // Without a leader nobody else would tell a copy, and it might be elected.
+    // Without a leader nobody else would notify a duplicate, and it might be elected.
     node.raft().stand_for_election(false);
     if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
         return Err(duplicate(&node, &address));
@@ -101,7 +101,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
         if misses_somebody && looked.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
-            // If both have moved, a member can't announce itself here. It may be where this node was told to join.
+            // If both have moved, a member can't announce itself here. It may be at one of the `--join` addresses.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
             let told = config.join.iter().filter(|address| !is_known(address));
             join_all(told.map(|address| meet(&node, address))).await;
@@ -123,7 +123,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
             parting::has_back(&node);
             has_lent = false;
         }
-        // The only voter elects itself in a moment, and then tells itself.
+        // The only voter will elect itself shortly, and then announce to itself.
         let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
         match concern(known, votes, &node.peer, wants_vote, silent) {
             None => {
@@ -225,7 +225,7 @@ async fn meet(node: &Arc<Node>, address: &str) {
     }
 }
 
-/// Keeps a copy of a running member from acting for it while it stops, and returns the reason.
+/// Keeps a duplicate of a running member from acting for it while it stops, and returns the reason.
 fn duplicate(node: &Node, address: &str) -> String {
     let why = format!(
         "node {} is already running at {address}, and this data directory is a copy of its own. To add a node, start \

@@ -1,5 +1,5 @@
 //! Creates, drops and verifies databases of the whole cluster, by log entries that the leader appends. This node then
-//! opens its copy.
+//! opens its replica.
 
 use crate::cluster::{LeaderError, PeerRequest, ask_leader, read_index};
 use crate::core::command::DbId;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long an open may wait for the cluster.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long an open waits for a repair or for new files. Both usually take a moment.
+/// How long an open waits for a repair or for new files. Both are usually quick.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -17,22 +17,22 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
-/// Between two renewals.
+/// Interval between renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Limit for one attempt to renew a claim. The leader may be far away, and has to hear from a quorum.
+/// Timeout for one attempt to renew a claim. The leader may be far away, and has to hear from a quorum.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between two attempts of a node that stands by.
+/// Interval between attempts of a standby node.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for a node that has the claim.
+/// Interval between attempts of a node that holds the claim.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The same after a failed attempt.
+/// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a claim that it couldn't renew for this long, which is before the leader does.
 const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
 /// How often an app's start waits for databases that lag. Another app may keep one from catching up, and must
-/// not delay this start for ever.
+/// not delay this start forever.
 const MAX_CATCH_UP_WAITS: u32 = 5;
-/// Limit for the last holder's proposals to reach Raft.
+/// Timeout for the last holder's proposals to reach Raft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The refusal for a connection that the leader doesn't let write.
@@ -114,7 +114,7 @@ fn reachable(address: String, node: &str) -> String {
     }
 }
 
-/// A node's wish to run an app, for as long as this lives.
+/// A node's request to run an app, withdrawn when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Claim {
     node: Arc<Node>,
@@ -227,7 +227,7 @@ impl Claim {
         }
     }
 
-    /// Notes that the claim is lost. A command that stands by wasn't told that it had one, so it asks again.
+    /// Notes that the claim is lost. A command on standby wasn't notified that it had one, so it asks again.
     fn lose(&mut self, why: &str) {
         if let Some(number) = self.number.take() {
             self.node.claims.lose(number);

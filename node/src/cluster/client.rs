@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Between attempts.
+/// Delay between attempts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Limit for one attempt at one node.
+/// Timeout for one attempt at one node.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for the leader's read index. The leader may be dead, and this node its successor.
+/// Timeout for the leader's read index. The leader may be dead, and this node its successor.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the leader did not serve a request.

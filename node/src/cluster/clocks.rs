@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The longest pause between questions to the others. It is shorter at first, as answers are inexact while
+/// The longest interval between comparisons with other nodes. It is shorter at first, as answers are inexact while
 /// nodes start.
 const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Answers that take longer are ignored, as the time in them may be wrong by half of that.
@@ -107,7 +107,7 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
     }
 }
 
-/// Asks another node for its time. Earlier versions don't say it.
+/// Asks another node for its time. Earlier versions don't report it.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
     let asked = Instant::now();
     let answer = ask(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;

@@ -1,4 +1,4 @@
-//! Has a node enter a cluster: the one that it is told to join, or a new one that it starts with others.
+//! Joins the configured cluster, or bootstraps a new one with other nodes.
 
 use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, ask_address};
 use super::message::{PeerRequest, PeerResponse};
@@ -16,13 +16,13 @@ use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
-/// Limit for a node to say which cluster it belongs to.
+/// Timeout for a node to report which cluster it belongs to.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
 const JOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 const OTHER_KEY: &str =
     "; is its cluster key another, or was it rotated since this invitation or key file was made?";
-/// Pause between log lines about the same fact.
+/// Minimum interval between log lines about the same fact.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
@@ -205,7 +205,7 @@ pub async fn bootstrap(
                     archives.extend(archive);
                     met.insert(node_id, Peer { raft_addr, http_addr });
                 }
-                // A node that is starting answers so, and is asked again in a moment.
+                // A node that is starting gives this response; retry shortly.
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
                 Ok(other) => return Err(format!("{address} answered {other:?}")),
                 Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {

@@ -44,17 +44,17 @@ use tracing::{debug, warn};
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// How much longer than that the answer may take. A lease that comes then is returned.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
-/// Limit for the answer to a proposal; longer than Raft's own.
+/// Timeout for the answer to a proposal; longer than Raft's own.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// The same once another node leads, as the old leader may still answer.
+/// The remaining timeout once another node leads, as the old leader may still answer.
 const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit for the leader to open a database's files.
+/// Timeout for the leader to open a database's files.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for a request that needs no wait.
+/// Timeout for a request that needs no wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for a barrier, and for the proposals before it to reach Raft.
+/// Timeout for a barrier, and for the proposals before it to reach Raft.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between attempts.
+/// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A token that no lease has.
@@ -480,7 +480,7 @@ pub async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, tok
 
                 return database.conclude(id).await;
             }
-            // This goes on even if the app is gone, as the database grants no lease while the transaction is
+            // This continues even if the app is gone, as the database grants no lease while the transaction is
             // pending.
             Err(why) if complained.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
                 complained = Some(clock::now());

@@ -271,7 +271,7 @@ pub async fn step_down(
     let (mut from, mut done) = (None, false);
     let has_changed = |leader: Option<NodeId>, from| leader.is_some() && leader != from;
     let is_over = |from| {
-        // As `GET /leader` tells it, which may be a moment behind Raft's status.
+        // As `GET /leader` reports it, which may lag slightly behind Raft's status.
         let leader = node.raft().leader().ok();
         !wait || if to.is_some() { leader == to } else { has_changed(leader, from) }
     };

@@ -79,7 +79,7 @@ pub enum PeerRequest {
     KeyGeneration,
     /// A phase of the key's rotation. For any node; answered by an index without meaning.
     RotateKey(RotationStep),
-    /// Asks whether the disks have room and aren't stalled. For any node; answered by an index without meaning.
+    /// Asks whether the disks have free space and aren't stalled. For any node; answered by an index without meaning.
     HasRoom,
     /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
     AwaitArchive { index: u64 },

@@ -12,13 +12,13 @@
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
-//! | `replacement` | on the leader: a node with a new disk takes the place of its old member |
+//! | `replacement` | on the leader: a node with a new disk replaces its old member |
 //! | `rotation` | all members get a new cluster key |
 //! | `names` | what the members are called |
 //! | `clocks` | what time it is by the clocks of all voters |
 //! | `report` | how far a node's databases are, for those who describe the whole cluster |
 //! | `outcome` | finds the outcome of a transaction |
-//! | `parting` | one of two voters stops, and the other goes on |
+//! | `parting` | one of two voters stops, and the other continues |
 //! | [`announce`] | a member keeps its own entry in the membership right |
 
 pub mod announce;

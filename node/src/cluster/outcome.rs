@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Limit for the cluster to make the outcome certain.
+/// Timeout for the cluster to make the outcome certain.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LACKING: &str =
@@ -46,7 +46,7 @@ pub(crate) struct Absent {
     pub(crate) doubt: Option<String>,
 }
 
-/// Looks for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
+/// Searches for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
 /// known.
 pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
     let search = || {
@@ -80,7 +80,7 @@ pub(crate) async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: 
 #[derive(Debug)]
 pub(crate) struct Evidence {
     pub(crate) db: String,
-    /// `None` if it is there, and can't be judged.
+    /// `None` if it is there, but its outcome is undetermined.
     pub(crate) fate: Option<Fate>,
     /// Whether this node remembers all entries from its base on, if that is given.
     pub(crate) reaches: Option<bool>,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// Limit for a stopping node to lend its vote.
+/// Timeout for a stopping node to lend its vote.
 const LEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node takes to end after that, in a test.
 const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most databases that a report lists. Those that need attention come first.
+/// Maximum number of databases that a report lists. Those that need attention come first.
 const MAX_DATABASES: usize = 500;
 
 /// The state of this node's databases, and of its work on them.

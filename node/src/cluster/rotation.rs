@@ -23,7 +23,7 @@ const PHASES: [KeyPhase; 3] = [KeyPhase::Trust, KeyPhase::Use, KeyPhase::Retire]
 /// A phase, as a member gets it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RotationStep {
-    /// Its place in `PHASES`.
+    /// Its index in `PHASES`.
     phase: usize,
     generation: u64,
     bytes: [u8; 32],

@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-/// Timeout for a member to say whether it knows settings.
+/// Timeout for a member to report whether it supports settings.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@
 //! quire- BASE64            of RFC 4648 for URLs, without padding:
 //!     0   u8               version, 1
 //!     1   32 bytes         the cluster's key
-//!     33  u32              CRC-32 of all other bytes: a word that was cut or mistyped is no invitation
+//!     33  u32              CRC-32 of all other bytes: detects a truncated or mistyped invitation
 //!     37  text             Raft addresses of the cluster's nodes, with a comma between two
 //! ```
 //!

@@ -66,7 +66,7 @@ pub struct Config {
     pub shared: SettingValues,
     pub restore_from: Option<String>,
     pub archive_takeover: bool,
-    /// Most bytes of log that are kept while the archive can't be reached.
+    /// Maximum bytes of log that are kept while the archive can't be reached.
     pub archive_log_bytes: u64,
     pub archive_stop: Duration,
     /// Bytes of the feed that are kept.

@@ -31,14 +31,14 @@ pub struct SharedSettings {
     pub archive: Option<String>,
     /// Time between uploads; by default, that depends on the kind of archive.
     pub archive_interval: Option<Duration>,
-    /// How long the archive keeps states; by default, for ever.
+    /// How long the archive keeps states; by default, forever.
     pub archive_keep: Option<Duration>,
     /// The databases with a change feed.
     pub changes: Vec<String>,
     pub lease_timeout: Option<Duration>,
     /// The largest transaction, in bytes of pages.
     pub max_transaction: Option<u64>,
-    /// How long a member may be silent before the leader removes it; by default, for ever.
+    /// How long a member may be silent before the leader removes it; by default, forever.
     pub remove_dead_after: Option<Duration>,
 }
 

@@ -165,7 +165,7 @@ pub(crate) fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
         status.standby = ids.filter(|id| status.node.as_ref() != Some(id)).collect();
         AppStatus { single: true, ..status }
     };
-    // A command that is about to start its app, or to end with it, is no outage.
+    // A command that is about to start its app, or to end with it, is not an outage.
     let others = runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
     let others = others.map(|run| status(&run.2.app, &[run], None));
     let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(others).collect();

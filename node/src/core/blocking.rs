@@ -51,7 +51,7 @@ pub(crate) fn next<T>(from: &mut mpsc::Receiver<T>) -> Option<T> {
     from.blocking_recv()
 }
 
-/// Sends to a task, once there is room. False: the task has ended.
+/// Sends to a task, once the channel has capacity. False: the task has ended.
 pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
     simulated!(send(to, message));
     to.blocking_send(message).is_ok()

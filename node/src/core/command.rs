@@ -49,7 +49,7 @@ const _: () = assert!(TRANSACTION_PREFIX == 48);
 /// Offset of a transaction's time.
 const TIME: std::ops::Range<usize> = 2..8;
 
-/// Identifies a database for as long as the cluster lives.
+/// Identifies a database for the lifetime of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DbId(pub u64);
 
@@ -109,7 +109,7 @@ pub enum Command {
     Configure(SettingChange),
     /// Changes nothing. When it is applied, so is everything before it.
     Barrier {
-        /// Tells barriers apart.
+        /// Distinguishes barriers.
         nonce: u64,
     },
     /// Every node records the checksum of each database at this entry.
@@ -118,7 +118,7 @@ pub enum Command {
         files: bool,
         /// Whether to read all pages, too, and compare them with their hashes.
         scrub: bool,
-        /// Tells verifications apart.
+        /// Distinguishes verifications.
         nonce: u64,
     },
 }

@@ -1,6 +1,6 @@
 //! The head of a database: its last entry, its checksum there, and its open run. It is replicated state, a
 //! function of the log alone, and the only place where the commit rule ([`super::rule`]) and the rule of runs
-//! ([`super::run`]) are applied. A node's files are a cache of it, and have no say in a decision.
+//! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
 //! which may be stale. [`HeadSource`] tracks how far such a head can be trusted:

@@ -17,7 +17,7 @@ const MIN_PAGE_SIZE: u64 = 512;
 /// Device and inode of each locked database. The mutex is held while a file is open here.
 static LOCKED: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
 
-/// A database on which this process may hold locks, for as long as this lives.
+/// A database on which this process may hold locks, until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Locked((u64, u64));
 

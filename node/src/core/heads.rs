@@ -5,7 +5,7 @@
 //! So after a restart or a snapshot the heads are ahead of the log for a while. The entries in between are
 //! *replayed*: they get their recorded decisions, and don't move a head.
 //!
-//! To tell outcomes, each database also remembers the transactions that this process has read last.
+//! To report outcomes, each database also remembers the transactions that this process has read last.
 
 use super::command::{DbId, TransactionHead};
 use super::head::{Decision, Head};

@@ -18,7 +18,7 @@
 //!   pauses, and tries again, and the same could happen again. So it *lingers*: nobody else gets the lease
 //!   until it is back. SQLite's pauses grow with each attempt, and so does the time that the table waits.
 //! - The table can grant a writer its next lease before it asks, if no other writer has the lease or waits.
-//! - Messages may be lost, doubled or overtaken. A session has at most one place, and a new *ticket* for each attempt.
+//! - Messages may be lost, duplicated or reordered. A session has at most one place, and a new *ticket* for each attempt.
 //!   The same ticket again gets the same lease again; another ticket from the holder says that its lease has ended.
 
 use quire_vfs::format::transaction::TxnId;
@@ -55,7 +55,7 @@ pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
 pub struct LeaseTimeouts {
     /// Timeout without a successful liveness probe.
     pub silence: Duration,
-    /// Limit without progress in its transaction, alive or not; none by default.
+    /// Timeout without progress in its transaction, alive or not; none by default.
     pub progress: Option<Duration>,
 }
 

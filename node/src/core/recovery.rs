@@ -134,7 +134,7 @@ mod tests {
         let resume = |published| WalPlan::Resume { published };
         assert_eq!(plan(true, Some(&header(1, 3)), 2, &records), resume(5), "not published");
         assert_eq!(plan(true, Some(&header(1, 7)), 2, &records), resume(6), "published, not marked");
-        // The next writer started the log anew and got no further.
+        // The next writer restarted the WAL and got no further.
         assert_eq!(plan(true, Some(&header(2, 0)), 2, &records), resume(5));
         let marked = [records[0], Publication { seen: true, ..records[1] }];
         assert_eq!(plan(true, Some(&header(2, 0)), 2, &marked), resume(6));

@@ -6,7 +6,7 @@
 //! first has an archive or a change feed, and each recovery and each restore from an archive adds one.
 //!
 //! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So its entries never have the index
-//! of one that was lost, and a plain index, such as a session token or a feed position, tells its epoch.
+//! of one that was lost, and a plain index, such as a session token or a feed position, identifies its epoch.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

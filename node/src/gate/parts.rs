@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Limit for telling the leader that a large transaction won't end. If that fails, the leader voids it by
+/// Timeout for notifying the leader that a large transaction won't end. If that fails, the leader voids it by
 /// itself.
 const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 

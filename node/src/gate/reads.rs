@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 const MAX_REASON: usize = 300;
 
 impl Session {
-    /// Waits until this node's copy is fresh enough for a reader.
+    /// Waits until this node's replica is fresh enough for a reader.
     pub(super) async fn read(
         &mut self,
         database: &Arc<Database>,

@@ -460,7 +460,7 @@ impl Session {
         self.outcome(database, id, outcome, proposal).await
     }
 
-    /// Waits for the outcome while `work` goes on.
+    /// Waits for the outcome while `work` runs.
     async fn outcome(
         &self,
         database: &Arc<Database>,
@@ -479,7 +479,7 @@ impl Session {
                 result = &mut outcome => break result.ok(),
                 () = tokio::time::sleep_until(deadline) => {
                     database.write_path(|path| path.abandon(id));
-                    // The outcome may have arrived at this moment.
+                    // The outcome may have just arrived.
                     break match outcome.try_recv() {
                         Ok(result) => Some(result),
                         Err(_) => Some(Outcome::Unknown("the commit deadline passed".into())),
@@ -488,7 +488,7 @@ impl Session {
             }
         };
         if working {
-            // The proposal goes on even if the app ends.
+            // The proposal continues even if the app ends.
             self.node.spawn(work);
         }
         result.unwrap_or_else(|| Outcome::Unknown("this node has stopped waiting for it".into()))

@@ -1,6 +1,6 @@
 //! Takes over changes that were made to a database file while no node ran (`crate::db::repair::offline`): as one new
 //! transaction, on all nodes, if they were provably made on top of the last commit. Otherwise the node sets the
-//! changed file aside, and repairs its copy.
+//! changed file aside, and repairs its replica.
 //!
 //! A session of the node's own writes the transaction, as an app would. The applier publishes it, as for an
 //! app that ends before it could.
@@ -27,9 +27,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-/// How long one attempt waits for its turn to write.
+/// How long one attempt waits for the lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two attempts.
+/// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 enum Attempt {
@@ -125,7 +125,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         Response::Refused(refusal) => return Ok(Attempt::Later(refusal.to_string())),
         _ => return Err(SessionError::Order("no answer to Acquire")),
     };
-    // With the turn to write, this copy has all that was committed.
+    // Under the lease, this replica has everything that was committed.
     let (pages, db_size) = match database.with_applied(Applied::decide_offline_change) {
         FileChange::Known => return Ok(Attempt::Done),
         FileChange::Doubtful(why) => return Ok(Attempt::Impossible(why.into())),

@@ -75,7 +75,7 @@ impl AsyncWrite for WriteHalf {
                         Some(room) => room,
                         none => none.insert(register(fd.get_ref().try_clone()?, Interest::WRITABLE)?),
                     };
-                    // There was no room a moment ago. If there is by now, the next attempt finds it.
+                    // The socket's buffer was full. If it has drained since, the next attempt succeeds.
                     ready!(room.poll_write_ready(cx))?.clear_ready();
                 }
                 Err(errno) => return Poll::Ready(Err(errno.into())),

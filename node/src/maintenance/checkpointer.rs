@@ -2,7 +2,7 @@
 //! regularly all that have changed; and all at once when a restart would have to read much of the log. After each
 //! round, this module stores the manifest, and purges the log up to it.
 //!
-//! A checkpoint that couldn't begin is tried again after a pause. One that failed isn't tried earlier, even
+//! A checkpoint that couldn't begin is retried after a delay. One that failed isn't tried earlier, even
 //! on request, as a full disk doesn't change that fast.
 
 use crate::core::clock;
@@ -22,18 +22,18 @@ use tracing::{error, info, warn};
 const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and looks for readers that prevent checkpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Most idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
+/// Maximum number of idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
 const MAX_IDLE: usize = 8;
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
 const MAX_REPLAY: u64 = 256 << 20;
-/// The pause after a checkpoint that a reader or another checkpoint has prevented.
+/// The delay after a checkpoint that a reader or another checkpoint has prevented.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The pause after a checkpoint that failed: a full disk is not emptied in a second.
+/// The delay after a checkpoint that failed: a full disk is not emptied in a second.
 const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most bytes of log that are kept for the change feed.
+/// Maximum bytes of log that are kept for the change feed.
 const MAX_FEED: u64 = 1 << 30;
 
 /// Checkpoints a database if necessary. False if something has prevented that.

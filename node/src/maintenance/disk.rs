@@ -1,8 +1,8 @@
 //! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. A leader hands
 //! over to a voter whose disks work, and stays a member that lags until its own do.
 //!
-//! The log and the databases may be on different disks. The log reports by itself whether it has room
-//! ([`quire_raft::Raft::log_growth_error`]; purged segments are room of its own), and which batch it is writing. The
+//! The log and the databases may be on different disks. The log reports by itself whether it has free space
+//! ([`quire_raft::Raft::log_growth_error`]; purged segments count as free space), and which batch it is writing. The
 //! databases' disk is probed. A disk is *stalled* while the same batch or probe is unfinished for too many checks in a
 //! row. Unlike a clock, that count doesn't advance while the process is paused.
 
@@ -21,9 +21,9 @@ use tracing::{debug, info, warn};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A disk is stalled after half of the commit timeout, so that a commit outlasts the failover, but not before this.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two probes of the databases' disk.
+/// Interval between probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Limit for a voter to answer whether it has room.
+/// Timeout for a voter to answer whether it has free space.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Free bytes below which the databases' disk counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
@@ -44,9 +44,9 @@ impl Unfinished {
     }
 }
 
-/// Returns why the databases in a directory have no room. Blocks while their file system takes no writes.
+/// Returns why the databases in a directory have no free space. Blocks while their file system takes no writes.
 fn probe(databases: &Path) -> Option<String> {
-    // The smallest write: it needs no room and no sync. The operations that matter report their own errors.
+    // The smallest write: it needs no space and no sync. The operations that matter report their own errors.
     let _ =
         File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
     let left = crate::node::limits::free(databases).ok()?;

@@ -31,7 +31,7 @@ pub(crate) async fn sample_log(node: Arc<Node>) {
 }
 
 /// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. It counts polls,
-/// so that a pause of this process is nobody's silence.
+/// so that a pause of this process doesn't count against other members.
 pub(crate) async fn remove_dead(node: Arc<Node>) {
     let mut silent = BTreeMap::<NodeId, Duration>::new();
     loop {

@@ -1,4 +1,4 @@
-//! Repairs databases, and scrubs them to find damage in pages that nobody reads. A database that was fenced on this
+//! Repairs databases, and scrubs them to find corruption in pages that nobody reads. A database that was fenced on this
 //! node gets its state from another one. A database whose files were deleted or replaced gets new ones
 //! (`db/repair/rebuild.rs`).
 //!
@@ -30,16 +30,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-/// Pauses between attempts at a repair.
+/// Bounds of the backoff between repair attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a leader's copy may be unusable before another node leads.
+/// How long a leader's replica may be unusable before another node leads.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 /// Shortest time between two such changes of leadership.
 const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks whether other programs have changed the files.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest pause before the node looks for databases that are due for a scrub.
+/// The longest interval between checks for databases that are due for a scrub.
 const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A scrub records its progress after this many pieces.
 const RECORD_EVERY: u32 = 4;
@@ -118,7 +118,7 @@ pub async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
         node.clone().spawn(async move {
             repair_one(&node, id, &lead).await;
             lock(&under_repair).remove(&id);
-            // It was fenced again at this moment, before its message was read.
+            // It was fenced again just now, before its message was read.
             if let Some(database) = node.registry().get(id).filter(needs_repair) {
                 database.storage.request_repair();
             }
@@ -189,9 +189,9 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
     }
 }
 
-/// When this node last handed over the lead for a database. HTTP writes go through the leader's copy, so
+/// When this node last handed over the lead for a database. HTTP writes go through the leader's replica, so
 /// another node leads while that is repaired, if the repair takes longer than an election. It doesn't happen
-/// again soon, as the lead would move for ever if all nodes had damage.
+/// again soon, as the lead would move forever if all replicas were corrupt.
 #[derive(Debug, Default)]
 struct Lead {
     given: Mutex<Option<Instant>>,
@@ -205,7 +205,7 @@ impl Lead {
         may
     }
 
-    /// Waits for a repair of this node's copy. If that takes long, `to` gets the lead, or else the voter with
+    /// Waits for a repair of this node's replica. If that takes long, `to` gets the lead, or else the voter with
     /// the longest log of those that answer.
     async fn unless_soon<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
@@ -340,7 +340,7 @@ fn due(mut all: Vec<Scrubbable>, now: u64, pause: Duration) -> Vec<Scrubbable> {
     all
 }
 
-/// The pause before a closed database is opened for its scrub. All of them together take half of the time
+/// The delay before a closed database is opened for its scrub. All of them together take half of the time
 /// between two scrubs, or a second each.
 fn between(pause: Duration, closed: usize) -> Duration {
     const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -364,7 +364,7 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) ->
     let mut pieces = 0;
     loop {
         sleep(pace).await;
-        // After damage, the scrub continues when the repair has ended.
+        // After corruption, the scrub continues when the repair has ended.
         let next = scrub::piece(database, from).await.map_err(|error| error.to_string())?;
         let next = next.filter(|_| database.fenced().is_none());
         let Some(next) = next else {
@@ -393,7 +393,7 @@ fn begins(mark: ScrubMark, now: u64, pause: Duration) -> Option<PageNo> {
 mod tests {
     use super::*;
 
-    /// With a full disk, the advice was to replace the sound copies of all nodes by a backup.
+    /// With a full disk, the advice was to replace the valid replicas of all nodes by a backup.
     #[test]
     fn a_backup_is_advised_only_where_no_node_may_have_the_pages() {
         let failed = |obstacle| RepairError::Failed("node 2: …".into(), obstacle);

@@ -2,7 +2,7 @@
 //!
 //! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's
 //! lease settles that. But a database may be idle, or this node may lead. So the node asks all members for the
-//! state of their replicas, which every version tells at the start of a transfer. The state with the most votes
+//! state of their replicas, which every version reports at the start of a transfer. The state with the most votes
 //! wins; of two with as many, the later one, as a stale replica lacks a commit. It takes votes from a majority of
 //! the voters, so that one stale replica never decides.
 //!

@@ -7,7 +7,7 @@ use crate::core::lock::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// The most commands that a node's report lists. Those with `--single` come first.
+/// Maximum number of commands that a node's report lists. Those with `--single` come first.
 const MAX_LISTED: usize = 100;
 
 #[derive(Debug, Default)]

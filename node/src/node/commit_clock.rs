@@ -241,7 +241,7 @@ mod tests {
         assert!(!commit_clock.is_compared(), "the new clock is compared anew");
     }
 
-    /// Many commits in a node's first moments held up the log's time, and restores by time had some that came later.
+    /// Many commits just after a node's start held up the log's time, and restores by time had some that came later.
     #[tokio::test(start_paused = true)]
     async fn commits_do_not_slow_down_the_time() {
         let commit_clock = CommitClock::default();

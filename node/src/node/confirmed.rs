@@ -1,5 +1,5 @@
 //! Keeps confirmed positions: at some instant, a quorum confirmed its leader (Raft's ReadIndex), which had
-//! committed up to that position. A copy that has everything up to there has everything that was committed
+//! committed up to that position. A replica that has everything up to there has everything that was committed
 //! before that instant. No clock but this node's own monotonic one is needed.
 //!
 //! A confirmation takes a round trip from the leader to a quorum, and on a follower one more to the leader.
@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Pause between the beginnings of two rounds, if the first one takes longer.
+/// Interval between the starts of two rounds, if the first one takes longer.
 const ROUND_INTERVAL: Duration = Duration::from_millis(20);
-/// Pause between two rounds, if the first one has failed.
+/// Delay after a failed round.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of one question to the leader.
@@ -81,7 +81,7 @@ impl Confirmations {
     }
 }
 
-/// The index that a copy needs to have everything that is committed now; or why no leader has confirmed one
+/// The index that a replica needs to have everything that is committed now; or why no leader has confirmed one
 /// in time.
 pub(crate) async fn newest(node: &Arc<Node>, question: AskLeader, deadline: Instant) -> Result<u64, String> {
     match timeout_at(deadline, get(node, question, Instant::now())).await {

@@ -1,4 +1,4 @@
-//! Tells who leads, as far as this node knows, and how long requests should wait for a leader.
+//! Reports who leads, as far as this node knows, and how long requests should wait for a leader.
 //!
 //! Raft's status names a dead or unreachable leader until another one is elected, without a majority for
 //! ever. So clients get the leader from here.
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// How long a request waits for an election, after the leader counts as gone.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
-/// The leader. `None` if this node hears none, or was removed from its cluster.
+/// The leader. `None` if this node knows of none, or was removed from its cluster.
 pub(crate) fn current(node: &Node) -> Option<(NodeId, Peer)> {
     node.leadership().removed().is_none().then_some(())?;
     let id = node.raft().leader().ok()?;

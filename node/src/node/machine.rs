@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-/// Limit for the log to have an entry on disk that the manifest is to name.
+/// Timeout for the log to have an entry on disk that the manifest is to name.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first version of the protocol between nodes whose snapshots have heads.
@@ -188,7 +188,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The index of the last entry that was dispatched, as it moves.
+    /// The index of the last entry that was dispatched, as a watch channel.
     pub fn watch_dispatched(&self) -> watch::Receiver<Option<u64>> {
         self.dispatched.subscribe()
     }
@@ -607,7 +607,7 @@ mod tests {
         }
         assert_eq!(stored(&machine), 10);
 
-        // One that is fenced, perhaps for ever, needs what comes for it from then on.
+        // One that is fenced, perhaps forever, needs what comes for it from then on.
         let b = machine.registry.open(DbId(3)).await.unwrap().unwrap();
         let ours = b.clone();
         tokio::task::spawn_blocking(move || ours.report_corrupt_page(PageNo(1), 7)).await.unwrap();
@@ -657,7 +657,7 @@ mod tests {
         change(&first, 3, &[1, 3]);
         assert_eq!(removed(&first), [2, 4]);
         drop(first);
-        // What the manifest doesn't say comes again with the log.
+        // Whatever the manifest lacks is replayed from the log.
         let again = machine(dir.path());
         flushed(&again);
         assert_eq!(removed(&again), [2]);

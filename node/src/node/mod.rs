@@ -44,7 +44,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, watch};
 
-/// Most requests for a lease that a node sends to the leader at a time; more wait here. They are fewer than a
+/// Maximum number of lease requests that a node sends to the leader at a time; more wait here. They are fewer than a
 /// connection's streams, which proposals need, too.
 const MAX_LEASE_REQUESTS: usize = 160;
 
@@ -103,7 +103,7 @@ pub struct Node {
     pub(crate) incarnation: u64,
     /// The next session's id.
     sessions: AtomicU64,
-    /// Places for requests to the leader that wait for a lease there.
+    /// Permits for requests to the leader that wait for a lease there.
     pub(crate) lease_permits: Semaphore,
 }
 
@@ -284,7 +284,7 @@ impl Node {
         lock(&self.space_error).clone()
     }
 
-    /// Records whether the databases' disk has room.
+    /// Records whether the databases' disk has free space.
     pub fn set_space_error(&self, why: Option<String>) {
         *lock(&self.space_error) = why;
     }

@@ -54,7 +54,7 @@ async fn give(
     let ask = TransferRequest::decode(ask).map_err(refused)?;
     let database = registry.open(ask.database).await.map_err(|error| refused(error.to_string()))?;
     let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
-    // Hashes of pages that this node's copy doesn't have are ignored.
+    // Hashes of pages that this node's replica doesn't have are ignored.
     let ours = database.pages() as usize;
     let (mut theirs, mut left) = (Vec::<u64>::new(), ask.hashes as usize);
     while left > 0 {

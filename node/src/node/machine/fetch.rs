@@ -13,7 +13,7 @@
 //! it is in a synced file until it is in the database's own.
 //!
 //! One database doesn't delay the others, or this node's vote. If it can't get its state, because of a
-//! stalled app or of damage, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
+//! stalled app or of corruption, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
 
 use super::Machine;
 use crate::core::blocking;
@@ -96,7 +96,7 @@ impl Machine {
         expected.await.map_err(io::Error::other)??;
         for database in &manifest.databases {
             let (id, at) = (database.id, position.index);
-            // The log goes on while earlier databases are fetched.
+            // The log is applied while earlier databases are fetched.
             self.refuse_dropped(database, at)?;
             // One that it has got before still has at least that state.
             if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
@@ -110,7 +110,7 @@ impl Machine {
     /// Has the databases arrive that a snapshot as of `at` names, and that this node lacks. Blocks.
     fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
         self.registry.expect(named).map_err(io::Error::other)?;
-        // Only now, as the log goes on beside this. What it drops later isn't arriving.
+        // Only now, as the log is applied concurrently. What it drops later isn't arriving.
         if let Err(error) = named.iter().try_for_each(|database| self.refuse_dropped(database, at)) {
             self.registry.expect(&[]).map_err(io::Error::other)?;
             return Err(error);
@@ -342,7 +342,7 @@ mod tests {
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;
 
-    /// The log dropped a database just as a snapshot that names it came. The node expected it for ever, and was never ready.
+    /// The log dropped a database just as a snapshot that names it came. The node expected it forever, and was never ready.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_the_log_has_dropped_does_not_arrive() {
         let dir = tempfile::tempdir().unwrap();
