@@ -82,7 +82,14 @@ impl RequestHandler for PeerHandler {
                     member::serve(&node, feeds, from, &request, &mut stream).await;
                 }
                 Ok(Some(request)) => {
-                    transfer::serve(node.registry(), node.machine().watch_dispatched(), from, request, stream).await;
+                    transfer::serve(
+                        node.registry(),
+                        node.machine().watch_dispatched(),
+                        from,
+                        request,
+                        stream,
+                    )
+                    .await;
                 }
                 // The client is gone.
                 Ok(None) | Err(_) => {}

@@ -56,8 +56,9 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Str
     if !is_alone || others.is_empty() || others.len() < addresses.len() {
         return Ok(());
     }
-    let ask =
-        |address| async move { (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await) };
+    let ask = |address| async move {
+        (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
+    };
     for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
         match answer {
             Err(why) if is_of_another_key(&why) => {
@@ -221,7 +222,10 @@ pub async fn bootstrap(
             // Either the node with the lowest id has just started the cluster, or there was one before.
             let mut status = node.raft().watch();
             if node.raft().is_admitted()
-                && matches!(timeout(ATTEMPT_TIMEOUT, status.wait_for(|s| !s.voters.is_empty())).await, Ok(Ok(_)))
+                && matches!(
+                    timeout(ATTEMPT_TIMEOUT, status.wait_for(|s| !s.voters.is_empty())).await,
+                    Ok(Ok(_))
+                )
             {
                 return Ok(());
             }

@@ -24,7 +24,7 @@ use crate::cluster::serve::nonce;
 use crate::core::clock;
 use crate::core::command::{Command, DbId, date};
 use crate::core::consensus::replaced;
-use crate::core::lease::{Lease, SessionId, ProbeReply, Who};
+use crate::core::lease::{Lease, ProbeReply, SessionId, Who};
 use crate::db::context::Leases;
 use crate::db::database::Database;
 use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
@@ -222,7 +222,9 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
 
 /// Appends an entry after everything that Raft has.
 async fn barrier(node: &Node) -> LeaseAnswer {
-    match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode())).await {
+    match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
+        .await
+    {
         Ok(Ok(position)) => LeaseAnswer::Done(position.index),
         Ok(Err(ProposeError::NotLeader { .. })) => LeaseAnswer::NotLeader,
         Ok(Err(error)) => LeaseAnswer::refused(error.to_string()),
@@ -398,8 +400,15 @@ async fn acquire(
         let wait = deadline.saturating_duration_since(clock::now());
         let wait_ms = wait.as_millis().min(u32::MAX.into()) as u32;
         let claim = node.claims.of(session);
-        let request =
-            LeaseRequest::Acquire { database: database.id, session, ticket, incarnation, wait_ms, attempts, claim };
+        let request = LeaseRequest::Acquire {
+            database: database.id,
+            session,
+            ticket,
+            incarnation,
+            wait_ms,
+            attempts,
+            claim,
+        };
         database.write_path(|path| path.record_request(session, ticket));
         let asked = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
@@ -452,10 +461,13 @@ pub async fn settle(
     let incarnation = node.incarnation;
     let answer = match node.raft_status().leader {
         None => return Err("there is no leader".into()),
-        Some(leader) if leader == node.id() => settle_here(node, database, (leader, incarnation, token), id).await,
+        Some(leader) if leader == node.id() => {
+            settle_here(node, database, (leader, incarnation, token), id).await
+        }
         Some(leader) => {
             let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
-            let answered = node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
+            let answered =
+                node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
             let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
             LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?
         }

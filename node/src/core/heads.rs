@@ -193,7 +193,9 @@ impl Heads {
 
     /// A database's head as of the last entry that was dispatched; `None` until a replay has reached its last commit.
     pub fn current(&self, id: DbId) -> Option<HeadAt> {
-        self.get(id).filter(|head| head.last <= self.dispatched).map(|head| HeadAt { head, index: self.dispatched })
+        self.get(id)
+            .filter(|head| head.last <= self.dispatched)
+            .map(|head| HeadAt { head, index: self.dispatched })
     }
 
     /// Whether a database had this checksum after the commit at `index`, as far as that is remembered.

@@ -229,8 +229,15 @@ impl LeaseTable {
         if self.waiters.len() >= MAX_WAITING {
             return Err("too many writers wait for it");
         }
-        let reservation = self.reservations.iter().position(|reservation| reservation.who == who).and_then(|n| self.reservations.remove(n));
-        let reservation = self.linger.filter(|reservation| reservation.who == who).or(reservation.filter(|reservation| reservation.until > now));
+        let reservation = self
+            .reservations
+            .iter()
+            .position(|reservation| reservation.who == who)
+            .and_then(|n| self.reservations.remove(n));
+        let reservation = self
+            .linger
+            .filter(|reservation| reservation.who == who)
+            .or(reservation.filter(|reservation| reservation.until > now));
         let (place, attempts) = match reservation {
             Some(reservation) => (reservation.place, reservation.attempts.max(attempts)),
             None => {

@@ -27,7 +27,8 @@ impl Session {
         wait: Duration,
     ) -> Result<(), SessionError> {
         let Ok(_place) = PERMITS.try_acquire() else {
-            let why = format!("{MAX_CONNECTIONS} connections to past states are open on this node; close one");
+            let why =
+                format!("{MAX_CONNECTIONS} connections to past states are open on this node; close one");
             return self.send(&Response::Refused(Refusal::new(RefusalCode::Busy, why))).await;
         };
         let past = match self.find_past(pasts, name, at, wait.min(MAX_WAIT)).await {

@@ -50,7 +50,8 @@ fn probe(databases: &Path) -> Option<String> {
     let _ =
         File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
     let left = crate::node::limits::free(databases).ok()?;
-    (left < MIN_FREE_BYTES).then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
+    (left < MIN_FREE_BYTES)
+        .then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
 }
 
 /// Checks the disks for as long as the node runs.

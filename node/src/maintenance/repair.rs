@@ -401,7 +401,8 @@ mod tests {
             RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
         };
         let full = ErrorKind::StorageFull;
-        let remedy = |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
+        let remedy =
+            |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
         for (error, was_disk_full, advice) in [
             (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
             (RepairError::Alone, true, "make room on the disk of /db, and restart the node"),

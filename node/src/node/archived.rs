@@ -199,7 +199,8 @@ impl ArchiveStatus {
                 format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
             })
         };
-        let found = own.cloned().or_else(stalled).map(|why| (node, why)).or_else(|| self.leader_fault.clone());
+        let found =
+            own.cloned().or_else(stalled).map(|why| (node, why)).or_else(|| self.leader_fault.clone());
         found.or_else(|| Some((node, self.overdue()?)))
     }
 }
@@ -515,7 +516,8 @@ mod tests {
     #[test]
     fn followers_and_the_next_leader_report_the_leaders_fault() {
         let archive = archive();
-        let report = |error: Option<&str>| LeaderReport { error: error.map(str::to_owned), ..LeaderReport::default() };
+        let report =
+            |error: Option<&str>| LeaderReport { error: error.map(str::to_owned), ..LeaderReport::default() };
         let follow = |report: Option<(u64, LeaderReport)>| {
             archive.update(|status| {
                 status.record_followed(Some(7));

@@ -117,7 +117,9 @@ pub(crate) async fn get(node: &Arc<Node>, question: AskLeader, since: Instant) -
 fn join(node: &Arc<Node>, question: AskLeader) -> Round {
     let mut round = lock(&node.confirmations.round);
     let is_recent = |round: &&Round| {
-        round.answer.borrow().is_none() && round.answer.has_changed().is_ok() && round.began.elapsed() < ROUND_INTERVAL
+        round.answer.borrow().is_none()
+            && round.answer.has_changed().is_ok()
+            && round.began.elapsed() < ROUND_INTERVAL
     };
     if let Some(round) = round.as_ref().filter(is_recent) {
         return round.clone();

@@ -22,7 +22,8 @@ pub fn open_files() -> u64 {
 /// one, its log fails. The kernel hands out the lowest free number, so all below this one are in use.
 pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(ASSUMED_OPEN_FILES, |(soft, _)| soft);
-    u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number < limit - limit.min(MAX_OPEN_FILES) / divisor)
+    u64::try_from(connection.as_raw_fd())
+        .is_ok_and(|number| number < limit - limit.min(MAX_OPEN_FILES) / divisor)
 }
 
 /// Free bytes on a disk.

@@ -241,8 +241,9 @@ impl Machine {
                         self.commit_clock.record(position.index, date_of(&bytes));
                     }
                     let logged = Logged { position, head, body: body.clone() };
-                    self.registry
-                        .dispatch(head.database, state.dispatched, |heads| Entry::decide(heads, logged, &txn));
+                    self.registry.dispatch(head.database, state.dispatched, |heads| {
+                        Entry::decide(heads, logged, &txn)
+                    });
                 }
                 Ok(Command::Void { database, transaction }) => {
                     self.registry.dispatch(database, state.dispatched, |heads| {

@@ -3,8 +3,8 @@
 pub mod access;
 pub(crate) mod apps;
 pub(crate) mod archived;
-pub(crate) mod commit_clock;
 pub(crate) mod claims;
+pub(crate) mod commit_clock;
 pub(crate) mod confirmed;
 pub mod identity;
 pub(crate) mod key;

@@ -332,7 +332,8 @@ impl Consensus for Seat {
     }
 
     fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, quire_raft::RaftError>> {
-        let to = to.or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.is_responsive(*id)));
+        let to = to
+            .or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.is_responsive(*id)));
         let to = to.filter(|to| self.world.leader() == Some(self.id) && self.is_responsive(*to));
         to.into_iter().for_each(|to| self.world.rush(to));
         Box::pin(std::future::ready(to.ok_or(quire_raft::RaftError::Refused("no voter can lead".into()))))

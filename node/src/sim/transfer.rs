@@ -98,7 +98,8 @@ impl Seat {
                 theirs
                     .world
                     .has_gap(from, TransferRequest::decode(ask.clone()).expect("a question").database);
-                crate::transfer::serve(node.registry(), node.machine().watch_dispatched(), from, ask, theirs).await;
+                crate::transfer::serve(node.registry(), node.machine().watch_dispatched(), from, ask, theirs)
+                    .await;
             }
         });
         Ok(Box::new(ours))

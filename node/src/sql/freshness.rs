@@ -155,7 +155,8 @@ async fn check_staleness(node: &Arc<Node>, database: &Database, options: &Option
     {
         return stale;
     }
-    let is_behind = || node.raft_status().committed_index.is_some_and(|committed| node.dispatched_index() < committed);
+    let is_behind =
+        || node.raft_status().committed_index.is_some_and(|committed| node.dispatched_index() < committed);
     if options.freshness_strict && (is_behind() || !database.is_idle()) {
         return stale;
     }

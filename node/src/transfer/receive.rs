@@ -1,7 +1,7 @@
 //! The receiver of a transfer.
 
 use super::frames::{Frame, Offer, TransferRequest, decode_pages, encode_hashes};
-use super::{MAX_QUEUED_FRAMES, MAX_HASHES_PER_FRAME, TransferError};
+use super::{MAX_HASHES_PER_FRAME, MAX_QUEUED_FRAMES, TransferError};
 use crate::core::blocking;
 use crate::core::command::DbId;
 use crate::core::consensus::{Consensus, Frames};

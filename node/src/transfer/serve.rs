@@ -1,7 +1,7 @@
 //! The source of a transfer.
 
 use super::frames::{DONE, Offer, TransferRequest, encode_refusal, pages_frame};
-use super::{MAX_QUEUED_FRAMES, MAX_HASHES_PER_FRAME, TransferError};
+use super::{MAX_HASHES_PER_FRAME, MAX_QUEUED_FRAMES, TransferError};
 use crate::core::blocking;
 use crate::core::consensus::Frames;
 use crate::db::database::Database;

@@ -75,7 +75,8 @@ pub(super) async fn add_recent(
                             view.apply(&txn);
                             (view.index, view.checksum) = (position.index, None);
                             let date = date_of(&bytes);
-                            let date = date.unwrap_or_else(|| node.machine().commit_clock().time(position.index));
+                            let date =
+                                date.unwrap_or_else(|| node.machine().commit_clock().time(position.index));
                             view.time = view.time.max(date);
                         }
                     }

@@ -49,7 +49,8 @@ pub(super) async fn run(node: &Arc<Node>) {
 pub(super) fn record_failure(node: &Node, why: &str) {
     let (archive, taken) = (node.archive(), node.dispatched_index());
     let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
-    let waits = (is_uploader(node) && taken > archived).then(|| node.machine().commit_clock().time(archived + 1));
+    let waits =
+        (is_uploader(node) && taken > archived).then(|| node.machine().commit_clock().time(archived + 1));
     archive.failed(why.to_owned(), taken, waits);
 }
 

@@ -32,7 +32,7 @@
 //! ([`crate::sql::forward`]), and everything else is JSON (`cluster/message.rs`).
 
 use crate::core::command::DbId;
-use crate::core::lease::{Lease, SessionId, ProbeReply};
+use crate::core::lease::{Lease, ProbeReply, SessionId};
 use bytes::{BufMut, Bytes, BytesMut};
 use quire_raft::Message;
 use quire_vfs::format::transaction::TxnId;
@@ -125,7 +125,9 @@ impl LeaseRequest {
             LeaseRequest::Release { database, token, linger } => {
                 (3, u8::from(*linger), database, vec![*token])
             }
-            LeaseRequest::Settle { database, token, incarnation, .. } => (4, 0, database, vec![*token, *incarnation]),
+            LeaseRequest::Settle { database, token, incarnation, .. } => {
+                (4, 0, database, vec![*token, *incarnation])
+            }
             LeaseRequest::Probe { database, token, session } => (7, 0, database, vec![*token, *session]),
         };
         let mut out = BytesMut::with_capacity(64);
@@ -149,7 +151,18 @@ impl LeaseRequest {
                 let (wait_ms, attempts) = (both as u32, (both >> 32) as u32);
                 let claim = if kind == 5 { Some(word(4)?) } else { None };
                 let len = if kind == 5 { 56 } else { 48 };
-                (LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim }, len)
+                (
+                    LeaseRequest::Acquire {
+                        database,
+                        session,
+                        ticket,
+                        incarnation,
+                        wait_ms,
+                        attempts,
+                        claim,
+                    },
+                    len,
+                )
             }
             2 | 6 => {
                 let ahead = if kind == 6 { Some((word(1)?, word(2)?)) } else { None };
@@ -226,7 +239,9 @@ impl LeaseAnswer {
             3 => LeaseAnswer::Done(word(bytes, 8)?),
             4 => LeaseAnswer::Unknown(text()),
             5 => LeaseAnswer::NotLeader,
-            6 => LeaseAnswer::Probed(ProbeReply { pid: word(bytes, 8)?.try_into().ok()?, is_alive: code == 1 }),
+            6 => {
+                LeaseAnswer::Probed(ProbeReply { pid: word(bytes, 8)?.try_into().ok()?, is_alive: code == 1 })
+            }
             _ => return None,
         })
     }
@@ -269,11 +284,8 @@ mod tests {
                 token,
                 linger
             }),
-            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, incarnation, id)| LeaseRequest::Settle {
-                database: DbId(db),
-                token,
-                incarnation,
-                id: TxnId(id)
+            any::<(u64, u64, u64, [u8; 16])>().prop_map(|(db, token, incarnation, id)| {
+                LeaseRequest::Settle { database: DbId(db), token, incarnation, id: TxnId(id) }
             }),
             any::<(u64, u64, u64)>().prop_map(|(db, token, session)| LeaseRequest::Probe {
                 database: DbId(db),
@@ -296,7 +308,8 @@ mod tests {
             any::<u64>().prop_map(LeaseAnswer::Done),
             "\\PC{0,40}".prop_map(LeaseAnswer::Unknown),
             Just(LeaseAnswer::NotLeader),
-            any::<(u32, bool)>().prop_map(|(pid, is_alive)| LeaseAnswer::Probed(ProbeReply { pid, is_alive })),
+            any::<(u32, bool)>()
+                .prop_map(|(pid, is_alive)| LeaseAnswer::Probed(ProbeReply { pid, is_alive })),
         ]
     }
 

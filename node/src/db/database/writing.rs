@@ -3,7 +3,7 @@
 
 use super::{Database, State};
 use crate::core::clock;
-use crate::core::lease::{Lease, SessionId, ProbeReply};
+use crate::core::lease::{Lease, ProbeReply, SessionId};
 use crate::core::rule::Candidate;
 use crate::core::run::LastPart;
 use crate::db::apply::parts;

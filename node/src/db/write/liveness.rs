@@ -14,7 +14,7 @@
 
 use super::{Transition, WriteAction};
 use crate::core::clock::rfc3339;
-use crate::core::lease::{SLOW_WRITER_THRESHOLD, SessionId, ProbeReply, Who};
+use crate::core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
 use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
 use std::fmt;
 use std::ops::ControlFlow;
@@ -129,7 +129,11 @@ impl Transition<'_> {
             return Some(probed.writer);
         }
         let pid = if node == self.node { self.pid(session) } else { 0 };
-        (self.elapsed(since) >= SLOW_WRITER_THRESHOLD).then(|| LongWriter { node, pid, since: self.cluster.unix_time(since) })
+        (self.elapsed(since) >= SLOW_WRITER_THRESHOLD).then(|| LongWriter {
+            node,
+            pid,
+            since: self.cluster.unix_time(since),
+        })
     }
 
     /// Describes an app of this node that was admitted at that time.
