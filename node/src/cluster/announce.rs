@@ -84,7 +84,7 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
     let mut pause = tick;
     let mut complaint = None::<Instant>;
     let mut seen = (0, None);
-    let mut looked = None::<Instant>;
+    let mut probed_at = None::<Instant>;
     loop {
         let status = node.raft_status();
         // A stopping node has lent its vote, and must not ask for it back now.
@@ -100,12 +100,12 @@ pub(crate) async fn keep(node: Arc<Node>) -> Result<(), String> {
         }
         let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
-        if misses_somebody && looked.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
+        if misses_somebody && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
             // If both have moved, a member can't announce itself here. It may be at one of the `--join` addresses.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
-            let told = config.join.iter().filter(|address| !is_known(address));
-            join_all(told.map(|address| meet(&node, address))).await;
-            looked = Some(Instant::now());
+            let seeds = config.join.iter().filter(|address| !is_known(address));
+            join_all(seeds.map(|address| meet(&node, address))).await;
+            probed_at = Some(Instant::now());
         }
         let silent = heard.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
         if !silent && node.leadership().removed().is_some() {
