@@ -1,7 +1,7 @@
 //! Pages of a database, as a damaged disk or archive may give them: 512 bytes each, then what the other state has otherwise, three
 //! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
 
-use crate::core::rows::{Comparison, Go, Pages, Parents, RowsError, Side, TablesAt};
+use crate::core::rows::{Comparison, ScanControl, Pages, Parents, RowsError, Side, TablesAt};
 use crate::db::schema;
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ impl Pages for Image {
     }
 
     fn read(&self, page: u32) -> Result<Bytes, RowsError> {
-        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Damaged(page))
+        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Corrupt(page))
     }
 }
 
@@ -44,7 +44,7 @@ pub fn run(data: &[u8]) {
 fn compare(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<(), RowsError> {
     let (old, new) = (Side::new(old)?, Side::new(new)?);
     let (tables, new_tables) = (schema::tables(&old.schema()?)?, schema::tables(&new.schema()?)?);
-    let mut parents = Parents::look(&old, &tables)?;
+    let mut parents = Parents::build(&old, &tables)?;
     let comparison = match changed {
         Some(changed) => {
             Comparison::new(TablesAt { side: &old, tables: &tables }, &new, changed, &mut parents)?
@@ -54,7 +54,7 @@ fn compare(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<(), Rows
     for pair in comparison.pairs(&tables, &new_tables)? {
         comparison.rows(&pair, &mut parents, |change| {
             assert!(change.before != change.after || pair.old != pair.new);
-            Ok(Go::On)
+            Ok(ScanControl::Continue)
         })?;
     }
     Ok(())

@@ -16,7 +16,7 @@ use crate::archive::history::paired::key_text;
 use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use crate::cluster::catalog;
-use crate::core::rows::{Change, Go, Pair};
+use crate::core::rows::{Change, ScanControl, Pair};
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
         let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
-        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
+        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
             diff.changes(&may_go_on, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };
         let has_row = |pair: &Pair, change: &Change| wanted.has(pair, change);

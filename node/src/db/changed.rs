@@ -1,29 +1,29 @@
 //! Computes the rows that each transaction changes, from the pages before and after it.
 
 use crate::core::rows::{
-    Change, Comparison, Go, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt,
+    Change, Comparison, ScanControl, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt,
 };
 use std::io;
 use std::sync::Arc;
 
 /// Selects the tables whose rows are compared.
-pub type Choose<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, RowsError>;
+pub type SelectTables<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, RowsError>;
 /// Receives changed rows, or the SQL of changed tables.
 pub type TakeChange<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
 
 /// The state between two transactions.
 #[derive(Debug, Default)]
-pub struct Changed {
+pub struct ChangeTracker {
     schema: Vec<Object>,
     tables: Vec<Arc<Table>>,
     /// `None`: nothing is known yet.
     parents: Option<Parents>,
 }
 
-impl Changed {
+impl ChangeTracker {
     /// The state of an empty database.
-    pub fn of_nothing() -> Changed {
-        Changed { parents: Some(Parents::default()), ..Changed::default() }
+    pub fn empty() -> ChangeTracker {
+        ChangeTracker { parents: Some(Parents::default()), ..ChangeTracker::default() }
     }
 
     /// Whether there is a state to compare with.
@@ -37,21 +37,21 @@ impl Changed {
         &mut self,
         (before, after): (&dyn Pages, &dyn Pages),
         written: &[u32],
-        choose: Choose<'_>,
+        select_tables: SelectTables<'_>,
         take: TakeChange<'_>,
     ) -> Result<(), RowsError> {
         let (old, new) = (Side::new(before)?, Side::new(after)?);
         if self.parents.is_none() {
             self.schema = old.schema()?;
-            self.tables = choose(&self.schema)?;
-            self.parents = Some(Parents::look(&old, &self.tables)?);
+            self.tables = select_tables(&self.schema)?;
+            self.parents = Some(Parents::build(&old, &self.tables)?);
         }
         let parents = self.parents.get_or_insert_default();
         let mut tables = None;
         if !old.has_schema_of(&new)? {
             let schema = new.schema()?;
             if schema != self.schema {
-                tables = Some(choose(&schema)?);
+                tables = Some(select_tables(&schema)?);
                 self.schema = schema;
             }
         }
@@ -70,7 +70,7 @@ impl Changed {
                 let unaltered = same(old);
                 comparison.old_rows(old, |row| {
                     take(&unaltered, Some(&Change { before: Some(row), after: None }))?;
-                    Ok(Go::On)
+                    Ok(ScanControl::Continue)
                 })?;
             }
             let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
@@ -80,7 +80,7 @@ impl Changed {
             let created = replaced.map(|_| Pair::new(None, pair.new.clone()));
             comparison.rows(created.as_ref().unwrap_or(&pair), parents, |change| {
                 take(&pair, Some(&change))?;
-                Ok(Go::On)
+                Ok(ScanControl::Continue)
             })?;
         }
         self.tables = tables.unwrap_or_else(|| std::mem::take(&mut self.tables));

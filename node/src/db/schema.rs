@@ -1,8 +1,8 @@
-//! Tells what the records of each table mean. SQLite itself parses the `CREATE TABLE` statements: they become rows of
+//! Derives the record layout of each table. SQLite itself parses the `CREATE TABLE` statements: they become rows of
 //! the schema of a database in memory, as if that had been opened with them. So none of them is run, and functions and
 //! collations that only the app has may be missing.
 
-use crate::core::rows::{Column, Object, RowsError, Sorted, Table, Value};
+use crate::core::rows::{Column, Object, RowsError, SortOrder, Table, Value};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Result, Row};
 use std::sync::Arc;
@@ -44,14 +44,14 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     let sql = |object: &Object| object.sql.clone().unwrap_or_default();
     let parsed =
         load("UTF-8", found.iter().map(|object| (object.name.as_str(), sql(object), object.is_index)))?;
-    let understand = |object: &&Object| {
+    let parse = |object: &&Object| {
         let table = table(&parsed, object);
         table.map(Arc::new).map_err(|why| RowsError::Schema(format!("table {}: {why}", object.name)))
     };
-    found.iter().map(understand).collect()
+    found.iter().map(parse).collect()
 }
 
-/// Makes a database with these tables, some of them without rowids. Each gets one row with a single value, so
+/// Creates a database with these tables, some of them without rowids. Each gets one row with a single value, so
 /// that the other columns show their defaults.
 fn load<'a>(
     encoding: &str,
@@ -104,7 +104,7 @@ fn table(db: &Connection, object: &Object) -> Result<Table> {
     // Without rowids, the records are those of that index: the key's columns, then the others.
     let layout = index.as_ref().filter(|_| object.is_index).map(|index| {
         pragma(db, "index_xinfo", index, |row| {
-            let sorted = Sorted { collation: row.get("coll")?, is_descending: row.get("desc")? };
+            let sorted = SortOrder { collation: row.get("coll")?, is_descending: row.get("desc")? };
             Ok((row.get::<_, i64>("cid")?, row.get::<_, bool>("key")?.then_some(sorted)))
         })
     });

@@ -7,7 +7,7 @@ use crate::archive::history::cursor::{Cursor, Effect};
 use crate::archive::history::overlay::{NextPages, SharedPool};
 use crate::archive::uploader::log;
 use crate::core::command::TransactionHead;
-use crate::db::changed::Changed;
+use crate::db::changed::ChangeTracker;
 use crate::db::database::Database;
 use crate::node::Node;
 use anyhow::{anyhow, bail};
@@ -30,7 +30,7 @@ pub(super) struct FeedBase {
     /// Changes up to this entry are written already, or unknown.
     silent: u64,
     before: Before,
-    changed: Changed,
+    changed: ChangeTracker,
     pub(super) writer: FeedWriter,
     /// The time of the last transaction. Later ones don't get an earlier time.
     time: u64,
@@ -49,7 +49,7 @@ impl FeedBase {
             cursor: Cursor::new(stored.position.index),
             silent: end.index,
             before: Before::new(images, stored.position.index, stored.pages),
-            changed: Changed::default(),
+            changed: ChangeTracker::default(),
             writer: FeedWriter::new(kept, feeds),
             time: end.time,
         }

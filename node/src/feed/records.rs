@@ -6,8 +6,8 @@
 use super::event;
 use super::segment::{FeedRecord, RecordKind};
 use crate::archive::history::paired::name;
-use crate::core::rows::{Change, Go, Pages, Pair, RowsError, Side};
-use crate::db::changed::Changed;
+use crate::core::rows::{Change, ScanControl, Pages, Pair, RowsError, Side};
+use crate::db::changed::ChangeTracker;
 use crate::db::schema;
 use crate::sql::json::Json;
 use std::io;
@@ -47,7 +47,7 @@ impl Events {
     /// `view_limit` bytes; it is only called if there are any.
     pub(super) fn compare(
         &mut self,
-        changed: &mut Changed,
+        changed: &mut ChangeTracker,
         (before, after, written): (&dyn Pages, &dyn Pages, &[u32]),
         view_limit: impl FnOnce() -> usize,
         take: TakeRecord<'_>,
@@ -73,13 +73,13 @@ impl Events {
             event::schema(self.next(RecordKind::View, &new.name, &old.name, take)?, &created);
             let read = side.rows(&new, |row| {
                 if self.size() + row.size() > limit {
-                    return Ok(Go::Enough);
+                    return Ok(ScanControl::Stop);
                 }
                 let events = self.next(RecordKind::View, &new.name, &old.name, take)?;
                 event::row(events, &created, &Change { before: None, after: Some(row) });
-                Ok(Go::On)
+                Ok(ScanControl::Continue)
             })?;
-            if read == Go::Enough {
+            if read == ScanControl::Stop {
                 self.next(RecordKind::Truncated, &new.name, &old.name, take)?;
             }
         }

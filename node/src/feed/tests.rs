@@ -12,7 +12,7 @@ use super::select::{FeedFilter, SelectError};
 use super::values::ValueFormat;
 use crate::archive::history::changes::ChangeFilter;
 use crate::core::rows::{Pages, RowsError};
-use crate::db::changed::Changed;
+use crate::db::changed::ChangeTracker;
 use crate::sql::json::Json;
 use bytes::Bytes;
 use model::Model;
@@ -52,8 +52,8 @@ struct Followed {
     db: Connection,
     file: NamedTempFile,
     image: Image,
-    feed: Changed,
-    history: Changed,
+    feed: ChangeTracker,
+    history: ChangeTracker,
     models: [Model; 3],
     view_limit: usize,
 }
@@ -66,7 +66,7 @@ impl Followed {
         let common =
             "PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF; PRAGMA locking_mode = EXCLUSIVE";
         db.execute_batch(&format!("PRAGMA page_size = {PAGE}; {pragmas}; {common}")).unwrap();
-        let (feed, history) = (Changed::of_nothing(), Changed::of_nothing());
+        let (feed, history) = (ChangeTracker::empty(), ChangeTracker::empty());
         Followed {
             db,
             file,

@@ -13,7 +13,7 @@ use crate::archive::store::Folder;
 use crate::archive::store::reader::Journal;
 use crate::core::rows::{self, Change, Object, Pair, Row, Side, Table, Value};
 use crate::core::text::hex;
-use crate::db::changed::Changed;
+use crate::db::changed::ChangeTracker;
 use crate::db::schema;
 use std::io;
 use std::path::Path;
@@ -113,7 +113,7 @@ impl Changes {
         let replay = Replay::new(base, directory)?;
         let missing = filter.tables.clone();
         let mut reader =
-            Reader { changes: self, filter, replay, at, time: 0, missing, changed: Changed::default(), take };
+            Reader { changes: self, filter, replay, at, time: 0, missing, changed: ChangeTracker::default(), take };
         let (mut attempts, mut reached) = (0, at);
         loop {
             match reader.read(check_cancelled) {
@@ -163,7 +163,7 @@ struct Reader<'a> {
     time: u64,
     /// Requested tables that didn't exist yet.
     missing: Vec<String>,
-    changed: Changed,
+    changed: ChangeTracker,
     take: TakeEvent<'a>,
 }
 
@@ -209,7 +209,7 @@ impl Reader<'_> {
     /// Resets the state, as later transactions belong to a new incarnation.
     fn reset(&mut self) {
         self.replay.clear();
-        self.changed = Changed::of_nothing();
+        self.changed = ChangeTracker::empty();
     }
 
     fn drop_database(&mut self, at: At) -> Result<(), ChangesError> {

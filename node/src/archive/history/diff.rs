@@ -6,7 +6,7 @@
 use super::view::HistoricalView;
 use crate::archive::ArchiveError;
 use crate::core::rows::{
-    self, Change, Comparison, Go, Object, Pages, Pair, Parents, Row, Side, Table, TablesAt,
+    self, Change, Comparison, ScanControl, Object, Pages, Pair, Parents, Row, Side, Table, TablesAt,
 };
 use crate::db::schema;
 use bytes::Bytes;
@@ -48,7 +48,7 @@ pub struct Diff {
 }
 
 /// Receives a table whose SQL differs, or one of its changed rows.
-pub type TakeDifference<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<Go, rows::RowsError>;
+pub type TakeDifference<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rows::RowsError>;
 
 /// The schemas and pages of the two states.
 struct ComparedStates<'s> {
@@ -93,7 +93,7 @@ impl Diff {
         let is_comparable = self.states[0].page_size() == self.states[1].page_size();
         let (mut parents, comparison);
         if is_comparable {
-            parents = Parents::look(&old, &tables)?;
+            parents = Parents::build(&old, &tables)?;
             let state = TablesAt { side: &old, tables: &tables };
             comparison = Comparison::new(state, &new, &self.changed, &mut parents)?;
         } else {
@@ -125,7 +125,7 @@ impl Diff {
                     false => pair.clone(),
                 };
                 let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
-                if old != new && take(&oriented, None)? == Go::Enough {
+                if old != new && take(&oriented, None)? == ScanControl::Stop {
                     continue;
                 }
                 both.comparison.rows(&pair, &mut both.parents, |change| {
@@ -255,10 +255,10 @@ struct RowDifferences {
 }
 
 impl RowDifferences {
-    fn take(&mut self, change: Change) -> Go {
+    fn take(&mut self, change: Change) -> ScanControl {
         // Equal rows can have different bytes.
         if change.before == change.after {
-            return Go::On;
+            return ScanControl::Continue;
         }
         if !self.is_keyless {
             // Deleted rows are shown first.
@@ -267,9 +267,9 @@ impl RowDifferences {
             self.removed.extend(change.before);
             self.added.extend(after);
             return if self.removed.len() > self.limit || self.size > MAX_BUFFERED_BYTES {
-                Go::Enough
+                ScanControl::Stop
             } else {
-                Go::On
+                ScanControl::Continue
             };
         }
         for (row, more) in [(change.before, -1), (change.after, 1)] {
@@ -289,7 +289,7 @@ impl RowDifferences {
                 }
             }
         }
-        if self.size > MAX_BUFFERED_BYTES { Go::Enough } else { Go::On }
+        if self.size > MAX_BUFFERED_BYTES { ScanControl::Stop } else { ScanControl::Continue }
     }
 
     /// The removed and the added rows.

@@ -2,7 +2,7 @@
 
 use super::changes::ChangeFilter;
 use super::diff::{CancelCheck, Diff, quoted};
-use crate::core::rows::{self, Change, Go, Pair, Row, Table, Value};
+use crate::core::rows::{self, Change, ScanControl, Pair, Row, Table, Value};
 use crate::core::text::hex;
 use rusqlite::Connection;
 use serde_json::{Value as Json, json};
@@ -35,23 +35,23 @@ impl Diff {
         let (mut all, mut written) = (Vec::<TableDiff>::new(), 0);
         let others = self.changes(check_cancelled, &mut |pair, change| {
             if !filter.has_table(pair) {
-                return Ok(Go::Enough);
+                return Ok(ScanControl::Stop);
             }
             if change.is_some_and(|change| !filter.has(pair, change)) {
-                return Ok(Go::On);
+                return Ok(ScanControl::Continue);
             }
             let name = |pair: &Pair| name(pair).to_owned();
             if all.last().is_none_or(|last| name(&last.pair) != name(pair)) {
                 all.push(TableDiff::new(pair, change.is_none()));
             }
-            let (Some(found), Some(change)) = (all.last_mut(), change) else { return Ok(Go::On) };
+            let (Some(found), Some(change)) = (all.last_mut(), change) else { return Ok(ScanControl::Continue) };
             found.count(change);
             if found.rows.len() < limit && written < MAX_ROW_BYTES {
                 written +=
                     [&change.before, &change.after].into_iter().flatten().map(Row::size).sum::<usize>();
                 found.rows.push(row(&formatter, pair, change)?);
             }
-            Ok(Go::On)
+            Ok(ScanControl::Continue)
         })?;
         let mut found: Vec<Json> = all.into_iter().map(TableDiff::finish).collect();
         if filter.tables.is_empty() {

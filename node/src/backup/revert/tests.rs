@@ -3,7 +3,7 @@
 mod model;
 
 use super::*;
-use crate::core::rows::{Change, Comparison, Go, Pages, Pair, Parents, Side, Value};
+use crate::core::rows::{Change, Comparison, ScanControl, Pages, Pair, Parents, Side, Value};
 use crate::db::schema;
 use bytes::Bytes;
 use rusqlite::Connection;
@@ -70,7 +70,7 @@ impl History {
             let mut changes = Vec::from_iter(is_redefined.then_some(None));
             let collect = |change| {
                 changes.push(Some(change));
-                Ok(Go::On)
+                Ok(ScanControl::Continue)
             };
             comparison.rows(&pair, &mut Parents::default(), collect).unwrap();
             (pair, changes)
@@ -113,9 +113,9 @@ impl History {
         force: bool,
     ) -> Result<RevertReport<Undone>, RevertError> {
         let all = self.changes(from, to);
-        let source = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> Go| {
+        let source = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
             for (pair, changes) in &all {
-                changes.iter().find(|change| visit(pair, change.as_ref()) == Go::Enough);
+                changes.iter().find(|change| visit(pair, change.as_ref()) == ScanControl::Stop);
             }
             Ok(())
         };

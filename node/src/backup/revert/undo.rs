@@ -12,7 +12,7 @@ use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
 use super::{MAIN, PAST, Policy, RevertError, RevertReport, UNTIL, tables};
-use crate::core::rows::{Change, Go, Pair, RowsError, Table};
+use crate::core::rows::{Change, ScanControl, Pair, RowsError, Table};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Delivers the changes between the two states, in the same order each time: a table without a change if its
-/// definition differs, then its rows. [`Go::Enough`] skips the rest of a table.
-pub type ChangeSource<'a> = &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> Go) -> Result<(), RowsError>;
+/// definition differs, then its rows. [`ScanControl::Stop`] skips the rest of a table.
+pub type ChangeSource<'a> = &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl) -> Result<(), RowsError>;
 
 /// Selects some of the changes.
 #[derive(Clone, Copy, Default)]
@@ -189,9 +189,9 @@ impl Undo<'_> {
         };
         let (mut changed, mut altered) = (Vec::new(), None);
         (self.changes)(&mut |pair, change| {
-            let Some(old) = &pair.old else { return Go::Enough };
+            let Some(old) = &pair.old else { return ScanControl::Stop };
             if !is_selected(&old.name) && !pair.new.as_ref().is_some_and(|new| is_selected(&new.name)) {
-                return Go::Enough;
+                return ScanControl::Stop;
             }
             match (change, &pair.new) {
                 (_, None) => dropped.push(old.name.clone()),
@@ -199,9 +199,9 @@ impl Undo<'_> {
                 (Some(change), Some(new)) if self.selection.has_row(pair, change) => {
                     changed.push(new.clone())
                 }
-                (Some(_), Some(_)) => return Go::On,
+                (Some(_), Some(_)) => return ScanControl::Continue,
             }
-            Go::Enough
+            ScanControl::Stop
         })?;
         if let Some(table) = altered {
             return Err(RevertError::Altered(table));
@@ -231,12 +231,12 @@ impl Undo<'_> {
             (self.changes)(&mut |pair, change| {
                 let target = pair.old.as_ref().and_then(|table| pending.get_mut(table.name.as_str()));
                 let (Some(target), Some(change), Ok(())) = (target, change, &result) else {
-                    return Go::Enough;
+                    return ScanControl::Stop;
                 };
                 if self.selection.has_row(pair, change) {
                     result = target.apply(db, step, change);
                 }
-                Go::On
+                ScanControl::Continue
             })?;
         }
         result

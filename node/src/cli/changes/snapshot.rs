@@ -8,7 +8,7 @@ use super::nodes::{FeedError, FeedNodes, answered};
 use crate::archive::history::point_in_time;
 use crate::cli::client::Client;
 use crate::config::args::ChangesArgs;
-use crate::core::rows::{self, Comparison, Go, Pages, Pair, Parents, Side, Table};
+use crate::core::rows::{self, Comparison, ScanControl, Pages, Pair, Parents, Side, Table};
 use crate::db::schema::tables;
 use crate::feed::event;
 use crate::feed::values::ValueFormat;
@@ -127,7 +127,7 @@ impl Copy {
             event::schema(lines.next()?, &pair);
             comparison.stored(&pair, &mut Parents::default(), |row| {
                 event::read(lines.next()?, &pair, &row);
-                Ok(Go::On)
+                Ok(ScanControl::Continue)
             })?;
         }
         Ok(())

@@ -7,7 +7,7 @@
 //! 3. Rows that differ are paired by their primary keys. So `INSERT OR REPLACE` counts as a change of a row, though
 //!    that has another rowid, and `VACUUM` changes nothing.
 //!
-//! The time depends on the size of the difference, not of the database. Damaged pages give an error.
+//! The time depends on the size of the difference, not of the database. Corrupt pages cause an error.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -33,16 +33,16 @@ pub use page::Value;
 pub use pair::Pair;
 pub use parents::Parents;
 pub use side::{Object, Side};
-pub use table::{Change, Column, Row, Sorted, Table};
+pub use table::{Change, Column, Row, SortOrder, Table};
 
 use bytes::Bytes;
 use keyed::KeyJoin;
-use parents::Touched;
+use parents::DirtyPages;
 use std::sync::Arc;
 use tree::RowAddress;
 
 /// Memory for pairing the changed rows of a table.
-const PAIRED: usize = 64 << 20;
+const MAX_PAIRING_BYTES: usize = 64 << 20;
 
 pub trait Pages {
     fn count(&self) -> u32;
@@ -54,19 +54,19 @@ pub trait Pages {
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
     #[error("page {0} is damaged")]
-    Damaged(u32),
+    Corrupt(u32),
     #[error("the schema can't be read: {0}")]
     Schema(String),
     #[error("{0}")]
     Read(String),
     /// The receiver of the rows has failed.
     #[error(transparent)]
-    Taker(#[from] std::io::Error),
+    Visitor(#[from] std::io::Error),
 }
 
 /// Whether the receiver of the rows wants more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Go {
+pub enum ScanControl {
     On,
     Enough,
 }
@@ -83,9 +83,9 @@ pub struct TablesAt<'s> {
 pub struct Comparison<'s> {
     old: &'s Side<'s>,
     new: &'s Side<'s>,
-    touched: Touched,
-    /// [`PAIRED`], or less in a test.
-    paired: usize,
+    dirty: DirtyPages,
+    /// [`MAX_PAIRING_BYTES`], or less in a test.
+    max_pairing_bytes: usize,
 }
 
 impl<'s> Comparison<'s> {
@@ -96,26 +96,26 @@ impl<'s> Comparison<'s> {
         changed: &[u32],
         parents: &mut Parents,
     ) -> Result<Comparison<'s>, RowsError> {
-        let touched = parents.touched(old.side, new, changed, old.tables)?;
-        Ok(Comparison { old: old.side, new, touched, paired: PAIRED })
+        let dirty = parents.dirty_pages(old.side, new, changed, old.tables)?;
+        Ok(Comparison { old: old.side, new, dirty, max_pairing_bytes: MAX_PAIRING_BYTES })
     }
 
     /// Compares two states that may differ in all pages.
     pub fn of_all(old: &'s Side<'s>, new: &'s Side<'s>) -> Comparison<'s> {
-        Comparison { old, new, touched: Touched::all(), paired: PAIRED }
+        Comparison { old, new, dirty: DirtyPages::all(), max_pairing_bytes: MAX_PAIRING_BYTES }
     }
 
-    /// Whether rows of a table may have changed, if it is in the same place in both states.
+    /// Whether rows of a table may have changed, if it has the same root page in both states.
     pub fn touches(&self, table: &Table) -> bool {
-        self.touched.has(table.root)
+        self.dirty.has(table.root)
     }
 
     /// Calls `take` with all rows that a table had in the old state.
     pub fn old_rows(
         &self,
         table: &Table,
-        take: impl FnMut(Row) -> Result<Go, RowsError>,
-    ) -> Result<Go, RowsError> {
+        take: impl FnMut(Row) -> Result<ScanControl, RowsError>,
+    ) -> Result<ScanControl, RowsError> {
         self.old.rows(table, take)
     }
 
@@ -123,7 +123,7 @@ impl<'s> Comparison<'s> {
     fn is_same(&self, pair: &Pair) -> bool {
         match (&pair.old, &pair.new) {
             (Some(old), Some(new)) => {
-                old.root == new.root && !self.touched.has(new.root) && pair.has_same_layout()
+                old.root == new.root && !self.dirty.has(new.root) && pair.has_same_layout()
             }
             (_, None) => true,
             _ => false,
@@ -136,8 +136,8 @@ impl<'s> Comparison<'s> {
         &self,
         pair: &Pair,
         parents: &mut Parents,
-        mut take: impl FnMut(Change) -> Result<Go, RowsError>,
-    ) -> Result<Go, RowsError> {
+        mut take: impl FnMut(Change) -> Result<ScanControl, RowsError>,
+    ) -> Result<ScanControl, RowsError> {
         self.located(pair, parents, |change, _| take(change))
     }
 
@@ -146,25 +146,25 @@ impl<'s> Comparison<'s> {
         &self,
         pair: &Pair,
         parents: &mut Parents,
-        mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
-    ) -> Result<Go, RowsError> {
-        let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(Go::On) };
+        mut take: impl FnMut(Change, RowAddress) -> Result<ScanControl, RowsError>,
+    ) -> Result<ScanControl, RowsError> {
+        let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(ScanControl::Continue) };
         let old = pair.old.as_deref();
         if old.is_none_or(|old| old.root != new.root) {
-            parents.root(new.root);
+            parents.set_root(new.root);
         }
         // Trees of different kinds have different orders.
         if let Some(was) = old
             && (was.order != new.order)
         {
             let gone = |row, address| take(Change { before: Some(row), after: None }, address);
-            if tree::all(self.old, was, gone)? == Go::Enough {
-                return Ok(Go::Enough);
+            if tree::all(self.old, was, gone)? == ScanControl::Stop {
+                return Ok(ScanControl::Stop);
             }
             return tree::compare((self.old, None), (self.new, new), None, parents, take);
         }
-        let touched = Some(&self.touched).filter(|_| pair.has_same_layout());
-        tree::compare((self.old, old), (self.new, new), touched, parents, take)
+        let dirty = Some(&self.dirty).filter(|_| pair.has_same_layout());
+        tree::compare((self.old, old), (self.new, new), dirty, parents, take)
     }
 
     /// Calls `take` with the rows of a table that have changed, by their primary keys.
@@ -172,17 +172,17 @@ impl<'s> Comparison<'s> {
         &self,
         pair: &Pair,
         parents: &mut Parents,
-        mut take: impl FnMut(Change) -> Result<Go, RowsError>,
-    ) -> Result<Go, RowsError> {
-        let Some(new) = pair.new.as_deref() else { return Ok(Go::On) };
+        mut take: impl FnMut(Change) -> Result<ScanControl, RowsError>,
+    ) -> Result<ScanControl, RowsError> {
+        let Some(new) = pair.new.as_deref() else { return Ok(ScanControl::Continue) };
         let old = pair.old.as_deref();
         if new.is_by_rowid() && old.is_none_or(Table::is_by_rowid) {
             return self.stored(pair, parents, |change| match pair.is_changed(&change) {
                 true => take(change),
-                false => Ok(Go::On),
+                false => Ok(ScanControl::Continue),
             });
         }
-        // A row that was deleted and inserted again may be in another place.
+        // A row that was deleted and inserted again may have moved.
         KeyJoin { comparison: self, pair, old: old.unwrap_or(new), new }.run(parents, &mut take)
     }
 }

@@ -1,4 +1,4 @@
-//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> has them. `None` says that the bytes are damaged.
+//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> has them. `None` says that the bytes are corrupt.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -15,12 +15,12 @@ pub(super) struct Page {
     cells: usize,
 }
 
-const INDEX_INNER: u8 = 2;
-const TABLE_INNER: u8 = 5;
+const INDEX_INTERIOR: u8 = 2;
+const TABLE_INTERIOR: u8 = 5;
 const INDEX_LEAF: u8 = 10;
 const TABLE_LEAF: u8 = 13;
 /// SQLite accepts no page with fewer usable bytes.
-pub(super) const LEAST_USABLE: usize = 480;
+pub(super) const MIN_USABLE_SIZE: usize = 480;
 
 /// The items of a page, in the order of their keys.
 pub(super) enum Item {
@@ -65,8 +65,8 @@ impl Page {
     pub(super) fn new(number: u32, bytes: Bytes, usable: usize) -> Option<Page> {
         let start = if number == 1 { 100 } else { 0 };
         let (kind, cells) = (*bytes.get(start)?, u16_at(&bytes, start + 3)?);
-        let is_known = [INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF].contains(&kind);
-        (is_known && usable >= LEAST_USABLE).then_some(Page { bytes, start, usable, kind, cells })
+        let is_known = [INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF].contains(&kind);
+        (is_known && usable >= MIN_USABLE_SIZE).then_some(Page { bytes, start, usable, kind, cells })
     }
 
     pub(super) fn is_leaf(&self) -> bool {
@@ -74,30 +74,30 @@ impl Page {
     }
 
     /// Whether it belongs to an index, or to a table without rowids, which is stored like an index.
-    pub(super) fn is_of_index(&self) -> bool {
-        matches!(self.kind, INDEX_INNER | INDEX_LEAF)
+    pub(super) fn is_index(&self) -> bool {
+        matches!(self.kind, INDEX_INTERIOR | INDEX_LEAF)
     }
 
     pub(super) fn items(&self) -> usize {
         match self.kind {
-            TABLE_INNER => self.cells + 1,
-            INDEX_INNER => 2 * self.cells + 1,
+            TABLE_INTERIOR => self.cells + 1,
+            INDEX_INTERIOR => 2 * self.cells + 1,
             _ => self.cells,
         }
     }
 
     pub(super) fn item(&self, n: usize) -> Option<Item> {
         match self.kind {
-            TABLE_INNER => self.below(n).map(Item::Page),
-            INDEX_INNER if n.is_multiple_of(2) => self.below(n / 2).map(Item::Page),
-            INDEX_INNER => self.row(self.cell(n / 2)? + 4).map(Item::Row),
+            TABLE_INTERIOR => self.child(n).map(Item::Page),
+            INDEX_INTERIOR if n.is_multiple_of(2) => self.child(n / 2).map(Item::Page),
+            INDEX_INTERIOR => self.row(self.cell(n / 2)? + 4).map(Item::Row),
             _ => self.row(self.cell(n)?).map(Item::Row),
         }
     }
 
-    /// The page that is the item `n` of an inner page of a table with rowids.
-    pub(super) fn table_below(&self, n: usize) -> Option<u32> {
-        (self.kind == TABLE_INNER && n <= self.cells).then(|| self.below(n))?
+    /// The page that is the item `n` of an interior page of a table with rowids.
+    pub(super) fn table_child(&self, n: usize) -> Option<u32> {
+        (self.kind == TABLE_INTERIOR && n <= self.cells).then(|| self.child(n))?
     }
 
     /// Offset of a cell.
@@ -105,7 +105,7 @@ impl Page {
         u16_at(&self.bytes, self.start + if self.is_leaf() { 8 } else { 12 } + 2 * n)
     }
 
-    fn below(&self, n: usize) -> Option<u32> {
+    fn child(&self, n: usize) -> Option<u32> {
         u32_at(&self.bytes, if n == self.cells { self.start + 8 } else { self.cell(n)? })
     }
 
@@ -115,16 +115,16 @@ impl Page {
         // No record is larger than a value may be.
         let size = usize::try_from(size).ok().filter(|size| *size <= i32::MAX as usize)?;
         let (rowid, at) = if is_table { varint(&self.bytes, at)? } else { (0, at) };
-        let most = if is_table { self.usable - 35 } else { (self.usable - 12) * 64 / 255 - 23 };
-        let (here, overflow) = if size <= most {
+        let max_local = if is_table { self.usable - 35 } else { (self.usable - 12) * 64 / 255 - 23 };
+        let (local_size, overflow) = if size <= max_local {
             (size, 0)
         } else {
-            let least = (self.usable - 12) * 32 / 255 - 23;
-            let fit = least + (size - least) % (self.usable - 4);
-            let here = if fit <= most { fit } else { least };
-            (here, u32_at(&self.bytes, at + here).filter(|page| *page > 0)?)
+            let min_local = (self.usable - 12) * 32 / 255 - 23;
+            let fit = min_local + (size - min_local) % (self.usable - 4);
+            let local_size = if fit <= max_local { fit } else { min_local };
+            (local_size, u32_at(&self.bytes, at + local_size).filter(|page| *page > 0)?)
         };
-        let local = (at + here <= self.bytes.len()).then(|| self.bytes.slice(at..at + here))?;
+        let local = (at + local_size <= self.bytes.len()).then(|| self.bytes.slice(at..at + local_size))?;
         Some(PageCell { rowid: rowid as i64, local, size, overflow })
     }
 }

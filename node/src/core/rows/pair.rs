@@ -4,7 +4,7 @@
 //! Rows are then compared under the chosen match: an ambiguous case changes how the difference is described, never
 //! the result of applying it. The choice depends on the content alone, so all nodes make the same one.
 
-use super::{Change, Column, Comparison, Go, Row, RowsError, Side, Table};
+use super::{Change, Column, Comparison, ScanControl, Row, RowsError, Side, Table};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ impl Pair {
     pub fn new(old: Option<Arc<Table>>, new: Option<Arc<Table>>) -> Pair {
         let source = |(at, column): (usize, &Column)| {
             let old = &old.as_ref()?.columns;
-            let is_namesake = |old: &Column| old.name == column.name;
-            if old.get(at).is_some_and(is_namesake) { Some(at) } else { old.iter().position(is_namesake) }
+            let has_same_name = |old: &Column| old.name == column.name;
+            if old.get(at).is_some_and(has_same_name) { Some(at) } else { old.iter().position(has_same_name) }
         };
         let sources = new.iter().flat_map(|new| new.columns.iter().enumerate()).map(source).collect();
         Pair { old, new, sources }
@@ -91,14 +91,14 @@ impl Comparison<'_> {
     /// Pairs the tables of both states: those with the same name, and those that were renamed.
     pub fn pairs(&self, old: &[Arc<Table>], new: &[Arc<Table>]) -> Result<Vec<Pair>, RowsError> {
         let mut unmatched = old.to_vec();
-        let mut namesake = |new: &Arc<Table>| {
+        let mut same_name = |new: &Arc<Table>| {
             let at = unmatched.iter().position(|old| old.name.eq_ignore_ascii_case(&new.name))?;
             Some(unmatched.swap_remove(at))
         };
-        let namesakes: Vec<_> = new.iter().map(&mut namesake).collect();
+        let same_names: Vec<_> = new.iter().map(&mut same_name).collect();
         let mut all = Vec::new();
-        for (new, namesake) in new.iter().zip(namesakes) {
-            let mut pair = self.pair(namesake, Some(new.clone()))?;
+        for (new, same_name) in new.iter().zip(same_names) {
+            let mut pair = self.pair(same_name, Some(new.clone()))?;
             // A renamed table keeps its root page. But a new table may also get that of a dropped one.
             if let Some(at) = unmatched.iter().position(|old| pair.old.is_none() && old.root == new.root) {
                 let renamed = self.pair(Some(unmatched[at].clone()), Some(new.clone()))?;
@@ -116,7 +116,7 @@ impl Comparison<'_> {
     /// Whether a table has kept its key and some row, or was empty and has kept its columns.
     fn is_same_table(&self, pair: &Pair) -> Result<bool, RowsError> {
         let Some((old, new)) = pair.both().filter(|_| !pair.has_new_key()) else { return Ok(false) };
-        if self.old.rows(old, |_| Ok(Go::Enough))? == Go::On {
+        if self.old.rows(old, |_| Ok(ScanControl::Stop))? == ScanControl::Continue {
             return Ok(old.columns == new.columns);
         }
         let is_kept =
@@ -186,7 +186,7 @@ impl Comparison<'_> {
             let read = side.rows(table, |row| {
                 size += row.size();
                 rows.insert(table.key_of(&row), row);
-                Ok(if rows.len() < SAMPLE_ROWS && size < SAMPLE_BYTES { Go::On } else { Go::Enough })
+                Ok(if rows.len() < SAMPLE_ROWS && size < SAMPLE_BYTES { ScanControl::Continue } else { ScanControl::Stop })
             });
             read.map(|_| rows)
         };

@@ -1,12 +1,12 @@
 //! Finds the pages above the changed ones.
 //!
 //! [`Parents`] knows the page above each page of a table: the one in the b-tree that points to it, or for an
-//! overflow page the one before it. It is built from the inner pages alone, about one in a hundred, which
+//! overflow page the one before it. It is built from the interior pages alone, about one in a hundred, which
 //! don't show the row of an overflow page. SQLite writes an overflow page without its row's own page only if
 //! it overwrites a value by another one of the same length. So a changed page that could be such a one is
 //! searched for: among the free pages, in the rows on changed pages, and only then in all tables, once.
 //!
-//! It may also have pages that no table uses any more. They only make [`Touched`] larger than necessary.
+//! It may also have pages that no table uses any more. They only make [`DirtyPages`] larger than necessary.
 
 use super::page::{Item, PageCell, u32_at};
 use super::side::Side;
@@ -16,20 +16,20 @@ use std::cell::LazyCell;
 use std::collections::HashSet;
 
 /// In databases with more pages, an overflow page may look like a page of a b-tree.
-const CERTAIN: u32 = 1 << 25;
+const AMBIGUOUS_PAGE_COUNT: u32 = 1 << 25;
 
 /// The changed pages, and those above them.
 #[derive(Debug)]
-pub(super) struct Touched {
+pub(super) struct DirtyPages {
     /// All pages may have changed.
     all: bool,
-    /// Sorted, as they are few, and are searched for each page that an inner page names.
+    /// Sorted, as they are few, and are searched for each page that an interior page names.
     pages: Vec<u32>,
 }
 
-impl Touched {
-    pub(super) fn all() -> Touched {
-        Touched { all: true, pages: Vec::new() }
+impl DirtyPages {
+    pub(super) fn all() -> DirtyPages {
+        DirtyPages { all: true, pages: Vec::new() }
     }
 
     pub(super) fn has(&self, page: u32) -> bool {
@@ -46,16 +46,16 @@ pub struct Parents {
 }
 
 impl Parents {
-    /// Reads the inner pages of some tables.
-    pub fn look(side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<Parents, RowsError> {
+    /// Reads the interior pages of some tables.
+    pub fn build(side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<Parents, RowsError> {
         let mut parents = Parents::default();
         parents.read(side, tables)?;
         Ok(parents)
     }
 
-    /// Reads the inner pages, and with `all` also the leaves and the overflow pages.
+    /// Reads the interior pages, and with `all` also the leaves and the overflow pages.
     fn read(&mut self, side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<(), RowsError> {
-        side.begin();
+        side.reset_budget();
         for table in tables {
             let root = table.as_ref().root;
             let mut pages = vec![(root, height(side, root)?)];
@@ -65,13 +65,13 @@ impl Parents {
                 }
                 let page = side.page(number)?;
                 if page.is_leaf() != (height == 0) {
-                    return Err(RowsError::Damaged(number));
+                    return Err(RowsError::Corrupt(number));
                 }
                 for n in 0..page.items() {
-                    match page.item(n).ok_or(RowsError::Damaged(number))? {
-                        Item::Page(below) => {
-                            self.link(below, number, side)?;
-                            pages.push((below, height - 1));
+                    match page.item(n).ok_or(RowsError::Corrupt(number))? {
+                        Item::Page(child) => {
+                            self.link(child, number, side)?;
+                            pages.push((child, height - 1));
                         }
                         Item::Row(cell) => {
                             self.link(cell.overflow, number, side)?;
@@ -92,7 +92,7 @@ impl Parents {
         }
         // Checked before memory is allocated for it.
         if page > side.count() {
-            return Err(RowsError::Damaged(parent));
+            return Err(RowsError::Corrupt(parent));
         }
         if self.above.len() <= page as usize {
             self.above.resize(side.count() as usize + 1, 0);
@@ -106,7 +106,7 @@ impl Parents {
     }
 
     /// Records that a table's first page has no page above it.
-    pub(super) fn root(&mut self, page: u32) {
+    pub(super) fn set_root(&mut self, page: u32) {
         self.above.get_mut(page as usize).into_iter().for_each(|above| *above = 0);
     }
 
@@ -114,8 +114,8 @@ impl Parents {
     pub(super) fn enter(&mut self, side: &Side<'_>, number: u32) -> Result<(), RowsError> {
         let page = side.page(number)?;
         for n in 0..page.items() {
-            match page.item(n).ok_or(RowsError::Damaged(number))? {
-                Item::Page(below) => self.link(below, number, side)?,
+            match page.item(n).ok_or(RowsError::Corrupt(number))? {
+                Item::Page(child) => self.link(child, number, side)?,
                 Item::Row(cell) => self.link(cell.overflow, number, side)?,
             }
         }
@@ -136,27 +136,27 @@ impl Parents {
     }
 
     /// The changed pages and all above them in the old state, of which these are the tables.
-    pub(super) fn touched(
+    pub(super) fn dirty_pages(
         &mut self,
         old: &Side<'_>,
         new: &Side<'_>,
         changed: &[u32],
         tables: &[impl AsRef<Table>],
-    ) -> Result<Touched, RowsError> {
+    ) -> Result<DirtyPages, RowsError> {
         if !self.is_complete && !self.find_rows(old, new, changed, tables)? {
             self.is_complete = true;
             self.read(old, tables)?;
         }
-        let mut touched = HashSet::with_capacity(2 * changed.len());
+        let mut dirty = HashSet::with_capacity(2 * changed.len());
         for page in changed {
             let mut at = *page;
-            while at != 0 && touched.insert(at) {
+            while at != 0 && dirty.insert(at) {
                 at = self.above(at);
             }
         }
-        let mut pages: Vec<u32> = touched.into_iter().collect();
+        let mut pages: Vec<u32> = dirty.into_iter().collect();
         pages.sort_unstable();
-        Ok(Touched { all: false, pages })
+        Ok(DirtyPages { all: false, pages })
     }
 
     /// Finds the rows that have the changed overflow pages. False: there may be others.
@@ -167,49 +167,49 @@ impl Parents {
         changed: &[u32],
         tables: &[impl AsRef<Table>],
     ) -> Result<bool, RowsError> {
-        if old.count() >= CERTAIN {
+        if old.count() >= AMBIGUOUS_PAGE_COUNT {
             return Ok(false);
         }
-        old.begin();
-        new.begin();
+        old.reset_budget();
+        new.reset_budget();
         let roots =
             LazyCell::new(|| tables.iter().map(|table| table.as_ref().root).collect::<HashSet<u32>>());
-        let is_of_tree = |parents: &Parents, page: u32| parents.above(page) != 0 || roots.contains(&page);
-        let mut lost = HashSet::new();
-        for page in changed.iter().copied().filter(|page| !is_of_tree(self, *page)) {
+        let is_in_tree = |parents: &Parents, page: u32| parents.above(page) != 0 || roots.contains(&page);
+        let mut unlocated = HashSet::new();
+        for page in changed.iter().copied().filter(|page| !is_in_tree(self, *page)) {
             if may_be_overflow(old, page)? && may_be_overflow(new, page)? {
-                lost.insert(page);
+                unlocated.insert(page);
             }
         }
-        if lost.is_empty() {
+        if unlocated.is_empty() {
             return Ok(true);
         }
         let mut changed: HashSet<u32> = changed.iter().copied().collect();
         old.free(|page| {
-            lost.remove(&page);
+            unlocated.remove(&page);
             // Its rows are the same as before.
             changed.remove(&page);
         })?;
         for number in changed.into_iter().filter(|page| *page <= old.count()) {
-            if lost.is_empty() {
+            if unlocated.is_empty() {
                 break;
             }
-            if !is_of_tree(self, number) {
+            if !is_in_tree(self, number) {
                 continue;
             }
             let Some(page) = old.tree_page(number)? else { continue };
             for n in 0..page.items() {
-                let Item::Row(cell) = page.item(n).ok_or(RowsError::Damaged(number))? else { continue };
+                let Item::Row(cell) = page.item(n).ok_or(RowsError::Corrupt(number))? else { continue };
                 if cell.overflow != 0 {
                     self.link(cell.overflow, number, old)?;
                     self.follow(old, &cell)?;
                     for part in old.overflow(&cell) {
-                        lost.remove(&part?.0);
+                        unlocated.remove(&part?.0);
                     }
                 }
             }
         }
-        Ok(lost.is_empty())
+        Ok(unlocated.is_empty())
     }
 }
 

@@ -1,24 +1,24 @@
 //! Reads one state of a database from its pages, without SQL.
 
-use super::page::{self, Encoding, Item, LEAST_USABLE, Page, PageCell, Value, u32_at};
-use super::{Go, Pages, Row, RowsError, Table, tree};
+use super::page::{self, Encoding, Item, MIN_USABLE_SIZE, Page, PageCell, Value, u32_at};
+use super::{ScanControl, Pages, Row, RowsError, Table, tree};
 use bytes::Bytes;
 use std::cell::Cell as Counter;
 
 /// A state of a database that is read.
 ///
-/// Damaged pages may point to each other in circles, or many times to the same. A valid database has each
+/// Corrupt pages may form cycles, or point to one page many times. A valid database has each
 /// page once, so reading ends with an error after many times the number of pages.
 pub struct Side<'s> {
     pages: &'s dyn Pages,
     usable: usize,
     encoding: Encoding,
-    left: Counter<u64>,
+    read_budget: Counter<u64>,
 }
 
-/// How often each page may be read on average, and the pages that may be read in any case.
-const READS: u64 = 16;
-const FEW: u64 = 1000;
+/// The read budget of a pass: reads per page of the database, plus a fixed allowance.
+const MAX_READS_PER_PAGE: u64 = 16;
+const MIN_READ_BUDGET: u64 = 1000;
 
 /// A table, index, view or trigger, as its row in `sqlite_schema` has it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,23 +39,23 @@ pub struct Object {
 impl<'s> Side<'s> {
     /// Reads the first page.
     pub fn new(pages: &'s dyn Pages) -> Result<Side<'s>, RowsError> {
-        let side = Side { pages, usable: 0, encoding: Encoding::Utf8, left: Counter::new(0) };
+        let side = Side { pages, usable: 0, encoding: Encoding::Utf8, read_budget: Counter::new(0) };
         if pages.count() == 0 {
             return Ok(side);
         }
         let first = pages.read(1)?;
-        let reserved = usize::from(*first.get(20).ok_or(RowsError::Damaged(1))?);
-        let usable = first.len().checked_sub(reserved).filter(|usable| *usable >= LEAST_USABLE);
+        let reserved = usize::from(*first.get(20).ok_or(RowsError::Corrupt(1))?);
+        let usable = first.len().checked_sub(reserved).filter(|usable| *usable >= MIN_USABLE_SIZE);
         let encoding = u32_at(&first, 56).and_then(Encoding::new);
-        let (usable, encoding) = usable.zip(encoding).ok_or(RowsError::Damaged(1))?;
+        let (usable, encoding) = usable.zip(encoding).ok_or(RowsError::Corrupt(1))?;
         let side = Side { usable, encoding, ..side };
-        side.begin();
+        side.reset_budget();
         Ok(side)
     }
 
-    /// Permits to read as many pages as one pass needs.
-    pub(super) fn begin(&self) {
-        self.left.set(u64::from(self.count()) * READS + FEW);
+    /// Resets the number of page reads allowed, before a pass.
+    pub(super) fn reset_budget(&self) {
+        self.read_budget.set(u64::from(self.count()) * MAX_READS_PER_PAGE + MIN_READ_BUDGET);
     }
 
     pub(super) fn count(&self) -> u32 {
@@ -63,19 +63,19 @@ impl<'s> Side<'s> {
     }
 
     pub(super) fn bytes(&self, page: u32) -> Result<Bytes, RowsError> {
-        let left = self.left.get().checked_sub(1).ok_or(RowsError::Damaged(page))?;
-        self.left.set(left);
+        let left = self.read_budget.get().checked_sub(1).ok_or(RowsError::Corrupt(page))?;
+        self.read_budget.set(left);
         if page == 0 || page > self.count() {
-            return Err(RowsError::Damaged(page));
+            return Err(RowsError::Corrupt(page));
         }
         self.pages.read(page).and_then(|bytes| match bytes.len() < self.usable {
-            true => Err(RowsError::Damaged(page)),
+            true => Err(RowsError::Corrupt(page)),
             false => Ok(bytes),
         })
     }
 
     pub(super) fn page(&self, page: u32) -> Result<Page, RowsError> {
-        Page::new(page, self.bytes(page)?, self.usable).ok_or(RowsError::Damaged(page))
+        Page::new(page, self.bytes(page)?, self.usable).ok_or(RowsError::Corrupt(page))
     }
 
     /// Reads a page of a b-tree.
@@ -96,15 +96,15 @@ impl<'s> Side<'s> {
 
     /// The free pages.
     pub(super) fn free(&self, mut take: impl FnMut(u32)) -> Result<(), RowsError> {
-        let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(RowsError::Damaged(1));
+        let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(RowsError::Corrupt(1));
         let mut trunk = if self.count() == 0 { 0 } else { self.bytes(1).and_then(first)? };
         while trunk != 0 {
             let bytes = self.bytes(trunk)?;
             take(trunk);
-            let leaves = u32_at(&bytes, 4).ok_or(RowsError::Damaged(trunk))? as usize;
-            let leaves = bytes.get(8..8 + 4 * leaves.min(bytes.len())).ok_or(RowsError::Damaged(trunk))?;
+            let leaves = u32_at(&bytes, 4).ok_or(RowsError::Corrupt(trunk))? as usize;
+            let leaves = bytes.get(8..8 + 4 * leaves.min(bytes.len())).ok_or(RowsError::Corrupt(trunk))?;
             leaves.chunks_exact(4).filter_map(|leaf| u32_at(leaf, 0)).for_each(&mut take);
-            trunk = u32_at(&bytes, 0).ok_or(RowsError::Damaged(trunk))?;
+            trunk = u32_at(&bytes, 0).ok_or(RowsError::Corrupt(trunk))?;
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl<'s> Side<'s> {
         std::iter::from_fn(move || {
             (left > 0).then(|| {
                 let (page, bytes) = (next, self.bytes(next)?);
-                next = u32_at(&bytes, 0).ok_or(RowsError::Damaged(page))?;
+                next = u32_at(&bytes, 0).ok_or(RowsError::Corrupt(page))?;
                 let part = left.min(self.usable - 4);
                 left -= part;
                 Ok((page, bytes.slice(4..4 + part)))
@@ -126,34 +126,34 @@ impl<'s> Side<'s> {
     /// The values of a row as they are stored.
     pub(super) fn record(&self, cell: &PageCell, of: u32) -> Result<Vec<Value>, RowsError> {
         if cell.overflow == 0 {
-            return page::record(&cell.local, self.encoding).ok_or(RowsError::Damaged(of));
+            return page::record(&cell.local, self.encoding).ok_or(RowsError::Corrupt(of));
         }
         let mut bytes = cell.local.to_vec();
         for part in self.overflow(cell) {
             bytes.extend_from_slice(&part?.1);
         }
-        page::record(&bytes, self.encoding).ok_or(RowsError::Damaged(of))
+        page::record(&bytes, self.encoding).ok_or(RowsError::Corrupt(of))
     }
 
     /// Calls `take` with all rows of a table, in the order of storage.
     pub fn rows(
         &self,
         table: &Table,
-        mut take: impl FnMut(Row) -> Result<Go, RowsError>,
-    ) -> Result<Go, RowsError> {
+        mut take: impl FnMut(Row) -> Result<ScanControl, RowsError>,
+    ) -> Result<ScanControl, RowsError> {
         tree::all(self, table, |row, _| take(row))
     }
 
     /// All items of the schema, by kind and name.
     pub fn schema(&self) -> Result<Vec<Object>, RowsError> {
-        self.begin();
+        self.reset_budget();
         let mut pages = if self.count() == 0 { vec![] } else { vec![1] };
         let mut objects = Vec::new();
         while let Some(number) = pages.pop() {
             let page = self.page(number)?;
             for n in 0..page.items() {
-                match page.item(n).ok_or(RowsError::Damaged(number))? {
-                    Item::Page(below) => pages.push(below),
+                match page.item(n).ok_or(RowsError::Corrupt(number))? {
+                    Item::Page(child) => pages.push(child),
                     Item::Row(cell) => objects.extend(self.object(self.record(&cell, number)?)?),
                 }
             }
@@ -170,10 +170,10 @@ impl<'s> Side<'s> {
         let [kind, name, _, root, sql, ..] = row.as_slice() else { return Ok(None) };
         let Some((kind, name)) = text(kind).zip(text(name)) else { return Ok(None) };
         let root = match root {
-            Value::Integer(root) => u32::try_from(*root).map_err(|_| RowsError::Damaged(1))?,
+            Value::Integer(root) => u32::try_from(*root).map_err(|_| RowsError::Corrupt(1))?,
             _ => 0,
         };
-        let is_index = kind == "table" && root != 0 && self.page(root)?.is_of_index();
+        let is_index = kind == "table" && root != 0 && self.page(root)?.is_index();
         Ok(Some(Object { kind, name, root, sql: text(sql), is_index, encoding: self.encoding.name() }))
     }
 }

@@ -18,7 +18,7 @@ pub struct Table {
     /// The columns of the primary key.
     pub key: Vec<usize>,
     /// The order of rows without rowids: by the first values of the record.
-    pub order: Option<Vec<Sorted>>,
+    pub order: Option<Vec<SortOrder>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Column {
     /// SQLite stores whole numbers as integers there, and reads them as reals.
     pub is_real: bool,
     pub is_generated: bool,
-    /// Its place in the table. In a table without rowids, the record has another order.
+    /// Its position in the table. In a table without rowids, the record has another order.
     pub place: u32,
     /// The value for rows that are older than the column.
     pub default: Value,
@@ -39,7 +39,7 @@ pub struct Column {
 
 /// How a column of a key sorts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sorted {
+pub struct SortOrder {
     pub collation: String,
     /// Whether the greatest comes first.
     pub is_descending: bool,
@@ -122,7 +122,7 @@ impl Table {
         if key.is_empty() || key.contains(&Value::Null) { Key::Rowid(row.rowid) } else { Key::Columns(key) }
     }
 
-    /// A row's columns in the order of their declaration, as places in [`Row::values`].
+    /// A row's columns in the order of their declaration, as indexes into [`Row::values`].
     pub fn declared(&self) -> Vec<usize> {
         let mut columns: Vec<usize> = (0..self.columns.len()).collect();
         columns.sort_by_key(|column| self.columns[*column].place);
@@ -131,7 +131,7 @@ impl Table {
 }
 
 impl Row {
-    /// Its size in memory, about.
+    /// Its approximate size in memory.
     pub fn size(&self) -> usize {
         self.values.iter().map(Value::size).sum()
     }

@@ -5,17 +5,17 @@
 //! changed pages and their neighbours, most of which are equal, too.
 
 use super::page::{Item, Page, PageCell, Value};
-use super::parents::{Parents, Touched};
+use super::parents::{Parents, DirtyPages};
 use super::side::Side;
 use super::table::{Change, Row, Table};
-use super::{Go, RowsError};
+use super::{ScanControl, RowsError};
 use std::cmp::Ordering;
 
 /// SQLite has no deeper trees.
-const DEEPEST: usize = 20;
+const MAX_DEPTH: usize = 20;
 
 /// A page that is being read.
-struct Place {
+struct Frame {
     number: u32,
     page: Page,
     next: usize,
@@ -33,7 +33,7 @@ pub(super) struct RowAddress {
 /// Reads a b-tree.
 struct Cursor<'s> {
     side: &'s Side<'s>,
-    path: Vec<Place>,
+    path: Vec<Frame>,
     /// The values of the next row, if they were read.
     values: Option<Vec<Value>>,
 }
@@ -47,8 +47,8 @@ pub(super) fn height(side: &Side<'_>, root: u32) -> Result<usize, RowsError> {
             return Ok(height);
         }
         match page.item(0) {
-            Some(Item::Page(below)) if height < DEEPEST => (number, height) = (below, height + 1),
-            _ => return Err(RowsError::Damaged(number)),
+            Some(Item::Page(child)) if height < MAX_DEPTH => (number, height) = (child, height + 1),
+            _ => return Err(RowsError::Corrupt(number)),
         }
     }
 }
@@ -57,7 +57,7 @@ impl<'s> Cursor<'s> {
     fn new(side: &'s Side<'s>, root: Option<u32>) -> Result<Cursor<'s>, RowsError> {
         let mut cursor = Cursor { side, path: Vec::new(), values: None };
         if let Some(root) = root {
-            side.begin();
+            side.reset_budget();
             cursor.push(root, height(side, root)?)?;
         }
         Ok(cursor)
@@ -66,17 +66,17 @@ impl<'s> Cursor<'s> {
     fn push(&mut self, number: u32, height: usize) -> Result<(), RowsError> {
         let page = self.side.page(number)?;
         if page.is_leaf() != (height == 0) {
-            return Err(RowsError::Damaged(number));
+            return Err(RowsError::Corrupt(number));
         }
-        self.path.push(Place { number, page, next: 0, height });
+        self.path.push(Frame { number, page, next: 0, height });
         Ok(())
     }
 
     /// The next item. `None`: there are no more.
     fn peek(&mut self) -> Result<Option<Item>, RowsError> {
-        while let Some(place) = self.path.last() {
-            if place.next < place.page.items() {
-                return place.page.item(place.next).map(Some).ok_or(RowsError::Damaged(place.number));
+        while let Some(frame) = self.path.last() {
+            if frame.next < frame.page.items() {
+                return frame.page.item(frame.next).map(Some).ok_or(RowsError::Corrupt(frame.number));
             }
             self.path.pop();
         }
@@ -84,23 +84,23 @@ impl<'s> Cursor<'s> {
     }
 
     fn height(&self) -> usize {
-        self.path.last().map_or(0, |place| place.height)
+        self.path.last().map_or(0, |frame| frame.height)
     }
 
     /// The address of the next item.
     fn address(&self) -> RowAddress {
-        let address = |place: &Place| RowAddress { page: place.number, item: place.next };
+        let address = |frame: &Frame| RowAddress { page: frame.number, item: frame.next };
         self.path.last().map(address).unwrap_or_default()
     }
 
     fn skip(&mut self) {
         self.values = None;
-        self.path.last_mut().into_iter().for_each(|place| place.next += 1);
+        self.path.last_mut().into_iter().for_each(|frame| frame.next += 1);
     }
 
     /// Descends to the next page.
     fn enter(&mut self, page: u32) -> Result<(), RowsError> {
-        let height = self.height().checked_sub(1).ok_or(RowsError::Damaged(page))?;
+        let height = self.height().checked_sub(1).ok_or(RowsError::Corrupt(page))?;
         self.skip();
         self.push(page, height)
     }
@@ -108,7 +108,7 @@ impl<'s> Cursor<'s> {
     /// The values of the next row, as stored.
     fn values(&mut self, cell: &PageCell) -> Result<&mut Vec<Value>, RowsError> {
         if self.values.is_none() {
-            let page = self.path.last().map_or(0, |place| place.number);
+            let page = self.path.last().map_or(0, |frame| frame.number);
             self.values = Some(self.side.record(cell, page)?);
         }
         Ok(self.values.get_or_insert_default())
@@ -122,13 +122,13 @@ impl<'s> Cursor<'s> {
     }
 }
 
-/// Skips the next page of both trees, and the unchanged pages that follow it: an inner page names hundreds.
-fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, touched: &Touched) {
+/// Skips the next page of both trees, and the unchanged pages that follow it: an interior page names hundreds.
+fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, dirty: &DirtyPages) {
     before.skip();
     after.skip();
     let (Some(old), Some(new)) = (before.path.last_mut(), after.path.last_mut()) else { return };
-    let is_same = |new: &Place, page: u32| new.page.table_below(new.next) == Some(page) && !touched.has(page);
-    while old.page.table_below(old.next).is_some_and(|page| is_same(new, page)) {
+    let is_same = |new: &Frame, page: u32| new.page.table_child(new.next) == Some(page) && !dirty.has(page);
+    while old.page.table_child(old.next).is_some_and(|page| is_same(new, page)) {
         old.next += 1;
         new.next += 1;
     }
@@ -136,24 +136,24 @@ fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, touched: &Touched)
 
 /// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` ends
 /// it. It also gets the address of the old row, if there is one. Records where pages are now.
-/// Without `touched`, equal bytes may mean different values, and all rows are delivered.
+/// Without `dirty`, equal bytes may mean different values, and all rows are delivered.
 pub(super) fn compare(
     (old, old_table): (&Side<'_>, Option<&Table>),
     (new, new_table): (&Side<'_>, &Table),
-    touched: Option<&Touched>,
+    dirty: Option<&DirtyPages>,
     parents: &mut Parents,
-    mut take: impl FnMut(Change, RowAddress) -> Result<Go, RowsError>,
-) -> Result<Go, RowsError> {
+    mut take: impl FnMut(Change, RowAddress) -> Result<ScanControl, RowsError>,
+) -> Result<ScanControl, RowsError> {
     let mut before = Cursor::new(old, old_table.map(|table| table.root))?;
     let mut after = Cursor::new(new, Some(new_table.root))?;
     let old_table = old_table.unwrap_or(new_table);
-    let all = Touched::all();
-    let (skips_equal, touched) = (touched.is_some(), touched.unwrap_or(&all));
+    let all = DirtyPages::all();
+    let (skips_equal, dirty) = (dirty.is_some(), dirty.unwrap_or(&all));
     parents.enter(new, new_table.root)?;
     loop {
         let change = match (before.peek()?, after.peek()?) {
-            (Some(Item::Page(a)), Some(Item::Page(b))) if a == b && !touched.has(a) => {
-                skip_same(&mut before, &mut after, touched);
+            (Some(Item::Page(a)), Some(Item::Page(b))) if a == b && !dirty.has(a) => {
+                skip_same(&mut before, &mut after, dirty);
                 continue;
             }
             // Descends from the higher page first, so that both reach pages that they share.
@@ -171,7 +171,7 @@ pub(super) fn compare(
                 continue;
             }
             (Some(Item::Row(a)), Some(Item::Row(b))) => {
-                if skips_equal && a == b && (a.overflow == 0 || !touched.has(a.overflow)) {
+                if skips_equal && a == b && (a.overflow == 0 || !dirty.has(a.overflow)) {
                     before.skip();
                     after.skip();
                     continue;
@@ -186,7 +186,7 @@ pub(super) fn compare(
             }
             (Some(Item::Row(a)), None) => (Some(a), None),
             (None, Some(Item::Row(b))) => (None, Some(b)),
-            (None, None) => return Ok(Go::On),
+            (None, None) => return Ok(ScanControl::Continue),
         };
         let (mut found, address) = (Change::default(), before.address());
         if let Some(cell) = change.0 {
@@ -196,8 +196,8 @@ pub(super) fn compare(
             found.after = Some(after.take(new_table, &cell)?);
             parents.follow(new, &cell)?;
         }
-        if take(found, address)? == Go::Enough {
-            return Ok(Go::Enough);
+        if take(found, address)? == ScanControl::Stop {
+            return Ok(ScanControl::Stop);
         }
     }
 }
@@ -205,10 +205,10 @@ pub(super) fn compare(
 /// Reads a row again.
 pub(super) fn row_at(side: &Side<'_>, table: &Table, address: RowAddress) -> Result<Row, RowsError> {
     // A page is read once for each of its rows, which is more than the limit of a pass.
-    side.begin();
+    side.reset_budget();
     match side.page(address.page)?.item(address.item) {
         Some(Item::Row(cell)) => Ok(table.row(cell.rowid, side.record(&cell, address.page)?)),
-        _ => Err(RowsError::Damaged(address.page)),
+        _ => Err(RowsError::Corrupt(address.page)),
     }
 }
 
@@ -216,19 +216,19 @@ pub(super) fn row_at(side: &Side<'_>, table: &Table, address: RowAddress) -> Res
 pub(super) fn all(
     side: &Side<'_>,
     table: &Table,
-    mut take: impl FnMut(Row, RowAddress) -> Result<Go, RowsError>,
-) -> Result<Go, RowsError> {
+    mut take: impl FnMut(Row, RowAddress) -> Result<ScanControl, RowsError>,
+) -> Result<ScanControl, RowsError> {
     let mut cursor = Cursor::new(side, Some(table.root))?;
     while let Some(item) = cursor.peek()? {
         match item {
             Item::Page(page) => cursor.enter(page)?,
             Item::Row(cell) => {
                 let address = cursor.address();
-                if take(cursor.take(table, &cell)?, address)? == Go::Enough {
-                    return Ok(Go::Enough);
+                if take(cursor.take(table, &cell)?, address)? == ScanControl::Stop {
+                    return Ok(ScanControl::Stop);
                 }
             }
         }
     }
-    Ok(Go::On)
+    Ok(ScanControl::Continue)
 }
