@@ -2,7 +2,7 @@
 
 use crate::cluster::leases;
 use crate::cluster::{PeerResponse, serve};
-use crate::feed::keep::Feeds;
+use crate::feed::store::Feeds;
 use crate::feed::member;
 use crate::node::Node;
 use crate::sql::forward::{self, Forward, ForwardResponse};
@@ -78,7 +78,7 @@ impl RequestHandler for PeerHandler {
         Box::pin(async move {
             let Some(node) = node else { return };
             match stream.recv().await {
-                Ok(Some(request)) if member::is_ask(&request) => {
+                Ok(Some(request)) if member::is_request(&request) => {
                     member::serve(&node, feeds, from, &request, &mut stream).await;
                 }
                 Ok(Some(request)) => {

@@ -11,7 +11,7 @@ use crate::core::lease::{Lease, Sign};
 use crate::core::settings::{ClusterSettings, Epoch, SettingChange};
 use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
 use crate::db::storage::side_file::{Durable, Record, SideFile, Stamp, side_path};
-use crate::feed::{keep, segment};
+use crate::feed::{segment, store};
 use crate::node::identity::Identity;
 use crate::node::manifest::{Dropped, Manifest};
 use crate::sql::forward as statements;
@@ -217,7 +217,7 @@ fn golden_change_feed() {
         let mut from = &kept[segment::HEADER as usize..];
         for record in records {
             let left = from.len() as u64;
-            assert_eq!(keep::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
+            assert_eq!(store::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
         }
     }
 }

@@ -31,7 +31,7 @@ use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::{DbError, sql};
 use crate::dispatch::PeerHandler;
 use crate::feed;
-use crate::feed::keep::{self, Feeds};
+use crate::feed::store::{self, Feeds};
 use crate::gate::server::{self, SocketError};
 use crate::gate::takeover;
 use crate::maintenance::checkpointer::{self, checkpoint};
@@ -155,7 +155,7 @@ pub async fn start(config: Config, http: Http) -> Result<Arc<Node>, NodeError> {
 fn start_feeds(node: &Arc<Node>) -> Arc<Feeds> {
     let config = node.config();
     if node.context().fed.get().is_none() {
-        keep::remove(&config.data_dir);
+        store::remove(&config.data_dir);
     }
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
     tokio::spawn(feed::reader::run(node.clone(), feeds.clone()));

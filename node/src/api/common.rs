@@ -16,7 +16,7 @@ use crate::archive::ArchiveError;
 use crate::archive::history::changes::ChangeFilter;
 use crate::archive::history::point_in_time::PointInTime;
 use crate::archive::history::view::HistoricalView;
-use crate::feed::keep::Feeds;
+use crate::feed::store::Feeds;
 use crate::node::Node;
 use crate::sql::service::Service;
 use axum::extract::State;

@@ -26,7 +26,7 @@ use super::refused::Refused;
 use crate::cluster::catalog;
 use crate::core::command::DbId;
 use crate::feed::event;
-use crate::feed::keep::{Feeds, Over};
+use crate::feed::store::{Feeds, EndReason};
 use crate::feed::segment::FeedRecord;
 use crate::feed::select::{FeedFilter, SelectError};
 use crate::feed::tail::{Tail, TailItem};
@@ -299,10 +299,10 @@ impl Lines {
     }
 
     /// Ends the lines, as the feed has ended for this reader.
-    fn end(&mut self, over: Over) -> io::Result<()> {
-        let (line, index) = match over {
-            Over::Dropped(index) => (json!({ "index": index, "events": [], "dropped": true }), Some(index)),
-            Over::Gap => (json!({ "error": "the feed has a gap here: ask again" }), None),
+    fn end(&mut self, reason: EndReason) -> io::Result<()> {
+        let (line, index) = match reason {
+            EndReason::Dropped(index) => (json!({ "index": index, "events": [], "dropped": true }), Some(index)),
+            EndReason::Gap => (json!({ "error": "the feed has a gap here: ask again" }), None),
         };
         self.send(line.to_string().as_bytes(), index)
     }
@@ -418,8 +418,8 @@ impl Follower {
                 follower.heartbeat_if_due(position)?;
                 (false, true)
             }
-            TailItem::Over(over) => {
-                follower.lines.end(*over)?;
+            TailItem::Ended(reason) => {
+                follower.lines.end(*reason)?;
                 (true, false)
             }
             TailItem::Gone(oldest) => match follower.fall_back(*oldest).await {
@@ -438,7 +438,7 @@ impl Follower {
             let next = follower.last_sent_at.unwrap_or_else(Instant::now) + follower.heartbeat_interval();
             let Follower { tail, chunks, .. } = &mut follower;
             tokio::select! {
-                () = tail.news() => {}
+                () = tail.changed() => {}
                 () = sleep_until(next) => {}
                 () = chunks.closed() => return Ok(None),
             }

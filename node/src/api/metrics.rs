@@ -7,7 +7,7 @@ use crate::config::shared::without_credentials;
 use crate::core::allocator::allocations;
 use crate::core::lock::lock;
 use crate::db::database::DatabaseStatus;
-use crate::feed::keep::{FeedStatus, Feeds};
+use crate::feed::store::{FeedStatus, Feeds};
 use crate::node::{Node, leader};
 use axum::extract::State;
 use axum::http::header;

@@ -8,7 +8,7 @@ use super::auth::{self, Auth, Authorization};
 use super::common::Api;
 use super::revocation::Credentials;
 use super::{RQLITE_VERSION, console, counts, error, origin, sender};
-use crate::feed::keep::Feeds;
+use crate::feed::store::Feeds;
 use crate::node::Node;
 use crate::sql::service::Service as Sql;
 use axum::Router;

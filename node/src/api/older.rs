@@ -8,7 +8,7 @@ use crate::archive::history::changes::{ChangeFilter, Changes, ChangesError, Even
 use crate::archive::history::diff::CancelCheck;
 use crate::archive::history::point_in_time::PointInTime;
 use crate::core::command::DbId;
-use crate::feed::member::Member;
+use crate::feed::member::PeerFeed;
 use crate::feed::records::{Events, TakeRecord};
 use std::io;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) enum OlderError {
 }
 
 pub(super) enum Older {
-    Member(Member),
+    PeerFeed(PeerFeed),
     Archive(ArchivedChanges),
 }
 
@@ -39,8 +39,8 @@ impl Older {
         (name, id): (&str, DbId),
         range: (u64, u64),
     ) -> Result<Older, OlderError> {
-        match Member::find(&api.node, id, range).await {
-            Some(member) => Ok(Older::Member(member)),
+        match PeerFeed::find(&api.node, id, range).await {
+            Some(member) => Ok(Older::PeerFeed(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
         }
     }

@@ -12,32 +12,32 @@ use std::collections::HashMap;
 use std::io;
 
 /// Pages that were read from the database file, and are held in memory for the next transactions.
-const RECENT: usize = 128;
+const MAX_CACHED_PAGES: usize = 128;
 
 #[derive(Debug)]
-pub(crate) struct Before {
+pub(crate) struct PreImages {
     /// The last entry of the database file, when that was last checked.
     durable: u64,
     written: PageOverlay,
     /// Some pages of the database file.
-    recent: RefCell<HashMap<u32, Bytes>>,
+    cache: RefCell<HashMap<u32, Bytes>>,
 }
 
 /// One of the two states.
 pub(crate) struct FeedState<'a> {
-    pub(crate) before: &'a Before,
+    pub(crate) before: &'a PreImages,
     /// `None`: that before the transaction.
     pub(crate) next: Option<&'a NextPages>,
     pub(crate) database: &'a Database,
 }
 
-impl Before {
+impl PreImages {
     /// A database as its file has it: with so many pages, up to this entry.
-    pub(crate) fn new(images: SharedPool, durable: u64, count: u32) -> Before {
-        Before { durable, written: PageOverlay::new(images, count), recent: RefCell::default() }
+    pub(crate) fn new(images: SharedPool, durable: u64, count: u32) -> PreImages {
+        PreImages { durable, written: PageOverlay::new(images, count), cache: RefCell::default() }
     }
 
-    /// Takes a transaction, or a part of it.
+    /// Adds the pages of a transaction, or of a part of it.
     pub(crate) fn take(&self, next: &mut NextPages, txn: &Transaction<'_>) -> io::Result<()> {
         self.written.take(next, txn).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => io::Error::other("the disk is nearly full"),
@@ -47,14 +47,14 @@ impl Before {
 
     /// Moves on to the state after the transaction.
     pub(crate) fn apply(&mut self, index: u64, next: NextPages) {
-        let (recent, count) = (self.recent.get_mut(), self.written.count(Some(&next)));
-        next.pages().iter().for_each(|page| _ = recent.remove(page));
-        recent.retain(|page, _| *page <= count);
+        let (cache, count) = (self.cache.get_mut(), self.written.count(Some(&next)));
+        next.pages().iter().for_each(|page| _ = cache.remove(page));
+        cache.retain(|page, _| *page <= count);
         self.written.apply(index, next);
     }
 
-    /// Notes that the database file has everything up to this entry.
-    pub(crate) fn is_durable(&mut self, durable: u64) {
+    /// Records that the database file has everything up to this entry.
+    pub(crate) fn advance_durable(&mut self, durable: u64) {
         if durable > self.durable {
             self.durable = durable;
             self.written.forget(durable);
@@ -90,15 +90,15 @@ impl Pages for FeedState<'_> {
         if let Some(image) = self.before.written.read(self.next, page)? {
             return Ok(image);
         }
-        let mut recent = self.before.recent.borrow_mut();
-        if let Some(image) = recent.get(&page) {
+        let mut cache = self.before.cache.borrow_mut();
+        if let Some(image) = cache.get(&page) {
             return Ok(image.clone());
         }
         let image = self.stored(page)?;
-        if recent.len() >= RECENT {
-            recent.clear();
+        if cache.len() >= MAX_CACHED_PAGES {
+            cache.clear();
         }
-        recent.insert(page, image.clone());
+        cache.insert(page, image.clone());
         Ok(image)
     }
 }

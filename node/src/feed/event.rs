@@ -20,7 +20,7 @@ pub fn begin_line(index: u64, time: u64) -> Json {
     line
 }
 
-/// Ends such a line. `"more"`: the transaction goes on in the next one. `"dropped"`: it has dropped the database.
+/// Ends such a line. `"more"`: the transaction continues in the next one. `"dropped"`: it has dropped the database.
 pub fn end_line(line: &mut Json, mark: Option<&str>) {
     line.end_array();
     if let Some(mark) = mark {
@@ -42,7 +42,7 @@ pub fn row(line: &mut Json, pair: &Pair, change: &Change) {
     line.end_object();
 }
 
-/// A present row, for readers that begin with all rows.
+/// An existing row, for readers that begin with all rows.
 pub fn read(line: &mut Json, pair: &Pair, row: &Change) {
     begin(line, "READ", pair);
     side(line, ("new_row_id", "after"), &pair.new, &row.after);

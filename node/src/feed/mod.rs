@@ -10,25 +10,25 @@
 //!
 //! A restarted node needs the same data, so it always exists, and checkpoints wait until the feed has read it
 //! ([`crate::db::storage::feed_watermark`]). But databases have priority: if the feed lacks something or is too slow, it removes
-//! its changes of that database, and begins again with the state by then. Readers that ask for older changes
+//! its changes of that database, and begins again with the state by then. Readers that request older changes
 //! get an error.
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `reader` | reads the log |
-//! | `chain` | finds out what the transactions of one database change |
-//! | `before` | has the pages before and after a transaction |
+//! | `producer` | computes the changes of one database's transactions |
+//! | `before` | the pages before and after a transaction |
 //! | `event`, `values` | a change as JSON |
 //! | `records` | the events of a transaction, as they are stored |
 //! | `select` | what a reader gets of them |
-//! | `keep`, `segment` | the files of all databases, and their bytes |
+//! | `store`, `segment` | the files of all databases, and their format |
 //! | `tail` | reads them, also as they grow |
-//! | `member` | has another member read its own, for what is not kept here |
+//! | `member` | fetches changes that this node lacks from another member |
 
 pub(crate) mod before;
-mod chain;
+mod producer;
 pub mod event;
-pub(crate) mod keep;
+pub(crate) mod store;
 pub(crate) mod member;
 pub(crate) mod reader;
 pub(crate) mod records;

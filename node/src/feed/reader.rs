@@ -2,10 +2,10 @@
 //! Checkpoints do ([`crate::db::storage::feed_watermark`]).
 //!
 //! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
-//! that feed ends, and after a pause all begin again.
+//! that feed ends, and after a backoff all restart.
 
-use super::chain::FeedBase;
-use super::keep::{Feeds, MISSING};
+use super::producer::FeedProducer;
+use super::store::{Feeds, GAP_MESSAGE};
 use crate::archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
 use crate::core::command::{Command, DbId, date_of};
 use crate::db::database::Database;
@@ -24,32 +24,34 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-/// Pause between two reads of the log: with readers, and without.
-const GATHER: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
-/// How often changes are synced, and old pages forgotten.
-const SYNC: Duration = Duration::from_secs(1);
-/// The pause before an ended feed begins again, at first and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// How long new entries accumulate before the log is read: with readers, and without.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+const IDLE_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// How often changes are synced, and old pages evicted.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Backoff before a feed restarts after a gap.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A feed that has run for this long has recovered.
-const WELL: Duration = Duration::from_secs(120);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(120);
 
-/// Keeps the feeds for as long as the node runs.
+/// Maintains the feeds for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
     if node.context().fed.get().is_none() {
         let _ = node.settings().watch().wait_for(|shared| !shared.changes.is_empty()).await;
     }
     tokio::spawn(sweep(node.clone(), feeds.clone()));
-    let mut pause = PAUSE.0;
+    let mut backoff = MIN_BACKOFF;
     loop {
         let (ours, theirs) = (node.clone(), feeds.clone());
         let _ = spawn_blocking(move || apply_setting(&ours, &theirs)).await;
         let began = Instant::now();
-        let reader = Reader::new(node.clone(), feeds.clone(), pause);
+        let reader = Reader::new(node.clone(), feeds.clone(), backoff);
         if let Err(error) = reader.run().await {
             warn!("the change feed: {error}");
-            sleep(pause).await;
+            sleep(backoff).await;
         }
-        pause = if began.elapsed() > WELL { PAUSE.0 } else { (2 * pause).min(PAUSE.1) };
+        backoff = if began.elapsed() > BACKOFF_RESET_AFTER { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
     }
 }
 
@@ -84,18 +86,18 @@ struct Reader {
     feeds: Arc<Feeds>,
     /// The first entry that was not read yet.
     next: u64,
-    chains: BTreeMap<DbId, FeedBase>,
+    producers: BTreeMap<DbId, FeedProducer>,
     /// Databases that have no feed now.
-    without: BTreeSet<DbId>,
+    disabled: BTreeSet<DbId>,
     images: BTreeMap<PageSize, SharedPool>,
     synced: Instant,
-    /// The length of the current pause, and its end.
-    pause: Duration,
+    /// The current backoff, and when it ends.
+    backoff: Duration,
     retry: Option<Instant>,
 }
 
 impl Reader {
-    fn new(node: Arc<Node>, feeds: Arc<Feeds>, pause: Duration) -> Reader {
+    fn new(node: Arc<Node>, feeds: Arc<Feeds>, backoff: Duration) -> Reader {
         let durable = node.machine().durable().map_or(0, |position| position.index);
         // Continues with the databases' state, as the node may have got more than its log has.
         let read = Some(*feeds.position().borrow()).filter(|read| *read > 0);
@@ -105,11 +107,11 @@ impl Reader {
             node,
             feeds,
             next,
-            chains: BTreeMap::new(),
-            without: BTreeSet::new(),
+            producers: BTreeMap::new(),
+            disabled: BTreeSet::new(),
             images: BTreeMap::new(),
             synced: Instant::now(),
-            pause,
+            backoff,
             retry: None,
         }
     }
@@ -118,7 +120,7 @@ impl Reader {
     async fn run(mut self) -> io::Result<()> {
         let node = self.node.clone();
         let Some(fed) = node.context().fed.get() else { return Ok(()) };
-        let mut is_asked = false;
+        let mut is_sync_requested = false;
         let is_current = || node.settings().get(|shared| shared.changes == fed.names());
         while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
             let end = node.taken() + 1;
@@ -129,9 +131,9 @@ impl Reader {
             // The log returns at least one entry, unless all of them were purged.
             let first = entries.first().map_or(end, |entry| entry.position.index);
             if first > self.next {
-                self.pass_over(first).await?;
+                self.skip_purged(first).await?;
             }
-            let is_due = is_asked || self.synced.elapsed() >= SYNC;
+            let is_due = is_sync_requested || self.synced.elapsed() >= SYNC_INTERVAL;
             let taking = spawn_blocking(move || {
                 let read = self.take(entries, is_due);
                 (self, read)
@@ -142,16 +144,16 @@ impl Reader {
             if self.next < node.taken() + 1 {
                 continue;
             }
-            let (next, sync_at) = (self.next, self.synced + SYNC);
-            let gather = if self.feeds.are_read() { GATHER.0 } else { GATHER.1 };
-            is_asked = false;
-            let news = async {
+            let (next, sync_at) = (self.next, self.synced + SYNC_INTERVAL);
+            let delay = if self.feeds.has_readers() { BATCH_DELAY } else { IDLE_BATCH_DELAY };
+            is_sync_requested = false;
+            let new_entries = async {
                 node.wait_taken(next).await;
-                sleep(gather).await;
+                sleep(delay).await;
             };
             tokio::select! {
-                () = fed.asked() => is_asked = true,
-                () = news => {}
+                () = fed.asked() => is_sync_requested = true,
+                () = new_entries => {}
                 () = sleep_until(sync_at) => {}
             }
         }
@@ -160,13 +162,13 @@ impl Reader {
 
     /// Notes that the log begins with this entry: the node was away for long, and got databases from another
     /// node instead of earlier entries.
-    async fn pass_over(&mut self, first: u64) -> io::Result<()> {
+    async fn skip_purged(&mut self, first: u64) -> io::Result<()> {
         let next = self.next;
         warn!("the change feeds begin anew: the log was purged from entry {next} on before it was read");
-        self.chains.clear();
+        self.producers.clear();
         self.next = first;
         let feeds = self.feeds.clone();
-        spawn_blocking(move || feeds.pass_over(first - 1)).await.map_err(io::Error::other)
+        spawn_blocking(move || feeds.skip_purged(first - 1)).await.map_err(io::Error::other)
     }
 
     /// Processes entries, and syncs their changes if that is due.
@@ -178,9 +180,9 @@ impl Reader {
             self.entry(entry, &mut open)?;
             self.next = index + 1;
         }
-        self.each(|chain| chain.writer.flush());
+        self.each(|producer| producer.writer.flush());
         fault::point("feed.read");
-        self.feeds.moved_to(self.next - 1);
+        self.feeds.advance_to(self.next - 1);
         if is_due {
             self.sync();
         }
@@ -190,7 +192,7 @@ impl Reader {
     fn entry(&mut self, entry: Committed, open: &mut BTreeMap<DbId, Arc<Database>>) -> io::Result<()> {
         let position = entry.position;
         let Payload::Command(bytes) = &entry.payload else {
-            self.chains.values_mut().for_each(|chain| chain.cursor.new_term(position.term));
+            self.producers.values_mut().for_each(|producer| producer.cursor.new_term(position.term));
             return Ok(());
         };
         match Command::decode(bytes).map_err(io::Error::other)? {
@@ -198,27 +200,27 @@ impl Reader {
                 let time =
                     date_of(bytes).unwrap_or_else(|| self.node.machine().calendar().time(position.index));
                 let node = self.node.clone();
-                self.with(head.database, open, |chain, database| {
-                    chain.transaction((&node, database), (position, time), &head, &body)
+                self.with(head.database, open, |producer, database| {
+                    producer.transaction((&node, database), (position, time), &head, &body)
                 });
                 self.feeds.record_read(head.database, position.index);
             }
             Command::Part { head, body } => {
                 let decision = self.node.decision(position.index);
-                self.with(head.database, open, |chain, _| {
-                    chain.cursor.part(decision, position, &Transaction::decode(&body)?);
+                self.with(head.database, open, |producer, _| {
+                    producer.cursor.part(decision, position, &Transaction::decode(&body)?);
                     Ok(())
                 });
             }
             Command::Void { database, transaction } => {
-                if let Some(chain) = self.chains.get_mut(&database) {
-                    chain.cursor.void(transaction);
+                if let Some(producer) = self.producers.get_mut(&database) {
+                    producer.cursor.void(transaction);
                 }
             }
             Command::DropDatabase { database } => {
-                if let Some(mut chain) = self.chains.remove(&database) {
+                if let Some(mut producer) = self.producers.remove(&database) {
                     // Its readers may still get these.
-                    let _ = chain.writer.flush();
+                    let _ = producer.writer.flush();
                 }
                 self.feeds.dropped(database, position.index);
             }
@@ -235,35 +237,35 @@ impl Reader {
         &mut self,
         id: DbId,
         open: &mut BTreeMap<DbId, Arc<Database>>,
-        take: impl FnOnce(&mut FeedBase, &Database) -> anyhow::Result<()>,
+        take: impl FnOnce(&mut FeedProducer, &Database) -> anyhow::Result<()>,
     ) {
-        if self.without.contains(&id) {
+        if self.disabled.contains(&id) {
             return;
         }
         let done = self.database(id, open).and_then(|database| match database {
-            Some(database) => take(self.chain(id, &database)?, &database).map_err(|error| error.to_string()),
+            Some(database) => take(self.producer(id, &database)?, &database).map_err(|error| error.to_string()),
             None => Ok(()),
         });
         if let Err(why) = done {
-            self.give_up(id, &why);
+            self.end_with_gap(id, &why);
         }
     }
 
-    /// Ends a feed after a gap; it begins again after a pause.
-    fn give_up(&mut self, id: DbId, why: &str) {
+    /// Ends a feed after a gap; it restarts after a backoff.
+    fn end_with_gap(&mut self, id: DbId, why: &str) {
         let name = self.node.registry().name_of(id);
         warn!(database = name, "the change feed has a gap, and begins anew: {why}");
-        self.chains.remove(&id);
-        self.without.insert(id);
+        self.producers.remove(&id);
+        self.disabled.insert(id);
         self.feeds.gap(id, why);
-        self.retry.get_or_insert(Instant::now() + self.pause);
+        self.retry.get_or_insert(Instant::now() + self.backoff);
     }
 
     /// Calls a function for each feed.
-    fn each(&mut self, act: fn(&mut FeedBase) -> io::Result<()>) {
-        let failed = |(id, chain): (&DbId, &mut FeedBase)| Some((*id, act(chain).err()?));
-        let failed: Vec<_> = self.chains.iter_mut().filter_map(failed).collect();
-        failed.iter().for_each(|(id, error)| self.give_up(*id, &format!("its files: {error}")));
+    fn each(&mut self, act: fn(&mut FeedProducer) -> io::Result<()>) {
+        let failed = |(id, producer): (&DbId, &mut FeedProducer)| Some((*id, act(producer).err()?));
+        let failed: Vec<_> = self.producers.iter_mut().filter_map(failed).collect();
+        failed.iter().for_each(|(id, error)| self.end_with_gap(*id, &format!("its files: {error}")));
     }
 
     /// Opens a database that has a feed. `None`: it has none, or was dropped.
@@ -286,13 +288,13 @@ impl Reader {
         };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
-            None => _ = self.without.insert(id),
+            None => _ = self.disabled.insert(id),
         }
         Ok(database)
     }
 
-    fn chain(&mut self, id: DbId, database: &Database) -> Result<&mut FeedBase, String> {
-        if !self.chains.contains_key(&id) {
+    fn producer(&mut self, id: DbId, database: &Database) -> Result<&mut FeedProducer, String> {
+        if !self.producers.contains_key(&id) {
             let images = match self.images.get(&database.page_size) {
                 Some(images) => images.clone(),
                 None => {
@@ -302,22 +304,22 @@ impl Reader {
                     images
                 }
             };
-            let kept = self.feeds.of(id, &database.stored())?;
-            self.chains.insert(id, FeedBase::new(database, kept, &self.feeds, images));
+            let kept = self.feeds.open(id, &database.stored())?;
+            self.producers.insert(id, FeedProducer::new(database, kept, &self.feeds, images));
         }
-        self.chains.get_mut(&id).ok_or_else(|| "it is gone".to_owned())
+        self.producers.get_mut(&id).ok_or_else(|| "it is gone".to_owned())
     }
 
-    /// Syncs all changes, reports that to checkpoints, and forgets old pages.
+    /// Syncs all changes, reports that to checkpoints, and evicts old pages.
     fn sync(&mut self) {
         let registry = self.node.registry().clone();
-        self.feeds.lost().into_iter().for_each(|id| self.give_up(id, MISSING));
-        self.each(|chain| chain.writer.sync());
+        self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
+        self.each(|producer| producer.writer.sync());
         fault::point("feed.synced");
         self.node.context().fed.get().into_iter().for_each(|fed| fed.moved_to(self.next - 1));
         self.synced = Instant::now();
-        self.chains.retain(|id, chain| match registry.stored(*id) {
-            Some((stored, is_open)) => !chain.rest(stored.position.index) || is_open,
+        self.producers.retain(|id, producer| match registry.stored(*id) {
+            Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,
             None => true,
         });
         // Checked even without changes, as others may need the disk.

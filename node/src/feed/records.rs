@@ -13,7 +13,7 @@ use crate::sql::json::Json;
 use std::io;
 
 /// Approximate bytes of events in a record.
-const RECORD: usize = 1 << 20;
+const RECORD_BYTES: usize = 1 << 20;
 
 pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
 
@@ -113,7 +113,7 @@ impl Events {
         self.delivered + self.events.out.len()
     }
 
-    /// The place for the next event, in a record of this kind.
+    /// The buffer for the next event, in a record of this kind.
     fn next(
         &mut self,
         kind: RecordKind,
@@ -123,7 +123,7 @@ impl Events {
     ) -> io::Result<&mut Json> {
         let record = &self.record;
         if (record.kind, &*record.table, &*record.other) != (kind, table, other)
-            || self.events.out.len() >= RECORD
+            || self.events.out.len() >= RECORD_BYTES
         {
             // The first byte is the bracket.
             if self.events.out.len() > 1 || record.kind == RecordKind::Truncated {

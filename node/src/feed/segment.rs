@@ -28,10 +28,10 @@ pub(super) const VERSION: u8 = 2;
 pub(crate) const HEADER: u64 = 36;
 /// Bytes before the part that a record's checksum covers.
 pub(crate) const PREFIX: usize = 8;
-const FIXED: usize = 17;
+const FIXED_FIELDS_LEN: usize = 17;
 const MORE: u8 = 1;
 /// The longest record: SQLite's longest row, which JSON makes at most six times as long, twice.
-const LONGEST: usize = u32::MAX as usize;
+const MAX_RECORD_BYTES: usize = u32::MAX as usize;
 
 /// What a record holds, and for which readers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,8 +97,8 @@ impl FeedRecord {
                 names.extend(name.as_bytes());
             }
         }
-        let length = FIXED + names.len() + self.events.len();
-        if length > LONGEST {
+        let length = FIXED_FIELDS_LEN + names.len() + self.events.len();
+        if length > MAX_RECORD_BYTES {
             return Err(invalid("a row is too long"));
         }
         let start = out.len();
@@ -120,7 +120,7 @@ impl FeedRecord {
         (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes([e, f, g, h]))
     }
 
-    /// The rest of it, if it is whole.
+    /// Decodes what follows the prefix; `None` if it is corrupt.
     pub(crate) fn decode(mut bytes: Vec<u8>, crc: u32) -> Option<FeedRecord> {
         if crc32fast::hash(&bytes) != crc {
             return None;
@@ -129,7 +129,7 @@ impl FeedRecord {
         let (index, time, flags) = (number(0)?, number(8)?, *bytes.get(16)?);
         use RecordKind::{Changes, Renamed, Truncated, Version1, View};
         let kind = *[Version1, Changes, Renamed, View, Truncated].get(usize::from(flags >> 1))?;
-        let mut at = FIXED;
+        let mut at = FIXED_FIELDS_LEN;
         let mut name = |width: usize| {
             let length =
                 bytes.get(at..at + width)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte));

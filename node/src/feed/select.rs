@@ -7,7 +7,7 @@ use serde::Deserialize;
 use std::borrow::Cow;
 use std::io;
 
-/// What a reader has asked for.
+/// What a reader has requested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FeedFilter {
     /// All tables if empty.

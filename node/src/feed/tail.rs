@@ -1,7 +1,7 @@
 //! Reads the stored changes of a database after an entry, also while more are written. It delays nobody:
 //! changes that are removed before it reaches them are missing.
 
-use super::keep::{End, FeedLookup, Feeds, Kept, Over, Segment, next};
+use super::store::{FeedEnd, FeedLookup, Feeds, FeedLog, EndReason, Segment, next};
 use super::segment::{FeedRecord, HEADER};
 use crate::core::command::DbId;
 use crate::node::Node;
@@ -14,16 +14,16 @@ use tokio::task::spawn_blocking;
 
 #[derive(Debug)]
 pub(crate) struct Tail {
-    kept: Arc<Kept>,
-    end: watch::Receiver<End>,
-    /// The entry after which it goes on.
+    kept: Arc<FeedLog>,
+    end: watch::Receiver<FeedEnd>,
+    /// The entry after which it continues.
     index: u64,
     /// The file, by the entry after which that begins, and how far it was read.
     file: Option<(u64, BufReader<Take<File>>)>,
     at: u64,
 }
 
-/// A reader's place in the files, so that it can continue there later.
+/// A reader's position in the files, so that it can continue there later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bookmark {
     /// The file, by the entry after which it begins.
@@ -40,12 +40,12 @@ pub(crate) enum TailItem {
     /// Nothing yet.
     Wait,
     /// The feed has ended.
-    Over(Over),
+    Ended(EndReason),
     /// The requested changes were removed. The oldest stored ones follow this entry.
     Gone(u64),
 }
 
-fn open(kept: &Kept, segment: Segment, at: u64) -> io::Result<BufReader<Take<File>>> {
+fn open(kept: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<File>>> {
     let mut file = kept.open_file(segment)?;
     file.seek(SeekFrom::Start(at))?;
     Ok(BufReader::new(file.take(0)))
@@ -53,7 +53,7 @@ fn open(kept: &Kept, segment: Segment, at: u64) -> io::Result<BufReader<Take<Fil
 
 impl Tail {
     /// Reads the changes after an entry.
-    pub(crate) fn new(kept: Arc<Kept>, index: u64) -> Tail {
+    pub(crate) fn new(kept: Arc<FeedLog>, index: u64) -> Tail {
         kept.readers.fetch_add(1, Ordering::Relaxed);
         Tail { end: kept.watch(), kept, index, file: None, at: 0 }
     }
@@ -73,7 +73,7 @@ impl Tail {
             return Err("the database has just come from another node".into());
         }
         let (feeds, fenced) = (feeds.clone(), database.fenced());
-        let kept = spawn_blocking(move || feeds.of(id, &database.stored()));
+        let kept = spawn_blocking(move || feeds.open(id, &database.stored()));
         let kept = kept.await.map_err(|error| error.to_string())?;
         let kept = kept.map_err(|why| format!("the feed begins anew: {why}"))?;
         // A feed begins with the replica's state. If that lacks commits, the log may lack them, too.
@@ -100,8 +100,8 @@ impl Tail {
     /// The next part. Only blocks on the disk.
     pub(crate) fn step(&mut self) -> io::Result<TailItem> {
         loop {
-            if let Some(over) = self.end.borrow_and_update().over {
-                return Ok(TailItem::Over(over));
+            if let Some(reason) = self.end.borrow_and_update().reason {
+                return Ok(TailItem::Ended(reason));
             }
             let (segment, is_last) = match self.kept.after(self.index) {
                 FeedLookup::In(segment, is_last) => (segment, is_last),
@@ -114,7 +114,7 @@ impl Tail {
                     let opened = match open(&self.kept, segment, HEADER) {
                         // Removed by the node, or by somebody else.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                            self.kept.lose(segment.first, &"it was removed");
+                            self.kept.discard_through(segment.first, &"it was removed");
                             continue;
                         }
                         opened => opened?,
@@ -130,17 +130,17 @@ impl Tail {
                 if is_last {
                     return Ok(TailItem::Wait);
                 }
-                self.kept.lose(segment.first, &"the next file was removed");
+                self.kept.discard_through(segment.first, &"the next file was removed");
                 continue;
             }
             let (record, length) = match next(from, segment.bytes - self.at) {
                 Ok(Some(next)) => next,
                 Ok(None) => {
-                    self.kept.lose(segment.first, &"it is damaged");
+                    self.kept.discard_through(segment.first, &"it is damaged");
                     continue;
                 }
                 Err(error) => {
-                    self.kept.lose(segment.first, &error);
+                    self.kept.discard_through(segment.first, &error);
                     continue;
                 }
             };
@@ -155,30 +155,30 @@ impl Tail {
         }
     }
 
-    pub(super) fn place(&self) -> Bookmark {
+    pub(super) fn bookmark(&self) -> Bookmark {
         self.file
             .as_ref()
             .map_or_else(Bookmark::default, |(first, _)| Bookmark { file: *first, offset: self.at })
     }
 
-    /// Continues at the place of another reader with the same entry.
-    pub(super) fn go_to(&mut self, place: Bookmark) -> io::Result<()> {
+    /// Continues at the position of another reader with the same entry.
+    pub(super) fn seek(&mut self, bookmark: Bookmark) -> io::Result<()> {
         let FeedLookup::In(segment, _) = self.kept.after(self.index) else { return Ok(()) };
         // Else the last transaction was the last one of its file, or nothing was read yet.
-        if place.file == segment.first && place.offset >= HEADER {
-            let file = open(&self.kept, segment, place.offset)?;
-            (self.file, self.at) = (Some((segment.first, file)), place.offset);
+        if bookmark.file == segment.first && bookmark.offset >= HEADER {
+            let file = open(&self.kept, segment, bookmark.offset)?;
+            (self.file, self.at) = (Some((segment.first, file)), bookmark.offset);
         }
         Ok(())
     }
 
-    /// The entry after which it goes on.
+    /// The entry after which it continues.
     pub(crate) fn index(&self) -> u64 {
         self.index
     }
 
     /// Waits for new changes.
-    pub(crate) async fn news(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let _ = self.end.changed().await;
     }
 }

@@ -5,7 +5,7 @@ mod model;
 mod random;
 
 use super::event;
-use super::keep::next;
+use super::store::next;
 use super::records::Events;
 use super::segment::{FeedRecord, RecordKind};
 use super::select::{FeedFilter, SelectError};

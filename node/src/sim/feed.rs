@@ -15,7 +15,7 @@ use crate::archive::history::spill::SpillFile;
 use crate::core::command::{Command, DbId};
 use crate::core::rows::Pages as _;
 use crate::db::database::Database;
-use crate::feed::before::{Before, FeedState};
+use crate::feed::before::{PreImages, FeedState};
 use crate::node::Node;
 use quire_raft::{LogPosition, Payload};
 use quire_vfs::format::transaction::Transaction;
@@ -42,7 +42,7 @@ struct Feed {
     next: u64,
     followers: BTreeMap<DbId, Follower>,
     /// With the entry up to which the file had all when it began.
-    chains: BTreeMap<DbId, (u64, Before)>,
+    chains: BTreeMap<DbId, (u64, PreImages)>,
     images: SharedPool,
 }
 
@@ -140,7 +140,7 @@ impl Feed {
         self.world.kept(self.id, |kept| kept.index = kept.index.max(next.saturating_sub(1)));
         self.chains.retain(|id, (_, before)| {
             let Some(database) = open.get(id) else { return false };
-            before.is_durable(database.stored().position.index);
+            before.advance_durable(database.stored().position.index);
             !before.is_empty()
         });
     }
@@ -165,7 +165,7 @@ impl Feed {
                         stored.target.max(at)
                     ));
                 }
-                place.insert((at, Before::new(images.clone(), at, stored.pages)))
+                place.insert((at, PreImages::new(images.clone(), at, stored.pages)))
             }
         };
         if index <= *from {

@@ -1,7 +1,7 @@
 //! Computes the changes of one database's transactions, in order.
 
-use super::before::{Before, FeedState};
-use super::keep::{FeedWriter, Feeds, Kept};
+use super::before::{PreImages, FeedState};
+use super::store::{FeedWriter, Feeds, FeedLog};
 use super::records::Events;
 use crate::archive::history::cursor::{Cursor, Effect};
 use crate::archive::history::overlay::{NextPages, SharedPool};
@@ -18,37 +18,37 @@ use std::io;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// The changes can't be written.
-fn not_kept(why: io::Error) -> anyhow::Error {
+/// The error for changes that can't be written.
+fn write_error(why: io::Error) -> anyhow::Error {
     anyhow!("its files: {why}")
 }
 
 /// A database between two transactions.
 #[derive(Debug)]
-pub(super) struct FeedBase {
+pub(super) struct FeedProducer {
     pub(super) cursor: Cursor,
     /// Changes up to this entry are written already, or unknown.
-    silent: u64,
-    before: Before,
+    skip_through: u64,
+    before: PreImages,
     changed: ChangeTracker,
     pub(super) writer: FeedWriter,
     /// The time of the last transaction. Later ones don't get an earlier time.
     time: u64,
 }
 
-impl FeedBase {
+impl FeedProducer {
     /// Begins with the state of the database file.
     pub(super) fn new(
         database: &Database,
-        kept: Arc<Kept>,
+        kept: Arc<FeedLog>,
         feeds: &Arc<Feeds>,
         images: SharedPool,
-    ) -> FeedBase {
+    ) -> FeedProducer {
         let (stored, end) = (database.stored(), kept.end());
-        FeedBase {
+        FeedProducer {
             cursor: Cursor::new(stored.position.index),
-            silent: end.index,
-            before: Before::new(images, stored.position.index, stored.pages),
+            skip_through: end.index,
+            before: PreImages::new(images, stored.position.index, stored.pages),
             changed: ChangeTracker::default(),
             writer: FeedWriter::new(kept, feeds),
             time: end.time,
@@ -72,11 +72,11 @@ impl FeedBase {
         let mut next = NextPages::default();
         for part in parts {
             let body = Handle::current().block_on(log::part(node, part))?;
-            self.before.take(&mut next, &Transaction::decode(&body)?).map_err(not_kept)?;
+            self.before.take(&mut next, &Transaction::decode(&body)?).map_err(write_error)?;
         }
-        self.before.take(&mut next, &txn).map_err(not_kept)?;
+        self.before.take(&mut next, &txn).map_err(write_error)?;
         self.time = time.max(self.time);
-        if at.index > self.silent {
+        if at.index > self.skip_through {
             self.compare(database, at.index, &next)?;
         }
         self.before.apply(at.index, next);
@@ -84,7 +84,7 @@ impl FeedBase {
     }
 
     fn compare(&mut self, database: &Database, index: u64, next: &NextPages) -> anyhow::Result<()> {
-        let FeedBase { before, changed, writer, time, .. } = self;
+        let FeedProducer { before, changed, writer, time, .. } = self;
         let old = FeedState { before, next: None, database };
         let new = FeedState { before, next: Some(next), database };
         let mut events = Events::new(index, *time);
@@ -93,18 +93,18 @@ impl FeedBase {
         events.compare(changed, (&old, &new, &pages), || feeds.view_limit(), &mut |record| {
             writer.add(record)
         })?;
-        events.end(&mut |record| writer.add(record)).map_err(not_kept)?;
+        events.end(&mut |record| writer.add(record)).map_err(write_error)?;
         // Checkpoints have put pages into the database file that were yet to be compared. No reader has got
         // the events yet.
         if database.stored().target >= index {
             bail!("the feed was so slow that checkpoints could not wait for it");
         }
-        writer.commit(index, *time).map_err(not_kept)
+        writer.commit(index, *time).map_err(write_error)
     }
 
-    /// Forgets pages that the database file has by now. Returns whether none are left.
-    pub(super) fn rest(&mut self, durable: u64) -> bool {
-        self.before.is_durable(durable);
+    /// Evicts pages that are in the database file by now. Returns whether none are left.
+    pub(super) fn evict_durable(&mut self, durable: u64) -> bool {
+        self.before.advance_durable(durable);
         self.before.is_empty() && self.cursor.needs().is_none()
     }
 }

@@ -1,6 +1,6 @@
 //! The files of one feed: where the changes after an entry are, and how far they go.
 //!
-//! Somebody may remove, replace or damage files. Readers notice that when they reach such a file, and the
+//! Somebody may remove, replace or corrupt files. Readers notice that when they reach such a file, and the
 //! writer at its next sync. The changes before it count as removed then.
 //!
 //! Changes are written at once, and synced before checkpoints and every second. An incomplete transaction at
@@ -23,18 +23,18 @@ use tracing::warn;
 
 /// The progress of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct FeedEnd {
     /// Its last transaction, or the entry after which it begins.
     pub(crate) index: u64,
     /// The time of that, in milliseconds since 1970.
     pub(crate) time: u64,
     /// Whether it has ended.
-    pub(crate) over: Option<Over>,
+    pub(crate) reason: Option<EndReason>,
 }
 
 /// Why a feed has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Over {
+pub(crate) enum EndReason {
     /// The database was dropped by this entry.
     Dropped(u64),
     /// Changes after this entry are missing.
@@ -52,15 +52,15 @@ pub(in crate::feed) struct Segment {
 
 /// The stored changes of a database, without a gap.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct FeedLog {
     pub(crate) id: DbId,
     pub(super) directory: PathBuf,
-    pub(super) files: Mutex<KeptFiles>,
-    pub(super) end: watch::Sender<End>,
+    pub(super) files: Mutex<FeedSegments>,
+    pub(super) end: watch::Sender<FeedEnd>,
     pub(in crate::feed) readers: AtomicUsize,
 }
 
-/// The place of the changes after an entry.
+/// Where the changes after an entry are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::feed) enum FeedLookup {
     /// They begin in this file; `true` for the last file.
@@ -72,27 +72,27 @@ pub(in crate::feed) enum FeedLookup {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct KeptFiles {
+pub(super) struct FeedSegments {
     /// The entry after which all begins.
     oldest: u64,
     pub(super) all: VecDeque<Segment>,
 }
 
-impl Kept {
-    fn new(id: DbId, directory: &Path, files: KeptFiles, end: End) -> Kept {
+impl FeedLog {
+    fn new(id: DbId, directory: &Path, files: FeedSegments, end: FeedEnd) -> FeedLog {
         let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
-        Kept { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
+        FeedLog { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
     }
 
     /// Begins after an entry.
-    pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> Kept {
+    pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> FeedLog {
         let _ = remove_dir_all(directory);
-        let files = KeptFiles { oldest: first, all: VecDeque::new() };
-        Kept::new(id, directory, files, End { index: first, time: 0, over: None })
+        let files = FeedSegments { oldest: first, all: VecDeque::new() };
+        FeedLog::new(id, directory, files, FeedEnd { index: first, time: 0, reason: None })
     }
 
-    /// Finds the changes that were stored before the node's last end, if there are any.
-    pub(super) fn open(id: DbId, directory: &Path) -> io::Result<Option<Kept>> {
+    /// Finds the changes that were stored before the node last stopped, if there are any.
+    pub(super) fn open(id: DbId, directory: &Path) -> io::Result<Option<FeedLog>> {
         let entries = match read_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             entries => entries?,
@@ -101,7 +101,7 @@ impl Kept {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name();
-            let name = name.to_str().filter(|name| name.len() == NAME);
+            let name = name.to_str().filter(|name| name.len() == FILE_NAME_LEN);
             let first = name.and_then(|name| u64::from_str_radix(name, 16).ok());
             all.extend(first.map(|first| (first, entry)));
         }
@@ -113,18 +113,18 @@ impl Kept {
         let (Some(oldest), Some(last)) = (all.front().map(|segment| segment.first), all.back_mut()) else {
             return Ok(None);
         };
-        let (end, bytes) = mend(&path(directory, last.first), id, last.first)?;
+        let (end, bytes) = repair_tail(&path(directory, last.first), id, last.first)?;
         last.bytes = bytes;
-        Ok(Some(Kept::new(id, directory, KeptFiles { oldest, all }, end)))
+        Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, end)))
     }
 
     /// Its progress.
-    pub(crate) fn end(&self) -> End {
+    pub(crate) fn end(&self) -> FeedEnd {
         *self.end.borrow()
     }
 
     /// The same, as it moves.
-    pub(crate) fn watch(&self) -> watch::Receiver<End> {
+    pub(crate) fn watch(&self) -> watch::Receiver<FeedEnd> {
         self.end.subscribe()
     }
 
@@ -137,13 +137,13 @@ impl Kept {
         lock(&self.files).all.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// The same once the oldest file is removed.
-    pub(super) fn second(&self) -> u64 {
+    /// What [`FeedLog::oldest`] would be without the oldest file.
+    pub(super) fn oldest_after_trim(&self) -> u64 {
         lock(&self.files).all.get(1).map_or(self.end().index, |segment| segment.first)
     }
 
     /// Removes the oldest file. False: there is none.
-    pub(super) fn remove_first(&self, files: &mut KeptFiles) -> bool {
+    pub(super) fn remove_first(&self, files: &mut FeedSegments) -> bool {
         let Some(oldest) = files.all.pop_front() else { return false };
         files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
         let path = path(&self.directory, oldest.first);
@@ -151,9 +151,9 @@ impl Kept {
         true
     }
 
-    /// Removes a missing or damaged file from the feed, with all before it. If it was the last one, the feed
+    /// Removes a missing or corrupt file from the feed, with all before it. If it was the last one, the feed
     /// begins again.
-    pub(in crate::feed) fn lose(&self, first: u64, why: &dyn Display) {
+    pub(in crate::feed) fn discard_through(&self, first: u64, why: &dyn Display) {
         let mut files = lock(&self.files);
         // Otherwise it was removed as one of the oldest.
         let Some(at) = files.all.iter().position(|segment| segment.first == first) else { return };
@@ -165,7 +165,7 @@ impl Kept {
             (0..=at).for_each(|_| _ = self.remove_first(&mut files));
         } else {
             drop(files);
-            self.end_with(Over::Gap);
+            self.end_with(EndReason::Gap);
         }
     }
 
@@ -183,23 +183,23 @@ impl Kept {
         File::open(path(&self.directory, segment.first))
     }
 
-    pub(super) fn end_with(&self, over: Over) {
-        self.end.send_modify(|end| end.over = Some(over));
+    pub(super) fn end_with(&self, reason: EndReason) {
+        self.end.send_modify(|end| end.reason = Some(reason));
     }
 }
 
-/// Letters in the name of a file.
-const NAME: usize = 16;
+/// Hexadecimal digits in a file name.
+const FILE_NAME_LEN: usize = 16;
 
 pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
     directory.join(format!("{first:016x}"))
 }
 
-/// Cuts off an incomplete transaction in a feed's last file, and returns the file's state.
-fn mend(path: &Path, id: DbId, first: u64) -> io::Result<(End, u64)> {
+/// Truncates an incomplete transaction in a feed's last file, and returns the file's state.
+fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
-    let mut end = (End { index: first, time: 0, over: None }, HEADER);
+    let mut end = (FeedEnd { index: first, time: 0, reason: None }, HEADER);
     let mut from = BufReader::new(&file);
     let mut head = vec![0; HEADER as usize];
     if length < HEADER {
@@ -220,7 +220,7 @@ fn mend(path: &Path, id: DbId, first: u64) -> io::Result<(End, u64)> {
     while let Some((record, length)) = next(&mut from, length - at)? {
         at += length;
         if !record.more {
-            end = (End { index: record.index, time: record.time, over: None }, at);
+            end = (FeedEnd { index: record.index, time: record.time, reason: None }, at);
         }
     }
     file.set_len(end.1)?;

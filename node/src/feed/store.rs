@@ -1,8 +1,8 @@
 //! The files of all feeds, `DIR/changes/ID/FIRST`. The files of a database follow each other without a gap:
-//! where one would be, all of them are removed, and the feed begins anew. Above the configured size, the
-//! oldest files are removed, whichever database they are of. On a nearly full disk, that size is smaller.
+//! if one would arise, all of them are removed, and the feed restarts. Above the configured size, the
+//! oldest files are removed, whichever database they belong to. On a nearly full disk, that size is smaller.
 
-mod kept;
+mod log;
 mod writer;
 
 use crate::archive::history::spill::SpillFile;
@@ -11,8 +11,8 @@ use crate::core::lock::lock;
 use crate::db::registry::Registry;
 use crate::db::storage::side_file::Durable;
 use crate::node::limits;
-pub(crate) use kept::{End, Kept, Over, next};
-pub(super) use kept::{FeedLookup, Segment};
+pub(crate) use self::log::{FeedEnd, FeedLog, EndReason, next};
+pub(super) use self::log::{FeedLookup, Segment};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{create_dir_all, read_dir, remove_dir_all};
@@ -24,21 +24,22 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 pub(super) use writer::FeedWriter;
 
-/// Smallest and largest size at which a new file begins.
-const SEGMENT: (u64, u64) = (64 << 10, 16 << 20);
+/// Bounds of the size at which a new segment file is started.
+const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 /// On a nearly full disk, the feeds keep at most this fraction of the free space, as databases have priority.
-const SPARE: u64 = 256 << 20;
-const SHARE: u64 = 16;
+const LOW_DISK_BYTES: u64 = 256 << 20;
+const LOW_DISK_DIVISOR: u64 = 16;
 /// The most bytes that a transaction stores of the unchanged rows of renamed tables, as checkpoints wait for that.
 const MAX_VIEW_BYTES: u64 = 64 << 20;
 
 /// The size at which a new file begins, for this total size.
-fn segment(room: u64) -> u64 {
-    (room / 8).clamp(SEGMENT.0, SEGMENT.1)
+fn segment(capacity: u64) -> u64 {
+    (capacity / 8).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES)
 }
 
-/// Why a feed begins anew.
-pub(super) const MISSING: &str = "transactions are missing";
+/// Why a feed restarts.
+pub(super) const GAP_MESSAGE: &str = "transactions are missing";
 
 /// The directory of feeds in a data directory.
 fn directory(data_dir: &Path) -> PathBuf {
@@ -57,23 +58,23 @@ pub(crate) fn remove(data_dir: &Path) {
 #[derive(Debug)]
 pub(crate) struct Feeds {
     directory: PathBuf,
-    /// Bytes that are kept.
-    most: u64,
+    /// The configured size limit.
+    max_bytes: u64,
     /// Bytes after which a new file begins now.
     segment: AtomicU64,
-    /// Tells how many bytes a disk has free.
+    /// Returns the free space of a disk.
     free: fn(&Path) -> io::Result<u64>,
-    all: Mutex<All>,
+    all: Mutex<FeedsState>,
     /// The last entry that was read.
     position: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct All {
-    kept: BTreeMap<DbId, Arc<Kept>>,
+struct FeedsState {
+    kept: BTreeMap<DbId, Arc<FeedLog>>,
     /// Databases without a feed now, with the reason.
-    troubles: BTreeMap<DbId, String>,
-    /// How often each feed has begun again.
+    errors: BTreeMap<DbId, String>,
+    /// How often each feed has restarted.
     gaps: BTreeMap<DbId, u64>,
     /// Feeds that were turned on or off while the node ran.
     switched: BTreeSet<DbId>,
@@ -110,10 +111,10 @@ pub(crate) struct FeedStatus {
 
 impl Feeds {
     /// The feeds of a data directory, with at most this many bytes.
-    pub(crate) fn new(data_dir: &Path, most: u64) -> Feeds {
+    pub(crate) fn new(data_dir: &Path, max_bytes: u64) -> Feeds {
         let (all, position) = (Mutex::default(), watch::Sender::default());
-        let segment = AtomicU64::new(segment(most));
-        Feeds { directory: directory(data_dir), most, segment, free: limits::free, all, position }
+        let segment = AtomicU64::new(segment(max_bytes));
+        Feeds { directory: directory(data_dir), max_bytes, segment, free: limits::free, all, position }
     }
 
     /// The last entry that was read, as it moves.
@@ -121,7 +122,7 @@ impl Feeds {
         self.position.subscribe()
     }
 
-    pub(super) fn moved_to(&self, index: u64) {
+    pub(super) fn advance_to(&self, index: u64) {
         self.position.send_if_modified(|position| {
             let is_new = index > *position;
             *position = index.max(*position);
@@ -137,26 +138,26 @@ impl Feeds {
     }
 
     /// Opens the feed of a database, which has these files now. Fails if no changes can be stored. Blocks.
-    pub(crate) fn of(&self, id: DbId, stored: &Durable) -> Result<Arc<Kept>, String> {
+    pub(crate) fn open(&self, id: DbId, stored: &Durable) -> Result<Arc<FeedLog>, String> {
         let mut all = lock(&self.all);
-        if let Some(why) = all.troubles.get(&id) {
+        if let Some(why) = all.errors.get(&id) {
             return Err(why.clone());
         }
         // The log may no longer have what the files have and the feed lacks.
         let from = stored.target.max(stored.position.index);
-        let has_all = |kept: &Kept| kept.end().index >= from;
+        let has_all = |kept: &FeedLog| kept.end().index >= from;
         if let Some(kept) = all.kept.get(&id) {
             // Its writer has yet to notice.
-            if kept.end().over.is_some() {
-                return Err(MISSING.into());
+            if kept.end().reason.is_some() {
+                return Err(GAP_MESSAGE.into());
             }
             if has_all(kept) {
                 return Ok(kept.clone());
             }
-            kept.end_with(Over::Gap);
+            kept.end_with(EndReason::Gap);
         }
         let directory = self.directory.join(id.to_string());
-        let found = Kept::open(id, &directory).unwrap_or_else(|error| {
+        let found = FeedLog::open(id, &directory).unwrap_or_else(|error| {
             warn!("{}: {error}", directory.display());
             None
         });
@@ -165,13 +166,13 @@ impl Feeds {
             found => {
                 if found.is_some() {
                     *all.gaps.entry(id).or_default() += 1;
-                    warn!(%id, from, "{MISSING} in the change feed: it begins anew");
+                    warn!(%id, from, "{GAP_MESSAGE} in the change feed: it begins anew");
                 }
                 // After a gap, the feed may have skipped the transactions that were read since. Other entries
                 // don't count: a reader that has the last transaction has missed nothing.
                 let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);
                 let read = all.last_read.get(&id).copied().unwrap_or_default().max(all.purged);
-                Kept::begin(id, &directory, if has_skipped { from.max(read) } else { from })
+                FeedLog::begin(id, &directory, if has_skipped { from.max(read) } else { from })
             }
         };
         let kept = Arc::new(kept);
@@ -183,9 +184,9 @@ impl Feeds {
     pub(super) fn gap(&self, id: DbId, why: &str) {
         let mut all = lock(&self.all);
         *all.gaps.entry(id).or_default() += 1;
-        all.troubles.insert(id, why.to_owned());
+        all.errors.insert(id, why.to_owned());
         if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(Over::Gap);
+            kept.end_with(EndReason::Gap);
         }
         self.remove(id);
     }
@@ -195,7 +196,7 @@ impl Feeds {
         let mut all = lock(&self.all);
         all.switched.insert(id);
         if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(Over::Gap);
+            kept.end_with(EndReason::Gap);
         }
         self.remove(id);
     }
@@ -203,34 +204,34 @@ impl Feeds {
     /// Feeds that have ended because somebody has removed their files.
     pub(super) fn lost(&self) -> Vec<DbId> {
         let all = lock(&self.all);
-        all.kept.iter().filter(|(_, kept)| kept.end().over.is_some()).map(|(id, _)| *id).collect()
+        all.kept.iter().filter(|(_, kept)| kept.end().reason.is_some()).map(|(id, _)| *id).collect()
     }
 
     /// Notes that the log lacks entries up to this one. Feeds that ended before it have a gap, which readers
     /// have to learn of.
-    pub(super) fn pass_over(&self, index: u64) {
+    pub(super) fn skip_purged(&self, index: u64) {
         let mut all = lock(&self.all);
         for (id, kept) in std::mem::take(&mut all.kept) {
             *all.gaps.entry(id).or_default() += 1;
-            kept.end_with(Over::Gap);
+            kept.end_with(EndReason::Gap);
         }
         all.purged = index;
         self.sweep(|_| false);
-        self.moved_to(index);
+        self.advance_to(index);
     }
 
-    /// Permits ended feeds to begin again.
+    /// Allows ended feeds to restart.
     pub(super) fn retry(&self) {
-        lock(&self.all).troubles.clear();
+        lock(&self.all).errors.clear();
     }
 
     /// Notes that an entry has dropped a database.
     pub(super) fn dropped(&self, id: DbId, index: u64) {
         let mut all = lock(&self.all);
-        all.troubles.remove(&id);
+        all.errors.remove(&id);
         all.last_read.remove(&id);
         if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(Over::Dropped(index));
+            kept.end_with(EndReason::Dropped(index));
         }
         self.remove(id);
     }
@@ -246,7 +247,7 @@ impl Feeds {
     }
 
     /// Whether any feed has readers.
-    pub(super) fn are_read(&self) -> bool {
+    pub(super) fn has_readers(&self) -> bool {
         lock(&self.all).kept.values().any(|kept| kept.readers.load(Ordering::Relaxed) > 0)
     }
 
@@ -256,51 +257,51 @@ impl Feeds {
     }
 
     /// Removes the feeds of all other databases.
-    pub(super) fn sweep(&self, is_there: impl Fn(DbId) -> bool) {
+    pub(super) fn sweep(&self, exists: impl Fn(DbId) -> bool) {
         let entries = read_dir(&self.directory).into_iter().flatten().flatten();
         let id = |name: std::ffi::OsString| name.to_str()?.parse().ok().map(DbId);
         entries
             .filter_map(|entry| id(entry.file_name()))
-            .filter(|id| !is_there(*id))
+            .filter(|id| !exists(*id))
             .for_each(|id| self.remove(id));
     }
 
-    /// The present limit in bytes.
-    fn room(&self) -> u64 {
-        let free = (self.free)(&self.directory).ok().filter(|free| *free < SPARE);
-        free.map_or(self.most, |free| self.most.min(free / SHARE))
+    /// The current size limit in bytes.
+    fn capacity(&self) -> u64 {
+        let free = (self.free)(&self.directory).ok().filter(|free| *free < LOW_DISK_BYTES);
+        free.map_or(self.max_bytes, |free| self.max_bytes.min(free / LOW_DISK_DIVISOR))
     }
 
     /// Bytes for the rows of the tables that a transaction renames. They must not displace most of the changes.
     pub(super) fn view_limit(&self) -> usize {
-        (self.room() / 4).min(MAX_VIEW_BYTES) as usize
+        (self.capacity() / 4).min(MAX_VIEW_BYTES) as usize
     }
 
     /// Removes the oldest files above the limit.
     pub(super) fn trim(&self) {
-        self.make_room(None);
+        self.make_space(None);
     }
 
     /// The same while a transaction of this database is written, which has this many bytes so far. False: it
     /// is too large.
-    fn make_room(&self, unfinished: Option<(DbId, u64)>) -> bool {
+    fn make_space(&self, unfinished: Option<(DbId, u64)>) -> bool {
         let all: Vec<_> = lock(&self.all).kept.values().cloned().collect();
         let (writes, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));
         // The transaction is in the last file.
-        let is_spared = |kept: &Kept| writes == Some(kept.id) && lock(&kept.files).all.len() < 2;
+        let is_spared = |kept: &FeedLog| writes == Some(kept.id) && lock(&kept.files).all.len() < 2;
         loop {
-            let room = self.room();
-            self.segment.store(segment(room), Ordering::Relaxed);
+            let capacity = self.capacity();
+            self.segment.store(segment(capacity), Ordering::Relaxed);
             let size: u64 = all.iter().map(|kept| kept.bytes()).sum();
-            if size + unfinished <= room {
+            if size + unfinished <= capacity {
                 return true;
             }
             let there = all.iter().filter(|kept| kept.bytes() > 0 && !is_spared(kept));
             if !there
-                .min_by_key(|kept| kept.second())
+                .min_by_key(|kept| kept.oldest_after_trim())
                 .is_some_and(|kept| kept.remove_first(&mut lock(&kept.files)))
             {
-                return unfinished <= room;
+                return unfinished <= capacity;
             }
         }
     }
@@ -318,7 +319,7 @@ impl Feeds {
                 bytes: kept.map_or(0, |kept| kept.bytes()),
                 readers: kept.map_or(0, |kept| kept.readers.load(Ordering::Relaxed)),
                 gaps: all.gaps.get(id).copied().unwrap_or_default(),
-                trouble: all.troubles.get(id).cloned(),
+                trouble: all.errors.get(id).cloned(),
             })
         };
         FeedsStatus { index: *self.position.borrow(), databases: ids.into_iter().filter_map(of).collect() }
@@ -328,7 +329,7 @@ impl Feeds {
 #[cfg(test)]
 mod tests {
     use super::super::tail::{Tail, TailItem};
-    use super::kept::path;
+    use super::log::path;
     use super::*;
     use crate::db::context::Context;
     use crate::db::registry::Keep;
@@ -408,7 +409,7 @@ mod tests {
         create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, old).unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
-        let kept = feeds.of(id, &stored(77)).unwrap();
+        let kept = feeds.open(id, &stored(77)).unwrap();
         write(&mut FeedWriter::new(kept.clone(), &feeds), 78, 10);
         assert_eq!(read(&mut Tail::new(kept, 76)), (vec![77, 78], TailItem::Wait));
         assert_eq!(std::fs::read(&file).unwrap()[8], 2);
@@ -418,7 +419,7 @@ mod tests {
     fn the_oldest_changes_go_whichever_database_they_are_of() {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 8 << 20));
-        let [a, b] = [4, 5].map(|id| feeds.of(DbId(id), &stored(id)).unwrap());
+        let [a, b] = [4, 5].map(|id| feeds.open(DbId(id), &stored(id)).unwrap());
         let mut writers = [&a, &b].map(|kept| FeedWriter::new(kept.clone(), &feeds));
         let mut stalled = Tail::new(a.clone(), 4);
         write(&mut writers[0], 6, 100);
@@ -441,7 +442,7 @@ mod tests {
         write(&mut writers[0], 60, 10);
         assert_eq!(read(&mut Tail::new(a.clone(), a.oldest())).0, [60]);
         feeds.dropped(ID, 61);
-        assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Over(Over::Dropped(61)));
+        assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Ended(EndReason::Dropped(61)));
     }
 
     /// The feed kept writing to deleted files, which readers couldn't open.
@@ -449,7 +450,7 @@ mod tests {
     fn files_that_somebody_removes_are_missed() {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
-        let kept = feeds.of(ID, &stored(4)).unwrap();
+        let kept = feeds.open(ID, &stored(4)).unwrap();
         let mut writer = FeedWriter::new(kept.clone(), &feeds);
         write(&mut writer, 7, 10);
         writer.sync().unwrap();
@@ -458,16 +459,16 @@ mod tests {
         write(&mut writer, 8, 10);
         assert!(writer.sync().unwrap_err().to_string().contains("removed"));
         // While nothing is written, a reader is the first to notice.
-        assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, TailItem::Over(Over::Gap));
-        assert!(writer.sync().is_err() && feeds.of(ID, &stored(4)).is_err());
+        assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, TailItem::Ended(EndReason::Gap));
+        assert!(writer.sync().is_err() && feeds.open(ID, &stored(4)).is_err());
         assert_eq!(feeds.lost(), [ID]);
         feeds.record_read(ID, 8);
         // A transaction of another database is no loss to this one's readers.
         feeds.record_read(DbId(5), 9);
-        feeds.moved_to(9);
-        feeds.gap(ID, MISSING);
+        feeds.advance_to(9);
+        feeds.gap(ID, GAP_MESSAGE);
         feeds.retry();
-        let kept = feeds.of(ID, &stored(4)).unwrap();
+        let kept = feeds.open(ID, &stored(4)).unwrap();
         assert_eq!((kept.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
         write(&mut FeedWriter::new(kept.clone(), &feeds), 10, 10);
         assert_eq!(read(&mut Tail::new(kept, 8)), (vec![10], TailItem::Wait));
@@ -478,7 +479,7 @@ mod tests {
     async fn a_gap_stays_counted_while_the_database_is_quiet() {
         let dir = tempfile::tempdir().unwrap();
         crate::db::sql::register().unwrap();
-        let keep = Keep { most: 1, idle: Duration::from_secs(60) };
+        let keep = Keep { max_bytes: 1, idle: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
         assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT).unwrap());
         let feeds = Feeds::new(dir.path(), 64 << 20);
@@ -486,11 +487,11 @@ mod tests {
             let all = feeds.status(&registry).databases;
             all.into_iter().map(|feed| (feed.gaps, feed.trouble)).collect::<Vec<_>>()
         };
-        feeds.gap(ID, MISSING);
-        assert_eq!(status(), [(1, Some(MISSING.to_owned()))]);
+        feeds.gap(ID, GAP_MESSAGE);
+        assert_eq!(status(), [(1, Some(GAP_MESSAGE.to_owned()))]);
         feeds.retry();
         assert_eq!(status(), [(1, None)]);
-        feeds.of(ID, &stored(4)).unwrap();
+        feeds.open(ID, &stored(4)).unwrap();
         assert_eq!(status(), [(1, None)]);
     }
 
@@ -529,7 +530,7 @@ mod tests {
         let mut feeds = Feeds::new(dir.path(), 1 << 30);
         feeds.free = |_| Ok(128 << 20);
         let feeds = Arc::new(feeds);
-        let kept = feeds.of(ID, &stored(4)).unwrap();
+        let kept = feeds.open(ID, &stored(4)).unwrap();
         let mut writer = FeedWriter::new(kept.clone(), &feeds);
         let mut tail = Tail::new(kept.clone(), 4);
         for index in 5..40 {

@@ -1,7 +1,7 @@
 //! Writes the files of a feed, and notices when somebody removes or replaces them.
 
-use super::kept::{Kept, Segment, path};
-use super::{Feeds, MISSING, segment};
+use super::log::{FeedLog, Segment, path};
+use super::{Feeds, GAP_MESSAGE, segment};
 use crate::core::files::sync_dir;
 use crate::core::lock::lock;
 use crate::feed::segment::{FeedRecord, HEADER, header};
@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Bytes of records that are written at once.
-const BLOCK: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(in crate::feed) struct FeedWriter {
-    kept: Arc<Kept>,
+    kept: Arc<FeedLog>,
     pub(in crate::feed) feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
     /// Buffered records, and how many of their bytes are written at once.
@@ -27,23 +27,23 @@ pub(in crate::feed) struct FeedWriter {
     last: Option<(u64, u64, usize)>,
     /// Bytes of the file, and those up to the end of the last transaction.
     at: u64,
-    whole: u64,
+    committed: u64,
     is_dirty: bool,
     /// Whether the file's name may not be durable.
     is_new: bool,
 }
 
 impl FeedWriter {
-    pub(in crate::feed) fn new(kept: Arc<Kept>, feeds: &Arc<Feeds>) -> FeedWriter {
+    pub(in crate::feed) fn new(kept: Arc<FeedLog>, feeds: &Arc<Feeds>) -> FeedWriter {
         FeedWriter {
             kept,
             feeds: feeds.clone(),
             file: None,
             buffer: Vec::new(),
-            block: BLOCK.min(segment(feeds.most) as usize),
+            block: WRITE_BUFFER_BYTES.min(segment(feeds.max_bytes) as usize),
             last: None,
             at: 0,
-            whole: 0,
+            committed: 0,
             is_dirty: false,
             is_new: false,
         }
@@ -68,7 +68,7 @@ impl FeedWriter {
         }
         self.check()?;
         // A file begins between two transactions.
-        if self.at == self.whole {
+        if self.at == self.committed {
             let (last, segment) = (self.last_file(), self.feeds.segment.load(Ordering::Relaxed));
             let is_last = |(first, _): &(u64, File)| last.is_some_and(|last| last.first == *first);
             if self.at >= segment || !self.file.as_ref().is_some_and(is_last) {
@@ -77,9 +77,9 @@ impl FeedWriter {
         }
         let unfinished = match self.last {
             Some((_, _, end)) => (self.buffer.len() - end) as u64,
-            None => self.at - self.whole + self.buffer.len() as u64,
+            None => self.at - self.committed + self.buffer.len() as u64,
         };
-        if unfinished > 0 && !self.feeds.make_room(Some((self.kept.id, unfinished))) {
+        if unfinished > 0 && !self.feeds.make_space(Some((self.kept.id, unfinished))) {
             let why = "a transaction has changed more than --changes-mib allows, or the free disk space";
             return Err(io::Error::other(why));
         }
@@ -90,9 +90,9 @@ impl FeedWriter {
         self.buffer.clear();
         self.is_dirty = true;
         if let Some((index, time, end)) = self.last.take() {
-            self.whole = begun + end as u64;
+            self.committed = begun + end as u64;
             if let Some(last) = lock(&self.kept.files).all.back_mut() {
-                last.bytes = self.whole;
+                last.bytes = self.committed;
             }
             self.kept.end.send_modify(|end| (end.index, end.time) = (index, time));
         }
@@ -105,8 +105,8 @@ impl FeedWriter {
 
     /// Other files may have replaced its own by now.
     fn check(&self) -> io::Result<()> {
-        match self.kept.end().over {
-            Some(_) => Err(io::Error::other(MISSING)),
+        match self.kept.end().reason {
+            Some(_) => Err(io::Error::other(GAP_MESSAGE)),
             None => Ok(()),
         }
     }
@@ -134,7 +134,7 @@ impl FeedWriter {
                 (first, file)
             }
         };
-        self.whole = self.at;
+        self.committed = self.at;
         self.file = Some((first, file));
         Ok(())
     }
@@ -147,7 +147,7 @@ impl FeedWriter {
         };
         file.sync_data()?;
         if self.last_file().is_some_and(|last| last.first == *first) {
-            still_there(file, &path(&self.kept.directory, *first))?;
+            check_not_replaced(file, &path(&self.kept.directory, *first))?;
         }
         if self.is_new {
             sync_dir(&path(&self.kept.directory, *first))?;
@@ -160,7 +160,7 @@ impl FeedWriter {
 }
 
 /// Fails if somebody has removed or replaced a file.
-fn still_there(file: &File, path: &Path) -> io::Result<()> {
+fn check_not_replaced(file: &File, path: &Path) -> io::Result<()> {
     let identity = |of: &Metadata| (of.dev(), of.ino());
     match metadata(path) {
         Ok(found) if identity(&found) == identity(&file.metadata()?) => Ok(()),
