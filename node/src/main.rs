@@ -10,7 +10,7 @@ fn main() -> ExitCode {
     match quire_node::cli::run(Cli::from_command_line()) {
         Ok(code) => code,
         Err(error) => {
-            quire_node::cli::complain(&error);
+            quire_node::cli::print_error(&error);
             ExitCode::FAILURE
         }
     }

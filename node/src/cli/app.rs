@@ -10,8 +10,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 /// A statement must be answered within this time: longer than the app's busy timeout and a commit's deadline.
-const PATIENCE: Duration = Duration::from_secs(40);
-const END: &str = "quire-end-of-answer";
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
+const END_MARKER: &str = "quire-end-of-answer";
 
 /// Executes the lines of its input, as `sqlite3` does.
 const PYTHON: &str = r#"
@@ -49,10 +49,10 @@ impl StockApp {
             command
         };
         let mut setup = Vec::new();
-        let (kind, mut command) = if works(Command::new("sqlite3").args(["-bail", ":memory:", &load])) {
+        let (kind, mut command) = if succeeds(Command::new("sqlite3").args(["-bail", ":memory:", &load])) {
             setup = vec![load, format!(".open {connection}"), ".timeout 15000".into()];
             ("the machine's sqlite3", Command::new("sqlite3"))
-        } else if works(&mut python(":memory:")) {
+        } else if succeeds(&mut python(":memory:")) {
             ("the machine's python3", python(&connection))
         } else {
             let mut command = Command::new(std::env::current_exe()?);
@@ -85,11 +85,11 @@ impl StockApp {
 
     pub fn execute(&mut self, sql: &str) -> anyhow::Result<Vec<String>> {
         self.send(&format!("{sql};"))?;
-        self.send(&format!("SELECT '{END}';"))?;
+        self.send(&format!("SELECT '{END_MARKER}';"))?;
         let mut rows = Vec::new();
         loop {
-            let line = self.output.recv_timeout(PATIENCE).context("the app does not answer")?;
-            if line == END {
+            let line = self.output.recv_timeout(STATEMENT_TIMEOUT).context("the app does not answer")?;
+            if line == END_MARKER {
                 return Ok(rows);
             }
             if line.contains("Error: ") || line.contains("error near line") {
@@ -108,8 +108,8 @@ impl Drop for StockApp {
     }
 }
 
-/// Whether a program ends well with these arguments and no input.
-fn works(command: &mut Command) -> bool {
+/// Whether a program succeeds with these arguments and no input.
+fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }

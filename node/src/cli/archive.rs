@@ -2,7 +2,7 @@
 
 use super::backup::{BackupTarget, confirm_overwrite};
 use super::client::{Client, list, text};
-use super::litter::Litter;
+use super::cleanup::CleanupGuard;
 use super::run::paths::replicated;
 use super::{database, progress, time};
 use crate::archive::ArchiveError;
@@ -23,9 +23,9 @@ use tokio::runtime::{Builder, Runtime};
 use url::Url;
 
 /// The longest delay of an archive while a node is running, in milliseconds.
-const RECENT: u64 = 3_700_000;
-/// How often the archive is checked for a recent moment.
-const RETRY: Duration = Duration::from_secs(1);
+const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
+/// How often the archive is checked for a recent point in time.
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RestoreProgress for ProgressBar {
     fn begin(&self, bytes: u64) {
@@ -37,40 +37,40 @@ impl RestoreProgress for ProgressBar {
     }
 }
 
-/// The archive, and the moment that is wanted.
-pub(super) struct Site {
+/// The archive, and the requested point in time.
+pub(super) struct ArchiveSource {
     pub(super) runtime: Runtime,
     pub(super) archive: Archive,
-    pub(super) moment: PointInTime,
+    pub(super) point: PointInTime,
 }
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
     let url = &archive_url(url);
     // A restore to a file continues where it was interrupted; one into a cluster doesn't.
-    let litter = if args.into { Litter::watch()? } else { Litter::default() };
+    let cleanup = if args.into { CleanupGuard::watch()? } else { CleanupGuard::default() };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let archive = Archive::open(url, false)?;
-    let moment = match time::resolve_optional("--at", args.at.as_deref())? {
+    let point = match time::resolve_optional("--at", args.at.as_deref())? {
         Some(text) => text.parse().map_err(anyhow::Error::msg).context("--at")?,
         None => PointInTime::Newest,
     };
-    let moment = moment.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
-    let site = Site { runtime, archive, moment };
-    let all = || site.runtime.block_on(site.archive.expected());
+    let point = point.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
+    let source = ArchiveSource { runtime, archive, point };
+    let all = || source.runtime.block_on(source.archive.expected());
     if args.list {
-        return site.print_states(&all()?, args.client.json);
+        return source.print_states(&all()?, args.client.json);
     }
     if args.client.names_node() || args.into {
         let any = args.db.clone().or(all()?.into_iter().next());
-        hurry(&args.client, url, any.as_deref().unwrap_or(database::MAIN), moment);
+        request_upload(&args.client, url, any.as_deref().unwrap_or(database::MAIN), point);
     }
     let databases = match args.all {
-        Some(_) => site.existing(all()?)?,
-        None => vec![site.choose(args.db.as_deref(), all()?)?],
+        Some(_) => source.existing(all()?)?,
+        None => vec![source.choose(args.db.as_deref(), all()?)?],
     };
-    ensure!(!databases.is_empty(), "{url}: this archive has no database at {moment}");
+    ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
     if args.into {
-        return site.restore(args, &databases, &litter);
+        return source.restore(args, &databases, &cleanup);
     }
     let file_of = |name: &str| match (&args.file, &args.all) {
         (Some(file), _) => Ok(file.clone()),
@@ -89,9 +89,9 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.force {
         confirm_overwrite(args.confirm, files.iter())?;
     }
-    let (done, failed) = each(&databases, |name| {
+    let (done, failed) = restore_each(&databases, |name| {
         let file = file_of(name)?;
-        let restored = site.one(name, &target(&file, args.force)?)?;
+        let restored = source.restore_one(name, &target(&file, args.force)?)?;
         Ok(Some(json!({
             "database": name,
             "file": file,
@@ -103,14 +103,14 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     })?;
     if args.client.json {
         println!("{}", json!({ "restored": done }));
-        return all_of(&failed);
+        return check_all_restored(&failed);
     }
     for one in &done {
         let (name, file, time) = (text(&one["database"]), text(&one["file"]), text(&one["time"]));
         let (bytes, index) = (&one["bytes"], &one["index"]);
         println!("{name}: {bytes} bytes in {file}, as of entry {index} ({time}), checksum verified");
     }
-    all_of(&failed)
+    check_all_restored(&failed)
 }
 
 /// Restores each of these databases as of its last entry, and returns what differs from its checksum there.
@@ -118,25 +118,25 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut site = Site { runtime, archive: Archive::open(&url, false)?, moment: PointInTime::Newest };
-    states.first().into_iter().for_each(|(name, ..)| hurry(flags, &url, name, PointInTime::Newest));
-    let mut faults = Vec::new();
+    let mut source = ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
+    states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
+    let mut problems = Vec::new();
     for &(name, last, checksum) in states {
         let directory = tempfile::Builder::new().prefix("quire-verify-").tempdir()?;
-        site.moment = PointInTime::Entry(last);
-        match site.one(name, &directory.path().join("restored.db")) {
+        source.point = PointInTime::Entry(last);
+        match source.restore_one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: found, .. }) => {
-                faults.push(format!(
+                problems.push(format!(
                     "{name} in the archive: its checksum at entry {last} is {found}, not {checksum}"
                 ));
             }
-            Err(why) => faults.push(format!("{name} in the archive: {why:#}")),
+            Err(why) => problems.push(format!("{name} in the archive: {why:#}")),
         }
     }
     // The uploader knows whether later states in it are the cluster's.
-    faults.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
-    Ok(faults)
+    problems.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
+    Ok(problems)
 }
 
 /// Refuses to overwrite a file of the archive that is being read.
@@ -167,7 +167,7 @@ fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
 }
 
 /// Restores databases, each by itself. Returns the restored ones, and the failures.
-pub(super) fn each(
+pub(super) fn restore_each(
     names: &[String],
     mut restore: impl FnMut(&str) -> anyhow::Result<Option<Value>>,
 ) -> anyhow::Result<(Vec<Value>, Vec<&str>)> {
@@ -177,7 +177,7 @@ pub(super) fn each(
             Ok(restored) => done.extend(restored),
             Err(why) if names.len() == 1 => return Err(why),
             Err(why) => {
-                super::complain(&why);
+                super::print_error(&why);
                 failed.push(name.as_str());
             }
         }
@@ -186,17 +186,17 @@ pub(super) fn each(
 }
 
 /// The error of a command that has failed to restore these.
-pub(super) fn all_of(failed: &[&str]) -> anyhow::Result<ExitCode> {
+pub(super) fn check_all_restored(failed: &[&str]) -> anyhow::Result<ExitCode> {
     ensure!(failed.is_empty(), "not restored: {}", failed.join(", "));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Asks the cluster to upload new transactions now, if the archive is its own, as it may do so only once an
 /// hour. Without a cluster, the archive stays as it is.
-fn hurry(node: &ClientArgs, url: &str, database: &str, moment: PointInTime) {
-    let is_recent = match moment {
+fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTime) {
+    let is_recent = match point {
         PointInTime::Newest => true,
-        PointInTime::Time(time) => time + RECENT > now(),
+        PointInTime::Time(time) => time + MAX_ARCHIVE_LAG_MS > now(),
         PointInTime::Entry(_) | PointInTime::Ago(_) => false,
     };
     let Ok(client) = Client::with(node) else { return };
@@ -210,7 +210,7 @@ fn hurry(node: &ClientArgs, url: &str, database: &str, moment: PointInTime) {
     let _ = client.post_json(&path, &json!(["SELECT 1"]));
 }
 
-impl Site {
+impl ArchiveSource {
     /// The database that is named, or the default among those that the archive has.
     fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
         if let Some(name) = given {
@@ -220,7 +220,7 @@ impl Site {
         if all.len() > 1 {
             // The restore itself reports errors of the archive.
             let existed = |name: &String| {
-                self.runtime.block_on(existed(&self.archive.of(name), self.moment)).unwrap_or(true)
+                self.runtime.block_on(existed(&self.archive.of(name), self.point)).unwrap_or(true)
             };
             if all.iter().any(existed) {
                 all.retain(existed);
@@ -229,33 +229,33 @@ impl Site {
         database::default_of(&all)
     }
 
-    /// The databases that existed at the moment.
+    /// The databases that existed at the point in time.
     fn existing(&self, all: Vec<String>) -> anyhow::Result<Vec<String>> {
         let mut found = Vec::new();
         for name in all {
-            match self.runtime.block_on(existed(&self.archive.of(&name), self.moment))? {
+            match self.runtime.block_on(existed(&self.archive.of(&name), self.point))? {
                 true => found.push(name),
-                false if self.moment == PointInTime::Newest => eprintln!("Skipped {name}: it was dropped."),
-                false => eprintln!("Skipped {name}: it did not exist at {}.", self.moment),
+                false if self.point == PointInTime::Newest => eprintln!("Skipped {name}: it was dropped."),
+                false => eprintln!("Skipped {name}: it did not exist at {}.", self.point),
             }
         }
         Ok(found)
     }
 
-    pub(super) fn one(&self, name: &str, file: &Path) -> anyhow::Result<Restored> {
-        let Site { runtime, archive, moment } = self;
+    pub(super) fn restore_one(&self, name: &str, file: &Path) -> anyhow::Result<Restored> {
+        let ArchiveSource { runtime, archive, point } = self;
         let bar = progress::bytes(name, Some(0));
         let began = Instant::now();
         let restored = loop {
-            match runtime.block_on(restore_to(&archive.of(name), *moment, file, &bar)) {
+            match runtime.block_on(restore_to(&archive.of(name), *point, file, &bar)) {
                 // A running node regularly updates the archive's record.
                 Err(ArchiveError::NotYetArchived(why))
                     if runtime
-                        .block_on(wait_timeout(archive, *moment))?
-                        .is_some_and(|most| began.elapsed() < most) =>
+                        .block_on(wait_timeout(archive, *point))?
+                        .is_some_and(|timeout| began.elapsed() < timeout) =>
                 {
                     bar.set_message(why);
-                    std::thread::sleep(RETRY);
+                    std::thread::sleep(ARCHIVE_POLL_INTERVAL);
                 }
                 restored => break restored,
             }

@@ -2,7 +2,7 @@
 //! complete and synced.
 
 use super::client::{Client, text};
-use super::litter::Litter;
+use super::cleanup::CleanupGuard;
 use super::run::paths::{AppPath, follow};
 use super::{confirm, database, progress, time};
 use crate::config::args::{BackupArgs, BackupFormat, ConfirmArgs};
@@ -25,7 +25,7 @@ pub(super) fn databases(client: &Client) -> anyhow::Result<Vec<Value>> {
 
 pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     ensure!(args.tables.is_empty() || args.format == BackupFormat::Sql, "--table needs --format sql");
-    let litter = Litter::watch()?;
+    let cleanup = CleanupGuard::watch()?;
     let client = Client::with(&args.client)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
@@ -47,7 +47,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     for (name, file) in &files {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
-        target.is_partial(&litter);
+        target.track_partial(&cleanup);
         let saved = download(&client, &path(args, name, at.as_deref()), name, !args.compress, &target)?;
         done.push(json!({ "database": name, "file": file, "bytes": saved.bytes, "index": saved.index }));
     }
@@ -94,8 +94,8 @@ pub(super) fn confirm_overwrite<'a>(
 }
 
 fn file_name(args: &BackupArgs, name: &str) -> String {
-    let ending = if args.format == BackupFormat::Sql { "sql" } else { "db" };
-    format!("{name}.{ending}{}", if args.compress { ".gz" } else { "" })
+    let extension = if args.format == BackupFormat::Sql { "sql" } else { "db" };
+    format!("{name}.{extension}{}", if args.compress { ".gz" } else { "" })
 }
 
 #[derive(Debug)]
@@ -150,9 +150,9 @@ impl BackupTarget {
     }
 
     /// An interrupted command removes the incomplete file.
-    fn is_partial(&self, litter: &Litter) {
+    fn track_partial(&self, cleanup: &CleanupGuard) {
         if let BackupTarget::File(file) = self {
-            litter.is(&partial(file));
+            cleanup.track(&partial(file));
         }
     }
 }
@@ -177,13 +177,13 @@ fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Done {
+pub(super) struct Downloaded {
     pub(super) bytes: u64,
     /// The log entry of the backup, if the node sent it.
     index: Option<u64>,
 }
 
-/// Asks for a path of `/db/backup`.
+/// Requests a path of `/db/backup`.
 pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body>> {
     let response = client.download(path)?;
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
@@ -203,7 +203,7 @@ pub(super) fn download(
     name: &str,
     is_plain: bool,
     target: &BackupTarget,
-) -> anyhow::Result<Done> {
+) -> anyhow::Result<Downloaded> {
     let response = fetch(client, path)?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (size, index) = (number("x-quire-size"), number("x-quire-index"));
@@ -217,7 +217,7 @@ pub(super) fn download(
         BackupTarget::Stream(to) => copy(&mut body, expected, to),
     };
     bar.finish_and_clear();
-    Ok(Done { bytes: written?, index })
+    Ok(Downloaded { bytes: written?, index })
 }
 
 /// The parameter that names tables, if there are any.
@@ -233,7 +233,7 @@ pub(super) fn escape(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// Makes a text file, or empties it. Refuses a database, and the files of a node's databases.
+/// Creates or truncates a text file. Refuses a database, and the files of a node's databases.
 pub(super) fn create(file: &Path) -> anyhow::Result<File> {
     let is_replicated = matches!(follow(file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }));
     let is_sqlite =

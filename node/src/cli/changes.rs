@@ -1,5 +1,5 @@
-//! `quire changes`: the rows that each transaction has changed. From the archive up to a moment, or live, for as long as the database
-//! is there: to standard output, or to a webhook.
+//! `quire changes`: the rows that each transaction has changed. From the archive up to a point in time, or live, until
+//! the database is dropped: to standard output, or to a webhook.
 
 mod batch;
 mod lines;
@@ -27,7 +27,7 @@ use url::Url;
 use webhook::Webhook;
 
 /// Lines that are buffered for a webhook.
-const WAITING: usize = 32;
+const MAX_QUEUED_LINES: usize = 32;
 
 /// Prints or sends changes as they happen.
 pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
@@ -48,14 +48,14 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints those between two moments.
+/// Prints the changes between two points in time.
 fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let from = args.from.as_deref();
     let from = from.context("give --from -1h or --follow")?;
     let client = Client::with(&args.client)?;
     let key: String = args.key.iter().map(|value| format!("&key={}", escape(value))).collect();
     let (from, to) = (escape(from), escape(to));
-    let path = format!("/db/changes?{}&from={from}&to={to}{key}&timeout=10m", what(args));
+    let path = format!("/db/changes?{}&from={from}&to={to}{key}&timeout=10m", base_query(args));
     let answer = client.open_long(&path)?;
     let mut lines = Lines::new(nodes::check_exact(&client, answer, args.exact)?.into_body().into_reader());
     let mut out = io::stdout().lock();
@@ -74,7 +74,7 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
 
 /// Prints new changes.
 fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
-    end_with_reader()?;
+    exit_on_closed_output()?;
     let mut out = io::stdout().lock();
     let take: TakeLine<'_> = &mut |_, line| Ok(out.write_all(line)?);
     let mut live = live(args)?;
@@ -90,7 +90,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let mut live = live(args)?;
     let mut position = Position::find(live.nodes.clone(), args, &url)?;
     let webhook = Webhook::new(url, args.secret_file.as_deref(), &args.name, &live.nodes.id())?;
-    live.way_out = format!(
+    live.advice = format!(
         "to begin again with all rows, add --snapshot to this command, then run: quire shell --db {} \"DELETE FROM webhook WHERE database = '{}' AND \
          target = '{}'\"",
         position::DATABASE,
@@ -98,14 +98,14 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
         position.target().replace('\'', "''")
     );
     // Also without a position: a supervisor may restart the command as soon as that was deleted.
-    let begins_over = position.at.is_none() && (args.snapshot || args.from.is_some());
-    (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !begins_over), Some(position.clone()));
+    let starts_over = position.at.is_none() && (args.snapshot || args.from.is_some());
+    (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !starts_over), Some(position.clone()));
     // The requested tables need not exist now, if they do in the changes that are still to be sent.
     let is_checked = std::mem::replace(&mut live.has_tables, true);
     live.now()?;
     (live.last, live.has_tables) = (position.at, is_checked);
     let is_new = position.at.is_none();
-    let (sender, lines) = sync_channel(WAITING);
+    let (sender, lines) = sync_channel(MAX_QUEUED_LINES);
     let args = args.clone();
     let reader = std::thread::spawn(move || {
         let take: TakeLine<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
@@ -138,32 +138,32 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
             live.last = Some(index);
             Ok(())
         }
-        Some((moment, _)) => live.read_archive(moment, take),
+        Some((point, _)) => live.read_archive(point, take),
     }
 }
 
 fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
-    let way_out = "begin anew with all rows (--snapshot)".into();
+    let advice = "begin anew with all rows (--snapshot)".into();
     Ok(Live {
         nodes: FeedNodes::named(&args.client)?,
-        what: what(args),
+        base_query: base_query(args),
         exact: args.exact,
         has_tables: false,
         last: None,
         epoch: None,
         webhook: None,
-        way_out,
+        advice,
     })
 }
 
-fn what(args: &ChangesArgs) -> String {
+fn base_query(args: &ChangesArgs) -> String {
     let exact = if args.exact { "&exact&blob_array" } else { "" };
     let allow_missing = if args.allow_missing { "&allow_missing" } else { "" };
     format!("db={}{}{exact}{allow_missing}", args.name, tables(&args.tables))
 }
 
 /// Ends the command when nobody reads its output any more, even if there is nothing to print.
-fn end_with_reader() -> anyhow::Result<()> {
+fn exit_on_closed_output() -> anyhow::Result<()> {
     let output = io::stdout().as_fd().try_clone_to_owned()?;
     let wait = move || {
         // Without a reader, a pipe has an error.

@@ -20,12 +20,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a change of membership: longer than the node's own.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout of each read or write while a database is sent.
-const SILENCE: Duration = Duration::from_secs(90);
-/// Timeout of `/nodes`, and most members in its answer.
-const LEARN: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout of `/nodes`, and the most members taken from its response.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_NODES: usize = 64;
 /// Most bytes of an error.
-const MAX_ERROR: u64 = 64 << 10;
+const MAX_ERROR_BYTES: u64 = 64 << 10;
 /// Timeout for checking and committing an uploaded database.
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
@@ -155,7 +155,7 @@ impl Client {
     /// GET of a body of any size. A status other than 2xx is an error.
     pub fn download(&self, path: &str) -> anyhow::Result<Response> {
         let config = self.request(Agent::get, path).config().timeout_global(None);
-        self.successful(config.timeout_per_read(Some(SILENCE)).build().call())
+        self.successful(config.timeout_per_read(Some(IDLE_TIMEOUT)).build().call())
     }
 
     /// POST of a body of any size, with a long timeout for the answer.
@@ -163,36 +163,36 @@ impl Client {
         let request = self.request(Agent::post, path).header("content-length", length);
         // The node can refuse the request before the body is sent.
         let config = request.header("expect", "100-continue").config();
-        let config = config.timeout_global(None).timeout_per_write(Some(SILENCE));
+        let config = config.timeout_global(None).timeout_per_write(Some(IDLE_TIMEOUT));
         let config = config.timeout_await_100(Some(CHANGE_TIMEOUT)).timeout_recv_response(Some(LOAD_TIMEOUT));
         self.read(config.build().send(SendBody::from_reader(body)))
     }
 
     /// POST of JSON, with a timeout for the first byte of the answer. Returns any status.
-    pub fn send(&self, path: &str, body: &str, patience: Duration) -> Result<Response, ureq::Error> {
+    pub fn send(&self, path: &str, body: &str, timeout: Duration) -> Result<Response, ureq::Error> {
         let request = self.request(Agent::post, path).header("content-type", "application/json");
         let config = request.config().timeout_global(None).timeout_connect(Some(CONNECT_TIMEOUT));
-        let config = config.timeout_recv_response(Some(patience)).timeout_per_write(Some(SILENCE));
-        config.timeout_per_read(Some(SILENCE.max(patience))).build().send(body)
+        let config = config.timeout_recv_response(Some(timeout)).timeout_per_write(Some(IDLE_TIMEOUT));
+        config.timeout_per_read(Some(IDLE_TIMEOUT.max(timeout))).build().send(body)
     }
 
     /// GET. Returns any status.
-    pub fn fetch(&self, path: &str, patience: Duration) -> Result<Response, ureq::Error> {
-        let config = self.request(Agent::get, path).config().timeout_global(Some(patience));
-        config.timeout_connect(Some(CONNECT_TIMEOUT.min(patience))).build().call()
+    pub fn fetch(&self, path: &str, timeout: Duration) -> Result<Response, ureq::Error> {
+        let config = self.request(Agent::get, path).config().timeout_global(Some(timeout));
+        config.timeout_connect(Some(CONNECT_TIMEOUT.min(timeout))).build().call()
     }
 
     /// GET of a stream, with a timeout for its first byte and one between two reads. Returns any status.
-    pub fn stream(&self, path: &str, patience: Duration, silence: Duration) -> Result<Response, ureq::Error> {
+    pub fn stream(&self, path: &str, timeout: Duration, idle_timeout: Duration) -> Result<Response, ureq::Error> {
         let config = self.request(Agent::get, path).config().timeout_global(None);
-        let config = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_recv_response(Some(patience));
-        config.timeout_per_read(Some(silence)).build().call()
+        let config = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_recv_response(Some(timeout));
+        config.timeout_per_read(Some(idle_timeout)).build().call()
     }
 
     /// The URLs of the cluster's nodes that use this client's scheme, so that a password for HTTPS is never
     /// sent in the clear. `None`: the user lacks the permission, or the node doesn't answer.
     pub(super) fn members(&self) -> Option<Vec<String>> {
-        let mut answer = self.fetch("/nodes?nonvoters&ver=2&timeout=1s", LEARN).ok()?;
+        let mut answer = self.fetch("/nodes?nonvoters&ver=2&timeout=1s", DISCOVERY_TIMEOUT).ok()?;
         let nodes = members(&answer.body_mut().read_json().ok()?);
         let scheme = |address: &str| address.split_once("://").map(|(scheme, _)| scheme.to_owned());
         let addresses = nodes.iter().filter_map(|node| Some(base(node["api_addr"].as_str()?)));
@@ -205,7 +205,7 @@ impl Client {
         if !status.is_success() {
             let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
-                401 => wants_user(base),
+                401 => unauthorized_message(base),
                 429 => format!(
                     "{base} checks no password for now, as too many were wrong; try again in some seconds"
                 ),
@@ -240,7 +240,7 @@ impl Client {
             }
             _ => "",
         };
-        anyhow!("{} does not answer ({}){hint}", self.base, told(error))
+        anyhow!("{} does not answer ({}){hint}", self.base, describe_error(error))
     }
 }
 
@@ -261,9 +261,9 @@ pub(super) fn members(nodes: &Value) -> Vec<Value> {
     }
 }
 
-/// Prints an answer as JSON, or `told` for people.
-pub(super) fn print(as_json: bool, answer: &Value, told: std::fmt::Arguments<'_>) {
-    if as_json { println!("{answer}") } else { println!("{told}") }
+/// Prints an answer as JSON, or `message` for people.
+pub(super) fn print(as_json: bool, answer: &Value, message: std::fmt::Arguments<'_>) {
+    if as_json { println!("{answer}") } else { println!("{message}") }
 }
 
 /// A text in an answer; `-` if there is none.
@@ -277,19 +277,19 @@ pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// The error for status 401.
-pub(super) fn wants_user(node: &str) -> String {
+pub(super) fn unauthorized_message(node: &str) -> String {
     format!("{node} wants a user who may do that; give one with --user NAME:PASSWORD")
 }
 
 /// The message of a refusal, from plain text or JSON.
-pub(super) fn said(response: Response) -> String {
+pub(super) fn error_message(response: Response) -> String {
     error_and_body(response).0
 }
 
 fn error_and_body(response: Response) -> (String, Value) {
     let status = response.status();
     let mut bytes = Vec::new();
-    let _ = response.into_body().into_reader().take(MAX_ERROR).read_to_end(&mut bytes);
+    let _ = response.into_body().into_reader().take(MAX_ERROR_BYTES).read_to_end(&mut bytes);
     let text = String::from_utf8_lossy(&bytes).trim().to_owned();
     let json: Option<Value> = serde_json::from_str(&text).ok();
     let error = json.as_ref().and_then(|json| json["error"].as_str());
@@ -302,14 +302,14 @@ fn error_and_body(response: Response) -> (String, Value) {
 }
 
 /// The message of an error, without its prefix.
-pub(super) fn told(error: &ureq::Error) -> String {
+pub(super) fn describe_error(error: &ureq::Error) -> String {
     let tls = |error: &std::io::Error| error.get_ref()?.downcast_ref::<rustls::Error>().cloned();
     match error {
         ureq::Error::Io(io) => match tls(io) {
             Some(rustls::Error::InvalidMessage(_)) => "it speaks HTTP there: leave out https://".into(),
             _ => io.to_string(),
         },
-        // A node that speaks HTTPS answers HTTP with bytes that are no HTTP.
+        // A node that speaks HTTPS answers HTTP with bytes that are not HTTP.
         ureq::Error::Protocol(why) => format!("{why}; if it speaks HTTPS, give https://HOST:PORT"),
         error => error.to_string(),
     }

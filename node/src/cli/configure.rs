@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 /// Default port for other nodes.
 const RAFT_PORT: u16 = 4002;
 /// File in the data directory with the node's last address for other nodes.
-const RAFT_ADDR: &str = "raft-addr";
+const RAFT_ADDR_FILE: &str = "raft-addr";
 
 /// Data directory of the system service.
-const SERVICE: &str = "/var/lib/quire";
+const SERVICE_DIR: &str = "/var/lib/quire";
 
 /// Default data directory of a node that a user starts.
 fn own_dir() -> anyhow::Result<PathBuf> {
@@ -33,14 +33,14 @@ fn own_dir() -> anyhow::Result<PathBuf> {
 
 /// Default data directory for apps: the user's own if it exists, else that of the service.
 pub(super) fn serving_dir() -> anyhow::Result<PathBuf> {
-    own_or_service(own_dir(), Path::new(SERVICE))
+    own_or_service(own_dir(), Path::new(SERVICE_DIR))
 }
 
 fn own_or_service(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Result<PathBuf> {
     let has_node = own.as_ref().is_ok_and(|own| own.join("identity").exists());
     // A removed service leaves a directory that belongs to root.
-    let is_there = || service.join("db").exists() && service.metadata().is_ok_and(|found| found.uid() != 0);
-    if !has_node && is_there() { Ok(service.to_owned()) } else { own }
+    let has_service = || service.join("db").exists() && service.metadata().is_ok_and(|found| found.uid() != 0);
+    if !has_node && has_service() { Ok(service.to_owned()) } else { own }
 }
 
 pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
@@ -82,14 +82,14 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
         args.node_id = Some(known_id(&directory).unwrap_or_else(|| new_id(args.join.is_empty())));
     }
     if args.raft_addr.is_none() {
-        let found = if key.is_some() { facing(&args.join) } else { None };
-        args.raft_addr = found.or_else(|| remembered(&directory, args.node_id));
+        let found = if key.is_some() { outbound_address(&args.join) } else { None };
+        args.raft_addr = found.or_else(|| saved_address(&directory, args.node_id));
     }
     args.data_dir = Some(directory);
     Ok(Config { invited: key, ..Config::new(args)? })
 }
 
-/// The id of the node that the directory belongs to. The start reports a damaged identity.
+/// The id of the node that the directory belongs to. The start reports a corrupt identity.
 fn known_id(directory: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(directory.join("identity")).ok()?;
     Some(Identity::decode(&text).ok()?.node)
@@ -102,7 +102,7 @@ fn new_id(is_first: bool) -> u64 {
 }
 
 /// This machine's address on the way to a cluster on other machines. Nothing is sent for it.
-fn facing(cluster: &[String]) -> Option<SocketAddr> {
+fn outbound_address(cluster: &[String]) -> Option<SocketAddr> {
     cluster.iter().find_map(|address| {
         let to = address.to_socket_addrs().ok()?.next()?;
         let any: IpAddr =
@@ -116,15 +116,15 @@ fn facing(cluster: &[String]) -> Option<SocketAddr> {
 
 /// The address that the node had last. A first node whose machine has another one by now, as laptops do, starts without it: it may
 /// be alone. Others would tell their cluster a wrong one, so their start fails.
-fn remembered(directory: &Path, node_id: Option<u64>) -> Option<SocketAddr> {
-    let text = std::fs::read_to_string(directory.join(RAFT_ADDR)).ok()?;
+fn saved_address(directory: &Path, node_id: Option<u64>) -> Option<SocketAddr> {
+    let text = std::fs::read_to_string(directory.join(RAFT_ADDR_FILE)).ok()?;
     let address: SocketAddr = text.trim().parse().ok()?;
     (node_id != Some(1) || UdpSocket::bind((address.ip(), 0)).is_ok()).then_some(address)
 }
 
 /// Stores the address that other machines reach, so that the next start needs no flag.
-pub(super) fn remember(config: &Config) -> anyhow::Result<()> {
-    let (path, address) = (config.data_dir.join(RAFT_ADDR), config.raft_addr);
+pub(super) fn save_address(config: &Config) -> anyhow::Result<()> {
+    let (path, address) = (config.data_dir.join(RAFT_ADDR_FILE), config.raft_addr);
     let text = format!("{address}\n");
     let is_needed = !address.ip().is_loopback() || path.exists();
     // 0.0.0.0 is no address that others could connect to.
@@ -168,7 +168,7 @@ mod tests {
             let raft_addr = raft_addr.map(|address| address.parse().unwrap());
             let data_dir = Some(dir.path().to_owned());
             let config = configure(NodeArgs { data_dir, node_id, raft_addr, ..NodeArgs::default() }).unwrap();
-            remember(&config).unwrap();
+            save_address(&config).unwrap();
             config.raft_addr.to_string()
         };
         assert_eq!(start(None, Some(2)), "127.0.0.1:4002");

@@ -1,7 +1,7 @@
 //! `quire db`: lists, creates and drops databases, and moves their content in and out.
 
 use super::client::{Client, print, text};
-use super::{backup, confirm, database, diff, import, past};
+use super::{backup, confirm, database, diff, import, revert};
 use crate::config::args::Db;
 use anyhow::bail;
 use serde_json::json;
@@ -52,8 +52,8 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
         Db::Import(args) => return import::run(args),
         Db::Export(args) => return backup::run(args),
         Db::Diff(args) => return diff::run(args),
-        Db::Fork(args) => return past::fork(args),
-        Db::Revert(args) => return past::revert(args),
+        Db::Fork(args) => return revert::fork(args),
+        Db::Revert(args) => return revert::revert(args),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-const REDRAW: Duration = Duration::from_millis(150);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(150);
 
 const SCHEMA: &[&str] = &[
     "CREATE TABLE product(id INTEGER PRIMARY KEY, name TEXT, stock INTEGER NOT NULL)",
@@ -50,19 +50,19 @@ struct Demo<'a> {
     cluster: LocalCluster,
     extension: &'a Path,
     orders: u32,
-    board: Board,
+    dashboard: Dashboard,
     began: Instant,
 }
 
 impl<'a> Demo<'a> {
     fn new(dir: &Path, extension: &'a Path, args: &DemoArgs) -> anyhow::Result<Demo<'a>> {
         let cluster = LocalCluster::new(&std::env::current_exe()?, dir, 3)?;
-        let board = Board::new(&cluster, args.orders.max(2));
-        Ok(Demo { cluster, extension, orders: args.orders.max(2), board, began: Instant::now() })
+        let dashboard = Dashboard::new(&cluster, args.orders.max(2));
+        Ok(Demo { cluster, extension, orders: args.orders.max(2), dashboard, began: Instant::now() })
     }
 
     fn say(&self, text: &str) {
-        self.board.say(&format!("[{:>6.2}s] {text}", self.began.elapsed().as_secs_f64()));
+        self.dashboard.say(&format!("[{:>6.2}s] {text}", self.began.elapsed().as_secs_f64()));
     }
 
     fn play(&mut self) -> anyhow::Result<()> {
@@ -112,12 +112,12 @@ impl<'a> Demo<'a> {
         let back = Instant::now();
         self.cluster.start_node(first)?;
         self.cluster.wait_applied("shop").context("waiting for the node to catch up")?;
-        self.board.draw(&self.cluster, self.orders);
+        self.dashboard.draw(&self.cluster, self.orders);
         self.say(&format!("node {first} has caught up after {:.2}s", back.elapsed().as_secs_f64()));
         drop(app);
 
-        self.prove()?;
-        self.board.finish();
+        self.verify_replicas()?;
+        self.dashboard.finish();
         say!(
             "failover {:.2}s; all {} acknowledged orders are on all nodes",
             failover.as_secs_f64(),
@@ -134,12 +134,12 @@ impl<'a> Demo<'a> {
     fn order(&mut self, app: &mut StockApp, n: u32) -> anyhow::Result<()> {
         app.execute(&format!("INSERT INTO orders(id, customer) VALUES ({n}, 'customer {}')", n % 17))
             .with_context(|| format!("order {n}"))?;
-        self.board.draw(&self.cluster, n);
+        self.dashboard.draw(&self.cluster, n);
         Ok(())
     }
 
     /// Checks that all nodes have identical files with every acknowledged order.
-    fn prove(&self) -> anyhow::Result<()> {
+    fn verify_replicas(&self) -> anyhow::Result<()> {
         let leader = self.cluster.wait_leader()?;
         let report = verify::verify(&self.cluster.node(leader)?.http, true, false, patience())?;
         ensure!(report.identical, "the nodes differ: {}", report.faults.join("; "));
@@ -167,20 +167,20 @@ impl<'a> Demo<'a> {
 }
 
 /// The live table: a line for each node, and the app's progress. Lines only where there is no terminal.
-struct Board {
+struct Dashboard {
     all: MultiProgress,
     nodes: Vec<ProgressBar>,
     orders: ProgressBar,
     drawn: Option<Instant>,
 }
 
-impl Board {
-    fn new(cluster: &LocalCluster, orders: u32) -> Board {
+impl Dashboard {
+    fn new(cluster: &LocalCluster, orders: u32) -> Dashboard {
         let all = MultiProgress::new();
         let add = |length, template| all.add(ProgressBar::new(length).with_style(style(template)));
         let nodes = cluster.nodes.iter().map(|_| add(1, "  {msg}")).collect();
         let orders = add(orders.into(), "  orders {bar:40} {pos}/{len}");
-        Board { all, nodes, orders, drawn: None }
+        Dashboard { all, nodes, orders, drawn: None }
     }
 
     fn say(&self, text: &str) {
@@ -193,7 +193,7 @@ impl Board {
     }
 
     fn draw(&mut self, cluster: &LocalCluster, orders: u32) {
-        if self.all.is_hidden() || self.drawn.is_some_and(|at| at.elapsed() < REDRAW) {
+        if self.all.is_hidden() || self.drawn.is_some_and(|at| at.elapsed() < REDRAW_INTERVAL) {
             return;
         }
         self.drawn = Some(Instant::now());

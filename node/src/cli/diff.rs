@@ -4,7 +4,7 @@
 use super::backup::{escape, tables};
 use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::display::{count, line};
-use super::progress::at_work;
+use super::progress::spinner;
 use super::{database, time};
 use crate::config::args::DiffArgs;
 use anyhow::{Context as _, ensure};
@@ -16,7 +16,7 @@ use std::process::ExitCode;
 /// Rows of each table in a preview.
 pub(super) const PREVIEW_ROWS: u32 = 5;
 /// Longer values are cut, in characters.
-const MAX_VALUE: usize = 60;
+const MAX_VALUE_CHARS: usize = 60;
 
 /// Prints the rows that differ, and returns 1 if there are any, as `diff` does.
 pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
@@ -25,10 +25,10 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let name = database::choose(&client, args.database.given())?;
     let mut answer = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
     let found = answer["differences"].as_array_mut().context("malformed answer from the node")?;
-    let is_wanted =
+    let is_selected =
         |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
     found.retain(|difference| {
-        args.tables.is_empty() || args.tables.iter().any(|table| is_wanted(difference, table))
+        args.tables.is_empty() || args.tables.iter().any(|table| is_selected(difference, table))
     });
     let differs = !found.is_empty();
     if args.client.json {
@@ -41,7 +41,7 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
 
 fn request(client: &Client, name: &str, (from, to): (&str, &str), parameters: &str) -> anyhow::Result<Value> {
     let (from, to, timeout) = (escape(from), escape(to), LOAD_TIMEOUT.as_secs());
-    let bar = at_work(name, "comparing");
+    let bar = spinner(name, "comparing");
     let answer =
         client.post_long(&format!("/db/diff?db={name}&from={from}&to={to}{parameters}&timeout={timeout}s"));
     bar.finish_and_clear();
@@ -184,7 +184,7 @@ pub(super) fn describe(answer: &Value) -> String {
 fn values(row: &Value) -> String {
     let value = |value: &Value| {
         let value = value.as_str().unwrap_or("NULL");
-        value.char_indices().nth(MAX_VALUE).map_or_else(|| line(value), |(end, _)| line(&value[..end]) + "…")
+        value.char_indices().nth(MAX_VALUE_CHARS).map_or_else(|| line(value), |(end, _)| line(&value[..end]) + "…")
     };
     list(row).map(value).collect::<Vec<_>>().join(" | ")
 }

@@ -2,7 +2,7 @@
 //! one for each C library, others that for their own.
 //!
 //! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps have
-//! loaded, and a file that is damaged or cut short is found and written again.
+//! loaded, and a corrupt or truncated file is found and written again.
 
 use super::{libc, named_directory};
 use crate::config::args::{ExtensionArgs, Libc};

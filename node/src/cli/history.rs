@@ -17,7 +17,7 @@ use std::io::{BufRead as _, BufReader, IsTerminal as _, stdout};
 use std::process::ExitCode;
 
 /// Commits in a page: the most that a node sends.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 /// A search ends after this many pages, and says how to continue.
 const MAX_PAGES: u32 = 100;
 /// A commit that deletes this many rows of a table is highlighted.
@@ -83,7 +83,7 @@ impl History<'_> {
         let from = self.from.as_deref().map(|from| from.parse::<PointInTime>()?.resolve(now()));
         let from = from.transpose().map_err(anyhow::Error::msg).context("--from")?;
         let (mut found, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
-        let bar = progress::at_work(&self.name, "searching the archive");
+        let bar = progress::spinner(&self.name, "searching the archive");
         'search: for _ in 0..MAX_PAGES {
             let page = self.page(&to).inspect_err(|_| bar.finish_and_clear())?;
             older = page.older;
@@ -134,7 +134,7 @@ impl History<'_> {
     /// The commits up to a point in time.
     fn page(&self, to: &str) -> anyhow::Result<HistoryPage> {
         let History { args, client, name, .. } = self;
-        let last = if self.is_filtered() { PAGE } else { args.limit.saturating_add(1).min(PAGE) };
+        let last = if self.is_filtered() { PAGE_SIZE } else { args.limit.saturating_add(1).min(PAGE_SIZE) };
         let (to, key, timeout) =
             (backup::escape(to), diff::selection(&[], &args.rows.key), LOAD_TIMEOUT.as_secs());
         let response = client.open_long(&format!(
@@ -164,12 +164,12 @@ impl History<'_> {
         if commit["dropped"] == true {
             return wants(ChangeKind::Delete) || wants(ChangeKind::Schema);
         }
-        let is_wanted = |table: &&Value| {
+        let is_selected = |table: &&Value| {
             filter.tables.is_empty()
                 || filter.tables.iter().any(|name| name.eq_ignore_ascii_case(text(&table["table"])))
         };
         let (mut rows, mut has_schema) = (0, false);
-        for table in list(&commit["tables"]).filter(is_wanted) {
+        for table in list(&commit["tables"]).filter(is_selected) {
             let RowCounts { inserted, updated, deleted } = RowCounts::of(table);
             let kinds = [
                 (ChangeKind::Insert, inserted),

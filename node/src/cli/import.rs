@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Endings of text files with rows, and of other files.
-const TABLES: [&str; 4] = ["csv", "tsv", "tab", "psv"];
-const OTHERS: [&str; 6] = ["db", "db3", "sql", "sqlite", "sqlite3", "dump"];
+/// Extensions of text files with rows, and of other files.
+const TABLE_EXTENSIONS: [&str; 4] = ["csv", "tsv", "tab", "psv"];
+const DATABASE_EXTENSIONS: [&str; 6] = ["db", "db3", "sql", "sqlite", "sqlite3", "dump"];
 
 pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     let encoding = args.encoding.as_deref().map(encoding).transpose().map_err(|why| anyhow!(why))?;
@@ -48,7 +48,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Name and ending, without that of gzip.
+/// Name and extension, without `.gz`.
 fn stem(path: &Path) -> Option<(&str, &str)> {
     let name = path.file_name()?.to_str()?;
     let name = name.strip_suffix(".gz").unwrap_or(name);
@@ -57,17 +57,17 @@ fn stem(path: &Path) -> Option<(&str, &str)> {
 
 fn is_table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) -> anyhow::Result<bool> {
     let is_sqlite = input.bytes().and_then(|mut bytes| restore::is_sqlite(&mut bytes));
-    // A damaged file goes to the node, which reports the damage.
+    // A corrupt file is sent to the node, which reports the error.
     if is_sqlite.unwrap_or(true) {
         return Ok(false);
     }
-    let says = args.table.is_some() || args.separator.is_some() || args.skip.is_some();
-    let says = says || args.decimal_comma || args.thousands_comma;
-    let ending = stem(&args.file).map(|(_, ending)| ending.to_ascii_lowercase()).unwrap_or_default();
-    if says || args.header || args.no_header || TABLES.contains(&&*ending) {
+    let has_table_flags = args.table.is_some() || args.separator.is_some() || args.skip.is_some();
+    let has_table_flags = has_table_flags || args.decimal_comma || args.thousands_comma;
+    let extension = stem(&args.file).map(|(_, extension)| extension.to_ascii_lowercase()).unwrap_or_default();
+    if has_table_flags || args.header || args.no_header || TABLE_EXTENSIONS.contains(&&*extension) {
         return Ok(true);
     }
-    Ok(!OTHERS.contains(&&*ending) && looks_like_rows(input, encoding).unwrap_or(false))
+    Ok(!DATABASE_EXTENSIONS.contains(&&*extension) && looks_like_rows(input, encoding).unwrap_or(false))
 }
 
 /// Puts the rows of a text file into a table.
@@ -92,9 +92,9 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, args.db.as_deref())?;
     let mut session = shell::session(&args.client, name)?;
-    let is_there = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
+    let exists = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
     let known =
-        if is_there { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
+        if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
     let plan = Plan::new(&|| session.may_go_on(), input, &options, &known)?;
     if args.force && !known.is_empty() {
         confirm::before_losing(args.confirm, || {
@@ -110,7 +110,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
             ))
         })?;
     }
-    if !is_there {
+    if !exists {
         client.post_json(&format!("/db/create?db={name}"), &json!({}))?;
     }
     let style = progress::style("{prefix} [{bar:30}] {human_pos}/{human_len} rows {eta}");
@@ -119,12 +119,12 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     bar.finish_and_clear();
     let rows = match done {
         Ok(rows) => rows,
-        Err(error) if is_there => bail!("{error}"),
+        Err(error) if exists => bail!("{error}"),
         Err(error) => bail!("{error}; the database {name} was created for it and is empty"),
     };
     report(args, name, &plan, &options.table, rows);
-    for doubt in &plan.warnings {
-        eprintln!("quire: {}", shell::visible(doubt));
+    for warning in &plan.warnings {
+        eprintln!("quire: {}", shell::visible(warning));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -147,6 +147,6 @@ fn report(args: &ImportArgs, name: &str, plan: &Plan<'_>, table: &str, rows: u64
     let column = |column: &ImportColumn| format!("{} {}{}", column.name, column.kind, with_commas(column));
     let columns: Vec<String> = columns.map(column).collect();
     let what = if plan.is_new { "the new table" } else { "table" };
-    let said = format!("{name}: {} into {what} {table} ({})", count(rows, "row"), columns.join(", "));
-    println!("{}", shell::visible(&said));
+    let message = format!("{name}: {} into {what} {table} ({})", count(rows, "row"), columns.join(", "));
+    println!("{}", shell::visible(&message));
 }

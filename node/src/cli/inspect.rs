@@ -12,7 +12,7 @@ use serde_json::json;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Prints what stands in a file. Fails if something is damaged.
+/// Prints a file's content. Fails if it is corrupt.
 pub fn run(what: &Inspect) -> anyhow::Result<ExitCode> {
     match what {
         Inspect::Wal { file, json } => wal(file, *json),
@@ -57,7 +57,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
     if dir.join("raft").is_dir() {
         bail!("{} is a data directory: give its log, {}", dir.display(), dir.join("raft").display());
     }
-    let mut sound = true;
+    let mut is_valid = true;
     for (n, slot) in raft::votes(dir).with_context(|| dir.display().to_string())?.into_iter().enumerate() {
         match slot {
             Ok(slot) => println!("vote slot {n}: sequence {}, {:?}", slot.sequence, slot.vote),
@@ -70,7 +70,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
             Ok(head) => println!("  node {}, next index {}", head.node_id, head.next_index),
             Err(why) => {
                 println!("  DAMAGED {why}");
-                sound = false;
+                is_valid = false;
                 continue;
             }
         }
@@ -86,7 +86,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
                 continue;
             }
             match &record.fault {
-                // The rest of a preallocated file is zeros, which are no damage.
+                // The rest of a preallocated file is zeros, which is not corruption.
                 Some(why) => println!("  {:>10}  end of the records: {why}", record.offset),
                 None => println!(
                     "  {:>10}  {:<10} {}  {} bytes{}{}",
@@ -100,7 +100,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
             }
         }
     }
-    Ok(if sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn database(path: &Path) -> anyhow::Result<ExitCode> {

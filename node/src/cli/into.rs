@@ -3,10 +3,10 @@
 //!
 //! It skips a database that has its state already, so an interrupted restore can be run again.
 
-use super::archive::{Site, all_of, each};
+use super::archive::{ArchiveSource, check_all_restored, restore_each};
 use super::backup::databases;
 use super::client::Client;
-use super::litter::Litter;
+use super::cleanup::CleanupGuard;
 use super::restore::{StableFile, confirm_replace, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::history::view::HistoricalView;
@@ -24,24 +24,24 @@ use tokio::task::spawn_blocking;
 
 /// Fields of the first page that SQLite changes in a copy: the change counter, the schema cookie, and the
 /// version that wrote last.
-const OF_THE_COPY: [std::ops::Range<usize>; 3] = [24..28, 40..44, 92..100];
+const VOLATILE_FIELDS: [std::ops::Range<usize>; 3] = [24..28, 40..44, 92..100];
 
-impl Site {
+impl ArchiveSource {
     pub(super) fn restore(
         &self,
         args: &RestoreArgs,
         names: &[String],
-        litter: &Litter,
+        cleanup: &CleanupGuard,
     ) -> anyhow::Result<ExitCode> {
         let client = Client::with(&args.client)?;
         if args.force {
             confirm_replace(args.confirm, &client, names.iter())?;
         }
         let directory = tempfile::Builder::new().prefix("quire-").tempdir()?;
-        litter.is(directory.path());
-        let (done, failed) = each(names, |name| self.load(&client, args, name, directory.path()))?;
+        cleanup.track(directory.path());
+        let (done, failed) = restore_each(names, |name| self.load(&client, args, name, directory.path()))?;
         report(&done, args.client.json);
-        all_of(&failed)
+        check_all_restored(&failed)
     }
 
     /// Nothing is loaded where the state is there already.
@@ -54,14 +54,14 @@ impl Site {
     ) -> anyhow::Result<Option<Value>> {
         let has_content = |database: &Value| database["name"] == name && database["pages"].as_u64() > Some(1);
         if databases(client)?.iter().any(has_content) {
-            if self.is_there(client, name)? {
+            if self.has_state(client, name)? {
                 eprintln!("{name} has that state already");
                 return Ok(None);
             }
             ensure!(args.force, "{name} has other content, and is left as it is; replace that with --force");
         }
         let file = directory.join(format!("{name}.db"));
-        self.one(name, &file).map_err(|why| match why.downcast_ref() {
+        self.restore_one(name, &file).map_err(|why| match why.downcast_ref() {
             Some(ArchiveError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => {
                 why.context("a restore goes by way of the temporary directory; name a larger one with TMPDIR")
             }
@@ -72,17 +72,17 @@ impl Site {
         loaded.map(Some)
     }
 
-    /// Whether a database of the cluster has the wanted state. Of both, only the first page is read.
-    fn is_there(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
+    /// Whether a database of the cluster has the requested state. Of both, only the first page is read.
+    fn has_state(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
         let find = async {
-            let past = Arc::new(HistoricalView::find(&self.archive.of(name), self.moment).await?);
-            let of = past.clone();
+            let view = Arc::new(HistoricalView::find(&self.archive.of(name), self.point).await?);
+            let of = view.clone();
             let first = spawn_blocking(move || of.image(PageNo(1))).await.map_err(std::io::Error::other);
-            Ok::<_, anyhow::Error>((past, first??))
+            Ok::<_, anyhow::Error>((view, first??))
         };
         // The restore itself reports errors of the archive.
-        let Ok((past, first)) = self.runtime.block_on(find) else { return Ok(false) };
-        let Some(checksum) = past.checksum else { return Ok(false) };
+        let Ok((view, first)) = self.runtime.block_on(find) else { return Ok(false) };
+        let Some(checksum) = view.checksum else { return Ok(false) };
         let mut first = first.to_vec();
         set_journal(&mut first, JournalMode::Wal);
 
@@ -90,19 +90,19 @@ impl Site {
         let header = |key: &str| response.headers().get(key)?.to_str().ok().map(str::to_owned);
         let found = header("x-quire-checksum").and_then(|text| u64::from_str_radix(&text, 16).ok());
         let found = found.context("the node doesn't say which checksum the database has")?;
-        if header("x-quire-size") != Some(past.size().to_string()) {
+        if header("x-quire-size") != Some(view.size().to_string()) {
             return Ok(false);
         }
-        let mut there = vec![0; first.len()];
-        response.into_body().into_reader().read_exact(&mut there)?;
-        Ok(essence(checksum.0, first) == essence(found, there))
+        let mut current = vec![0; first.len()];
+        response.into_body().into_reader().read_exact(&mut current)?;
+        Ok(fingerprint(checksum.0, first) == fingerprint(found, current))
     }
 }
 
 /// A copy and its original agree in this: the checksum of all pages but the first, and the first without
 /// those fields.
-fn essence(checksum: u64, mut first: Vec<u8>) -> (u64, Vec<u8>) {
+fn fingerprint(checksum: u64, mut first: Vec<u8>) -> (u64, Vec<u8>) {
     let rest = checksum ^ page_hash(PageNo(1), &first);
-    OF_THE_COPY.into_iter().for_each(|range| first[range].fill(0));
+    VOLATILE_FIELDS.into_iter().for_each(|range| first[range].fill(0));
     (rest, first)
 }

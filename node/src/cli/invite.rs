@@ -14,7 +14,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::process::ExitCode;
 
-const SECRET: &str = "quire: this is a secret: whoever has it can read and change all databases of the cluster. Other \
+const SECRET_WARNING: &str = "quire: this is a secret: whoever has it can read and change all databases of the cluster. Other \
                       users of a machine see a process's flags; QUIRE_JOIN and --join-file keep it from them.";
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
@@ -40,8 +40,8 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     let word = Invitation { key, addresses: addresses.clone() }.encode();
     if args.token {
         println!("{word}");
-    } else if let Some(here) = only_here(&addresses) {
-        println!("quire node {} --join {word}", beside(&directory, here, &addresses)?);
+    } else if let Some(here) = loopback_only(&addresses) {
+        println!("quire node {} --join {word}", second_node_flags(&directory, here, &addresses)?);
         eprintln!(
             "quire: the cluster listens on {} only, so this is for another node on this machine. For other machines, \
              start the nodes with --raft-addr ADDRESS:4002.",
@@ -50,29 +50,29 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     } else {
         println!("quire node --join {word}");
     }
-    eprintln!("{SECRET}");
+    eprintln!("{SECRET_WARNING}");
     Ok(ExitCode::SUCCESS)
 }
 
-/// The addresses of the members. The asked node knows its own address better than the membership, which gets
+/// The addresses of the members. The contacted node knows its own address better than the membership, which gets
 /// a new one some seconds after a start.
 fn addresses(store: &Value) -> Vec<String> {
     let of = |node: &Value| {
-        let is_asked = node["id"] == store["node_id"];
-        Some((if is_asked { &store["addr"] } else { &node["addr"] }).as_str()?.to_owned())
+        let is_contacted = node["id"] == store["node_id"];
+        Some((if is_contacted { &store["addr"] } else { &node["addr"] }).as_str()?.to_owned())
     };
     list(&store["nodes"]).filter_map(of).collect()
 }
 
 /// An address of the cluster, if other machines can't reach any of them.
-fn only_here(addresses: &[String]) -> Option<SocketAddr> {
+fn loopback_only(addresses: &[String]) -> Option<SocketAddr> {
     let found: Vec<SocketAddr> =
         addresses.iter().filter_map(|address| address.to_socket_addrs().ok()?.next()).collect();
     found.first().copied().filter(|_| found.iter().all(|address| address.ip().is_loopback()))
 }
 
 /// Flags for another node on this machine: an unused directory and free ports.
-fn beside(directory: &Path, here: SocketAddr, taken: &[String]) -> anyhow::Result<String> {
+fn second_node_flags(directory: &Path, here: SocketAddr, taken: &[String]) -> anyhow::Result<String> {
     let is_free = |port| {
         let address = SocketAddr::new(here.ip(), port);
         let is_known = taken.contains(&address.to_string());
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_cluster_on_loopback_is_known() {
         let only = |addresses: &[&str]| {
-            only_here(&addresses.iter().map(|&a| a.to_owned()).collect::<Vec<_>>()).is_some()
+            loopback_only(&addresses.iter().map(|&a| a.to_owned()).collect::<Vec<_>>()).is_some()
         };
         assert!(only(&["127.0.0.1:4002", "[::1]:4002"]));
         assert!(!only(&["127.0.0.1:4002", "10.0.0.1:4002"]));

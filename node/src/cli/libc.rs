@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The type of the program header that names the loader, `PT_INTERP`.
-const LOADER: u64 = 3;
+/// The type of the program header that names the loader.
+const PT_INTERP: u64 = 3;
 
 /// The C library of a program, if it loads one.
 pub(super) fn of(program: &Path) -> Option<Libc> {
@@ -32,7 +32,7 @@ fn loader(program: &File) -> Option<Vec<u8>> {
     let (table, size, count) = (number(&head[32..40]), number(&head[54..56]), number(&head[56..58]));
     (0..count).find_map(|n| {
         let header: [u8; 56] = read(program, table.checked_add(n * size)?)?;
-        if number(&header[..4]) != LOADER {
+        if number(&header[..4]) != PT_INTERP {
             return None;
         }
         let mut name = vec![0; usize::try_from(number(&header[32..40])).ok().filter(|&n| n <= 4096)?];

@@ -23,23 +23,23 @@ pub const MAX_PATIENCE: Duration = Duration::from_secs(600);
 pub fn patience() -> Duration {
     let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = loads.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
-    patience_at(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
+    timeout_for_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 
 /// 40 s for each process that wants a processor; two minutes at least.
-fn patience_at(load: f64) -> Duration {
+fn timeout_for_load(load: f64) -> Duration {
     Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_PATIENCE)
 }
 
-/// Polls until `look` finds something, and fails if it fails. `None` once `patience` is over. Long waits poll less often,
+/// Polls until `check` finds something, and fails if it fails. `None` after `timeout`. Long waits poll less often,
 /// which leaves the processors to the nodes.
 pub fn poll<T>(
     patience: Duration,
-    mut look: impl FnMut() -> anyhow::Result<Option<T>>,
+    mut check: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
     let began = Instant::now();
     loop {
-        let found = look()?;
+        let found = check()?;
         if found.is_some() || began.elapsed() >= patience {
             return Ok(found);
         }
@@ -87,10 +87,10 @@ pub fn find_extension(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     }
     let program = std::env::current_exe()?;
     let here = program.parent().unwrap_or(Path::new("."));
-    let places = [here.join(NAME), here.join("deps").join(NAME), here.join("../lib/quire").join(NAME)];
+    let candidates = [here.join(NAME), here.join("deps").join(NAME), here.join("../lib/quire").join(NAME)];
     // The newest one, as cargo keeps those of earlier builds.
-    let built = places.into_iter().filter_map(|place| Some((place.metadata().ok()?.modified().ok()?, place)));
-    built.max().map_or_else(|| extension::unpack(None, libc::of_this_machine()), |(_, place)| Ok(place))
+    let built = candidates.into_iter().filter_map(|candidate| Some((candidate.metadata().ok()?.modified().ok()?, candidate)));
+    built.max().map_or_else(|| extension::unpack(None, libc::of_this_machine()), |(_, candidate)| Ok(candidate))
 }
 
 impl LocalNode {
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn patience_grows_with_the_load_within_bounds() {
         assert_eq!(
-            [0.0, 3.0, 6.0, 1000.0, f64::NAN].map(|load| patience_at(load).as_secs()),
+            [0.0, 3.0, 6.0, 1000.0, f64::NAN].map(|load| timeout_for_load(load).as_secs()),
             [120, 120, 240, 600, 120]
         );
     }

@@ -32,7 +32,7 @@ pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The way to the thread that writes.
+/// The queue of the writer thread.
 #[derive(Clone, Default)]
 struct LogQueue(Arc<(Mutex<Queued>, Condvar)>);
 

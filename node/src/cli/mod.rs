@@ -22,14 +22,14 @@ pub(crate) mod inspect;
 mod into;
 pub(crate) mod invite;
 mod libc;
-mod litter;
+mod cleanup;
 pub mod local;
 mod log;
 mod manual;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod passwd;
-mod past;
+mod revert;
 mod progress;
 pub(crate) mod recover;
 pub(crate) mod restore;
@@ -72,11 +72,11 @@ fn end_on_broken_pipe() {
 
 /// Prints the error of a command. Control characters are escaped, as the text may come from files, nodes and
 /// databases.
-pub fn complain(error: &anyhow::Error) {
+pub fn print_error(error: &anyhow::Error) {
     eprintln!("quire: {}", shell::visible(&format!("{error:#}")));
 }
 
-fn unless_cut_off(ended: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+fn handle_broken_pipe(ended: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
     ended.or_else(|error| match error.downcast_ref::<std::io::Error>() {
         Some(why) if why.kind() == std::io::ErrorKind::BrokenPipe => Ok(CLOSED_OUTPUT.into()),
         _ => Err(error),
@@ -97,7 +97,7 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let logging = || log::begin(&cli.log, cli.log_json);
     // The other commands have child processes to end first, or write to sockets that may be closed.
-    let only_tells = |command: &CliCommand| {
+    let is_output_only = |command: &CliCommand| {
         use CliCommand::{
             Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx, Undo,
             Verify,
@@ -119,7 +119,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
                 | Invite(_)
         )
     };
-    if only_tells(&cli.command) {
+    if is_output_only(&cli.command) {
         end_on_broken_pipe();
     }
     match cli.command {
@@ -131,7 +131,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::App { app } => run::become_app(&app),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),
-        CliCommand::Demo(args) => unless_cut_off(demo::run(&args)),
+        CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),
         CliCommand::Status(args) => status::run(&args),
         CliCommand::Config(args) => settings::run(&args),
         CliCommand::Verify(args) => verify::run(&args),
@@ -145,7 +145,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Backup(args) => backup::run(&args),
         CliCommand::Restore(args) => restore::run(&args),
         CliCommand::Inspect(what) => inspect::run(&what),
-        CliCommand::Bench(args) => unless_cut_off(bench::run(&args)),
+        CliCommand::Bench(args) => handle_broken_pipe(bench::run(&args)),
         CliCommand::Remove(args) => members::remove(&args),
         CliCommand::RotateKey(args) => members::rotate_key(&args),
         CliCommand::Leader(args) => members::leader(&args),

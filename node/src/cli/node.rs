@@ -1,6 +1,6 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
-use super::configure::{configure, remember};
+use super::configure::{configure, save_address};
 use super::run::systemd;
 use crate::api::auth::Auth;
 use crate::api::server::Tls;
@@ -29,11 +29,11 @@ pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
 pub(super) const STATUS: &str = "STATUS=";
 /// Shortest time between two such lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between two looks for a leader.
-const POLL: Duration = Duration::from_millis(20);
+/// Interval between checks for a leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Tells the supervisor that has started this program how the node is, by the protocol of systemd (`sd_notify(3)`).
-fn tell_supervisor(state: &[u8]) {
+/// Sends the node's state to its supervisor, with the protocol of systemd (`sd_notify(3)`).
+fn notify_supervisor(state: &[u8]) {
     if let Err(error) = systemd::notify(state) {
         warn!("can't tell NOTIFY_SOCKET that the node is up: {error}");
     }
@@ -42,24 +42,24 @@ fn tell_supervisor(state: &[u8]) {
 /// Reports when the node has applied its log, and when it has a leader.
 async fn report(node: Arc<Node>) {
     node.wait_ready().await;
-    tell_supervisor(b"READY=1");
+    notify_supervisor(b"READY=1");
     while leader::current(&node).is_none() {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
-    tell_supervisor(HAS_LEADER);
+    notify_supervisor(HAS_LEADER);
 }
 
 /// Reports the progress of a restore at the start, in the log and to the supervisor.
 async fn report_restore(node: Arc<Node>) {
-    let (mut restoring, mut told) = (node.restoring.subscribe(), None);
+    let (mut restoring, mut reported) = (node.restoring.subscribe(), None);
     loop {
         let next =
-            restoring.wait_for(|now| now.is_some() && *now != told).await.ok().and_then(|now| now.clone());
+            restoring.wait_for(|now| now.is_some() && *now != reported).await.ok().and_then(|now| now.clone());
         let Some(what) = next else { return };
         info!("{what}");
-        tell_supervisor(format!("{STATUS}{what}").as_bytes());
+        notify_supervisor(format!("{STATUS}{what}").as_bytes());
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        told = Some(what);
+        reported = Some(what);
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
 /// A task of the node that panicked would be missing without anybody noticing: replication to one member,
 /// say, or a database's worker. So the node ends, as it can be killed at any time. A panic in an HTTP request
 /// only fails that request.
-fn die_of_panics() {
+fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         report(info);
@@ -106,7 +106,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     #[cfg(target_env = "gnu")]
     return_large_blocks();
     let config = configure(args)?;
-    die_of_panics();
+    abort_on_panic();
     // Raft and the gate have one thread: what a commit hands from task to task then needs no wake-up
     // (docs/decisions/0010). HTTP has others, so that no flood of requests can keep a heartbeat waiting.
     let raft = Builder::new_current_thread().enable_all().build()?;
@@ -114,7 +114,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
     let code = raft.block_on(async {
         let node = start::start(config, Http { auth, tls }).await?;
-        remember(node.config())?;
+        save_address(node.config())?;
         info!(node = node.id(), name = node.config().node_name, http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
         serve(node).await
     });
@@ -132,7 +132,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
     let mut entered = false;
     let raft = node.raft().clone();
     let mut fatal = node.fatal.subscribe();
-    let is_apps = std::env::var_os(PARENT).is_some();
+    let is_supervised = std::env::var_os(PARENT).is_some();
     let result = loop {
         tokio::select! {
             result = &mut entering, if !entered => match result {
@@ -146,7 +146,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
             Ok(why) = fatal.wait_for(Option::is_some) => {
                 break Err(NodeError::Cluster(why.clone().unwrap_or_default()).into());
             }
-            _ = term.recv(), if !is_apps => break Ok(ExitCode::SUCCESS),
+            _ = term.recv(), if !is_supervised => break Ok(ExitCode::SUCCESS),
             _ = int.recv() => break Ok(ExitCode::SUCCESS),
         }
     };

@@ -5,14 +5,14 @@ use anyhow::{Context as _, ensure};
 use std::io::{BufRead, IsTerminal, stdin};
 use std::process::ExitCode;
 
-/// Reads a line, unseen if it is typed, and prints its hash.
+/// Reads a line, without echo at a terminal, and prints its hash.
 pub fn run() -> anyhow::Result<ExitCode> {
     let password = ask("Password: ")?;
     println!("{}", auth::hash(&password).map_err(anyhow::Error::msg)?);
     Ok(ExitCode::SUCCESS)
 }
 
-/// A password from standard input, unseen if it is typed.
+/// A password from standard input, without echo at a terminal.
 pub(super) fn ask(prompt: &str) -> anyhow::Result<String> {
     let input = stdin();
     let mut line = String::new();

@@ -20,14 +20,14 @@ pub(super) fn bytes(what: &str, size: Option<u64>) -> ProgressBar {
 }
 
 /// A spinner with the time that the node has worked.
-pub(super) fn at_work(what: &str, doing: &'static str) -> ProgressBar {
+pub(super) fn spinner(what: &str, doing: &'static str) -> ProgressBar {
     let bar = ProgressBar::new_spinner().with_prefix(what.to_owned());
-    is_at_work(&bar, doing);
+    set_spinner(&bar, doing);
     bar
 }
 
 /// Turns a bar into that spinner.
-pub(super) fn is_at_work(bar: &ProgressBar, doing: &'static str) {
+pub(super) fn set_spinner(bar: &ProgressBar, doing: &'static str) {
     bar.set_message(doing);
     bar.set_style(style("{prefix} {spinner} {elapsed} {msg}"));
     bar.enable_steady_tick(Duration::from_millis(200));

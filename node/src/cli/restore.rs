@@ -17,9 +17,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long to wait for a locked file.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two attempts to copy a locked file.
-const PAUSE: Duration = Duration::from_millis(20);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between attempts to copy a locked file.
+const COPY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     if let Some(url) = &args.archive
@@ -122,30 +122,30 @@ pub(super) fn load(
     let size = source.file.metadata()?.len();
     ensure!(size > 0, "{} is empty", source.name);
     let bar = progress::bytes(name, Some(size));
-    let mut body = Watched { file: &mut source.file, bar: bar.clone() };
+    let mut body = ProgressReader { file: &mut source.file, bar: bar.clone() };
     let query = if replace { "replace" } else { "noreplace" };
-    let patience = LOAD_TIMEOUT.as_secs();
-    let path = format!("/db/load?db={name}&timeout={patience}s&{query}");
+    let timeout = LOAD_TIMEOUT.as_secs();
+    let path = format!("/db/load?db={name}&timeout={timeout}s&{query}");
     let loaded = client.upload(&path, &mut body, size);
     bar.finish_and_clear();
     loaded.map_err(|why| match why.to_string() {
-        said if said.ends_with("is not empty") => anyhow::anyhow!("{said}; overwrite it with --force"),
+        message if message.ends_with("is not empty") => anyhow::anyhow!("{message}; overwrite it with --force"),
         _ => why,
     })
 }
 
 /// Shows the bytes that were sent, then that the node works.
-struct Watched<'a> {
+struct ProgressReader<'a> {
     file: &'a mut File,
     bar: indicatif::ProgressBar,
 }
 
-impl Read for Watched<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         let n = self.file.read(out)?;
         self.bar.inc(n as u64);
         if n == 0 || self.bar.length().is_some_and(|all| self.bar.position() >= all) {
-            progress::is_at_work(&self.bar, "checked and committed by the node");
+            progress::set_spinner(&self.bar, "checked and committed by the node");
         }
         Ok(n)
     }
@@ -190,7 +190,7 @@ impl StableFile {
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
-        connection.busy_timeout(PATIENCE)?;
+        connection.busy_timeout(BUSY_TIMEOUT)?;
         // The node checks the file. This command only locks it.
         let begun = connection.execute_batch("BEGIN; PRAGMA user_version; PRAGMA schema_version");
         let begun =
@@ -210,7 +210,7 @@ impl StableFile {
         let copy = tempfile::Builder::new().prefix("quire-").suffix(".db").tempfile()?;
         let mut to = Connection::open(copy.path())?;
         let copied = Backup::new(&connection, &mut to)
-            .and_then(|backup| backup.run_to_completion(i32::MAX, PAUSE, None));
+            .and_then(|backup| backup.run_to_completion(i32::MAX, COPY_RETRY_DELAY, None));
         copied.with_context(|| format!("copying it to {}", copy.path().display()))?;
         drop(to);
         // The copy needs no name any more, and is gone once it is closed.

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 /// Exit status if the cluster serves, but its archive fails.
 const ARCHIVE_FAILS: u8 = 3;
 /// Below this lag in milliseconds, an archive counts as up to date.
-const BEHIND: u64 = 5000;
+const MAX_ARCHIVE_LAG_MS: u64 = 5000;
 
 /// Prints the status. Fails if a node is unreachable, there is no leader, a node can't serve a database, its disk is full or it was
 /// removed, or an app is down or crash-looping; with another code if only the archive fails.
@@ -30,7 +30,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         && list(nodes).any(|node| node["leader"] == true)
         && store["removed"].is_null()
         && store["membership_change"].is_null();
-    let (own, faults) = (faults_of(store), elsewhere(nodes, text(&store["node_id"])));
+    let (own, faults) = (faults_of(store), peer_faults(nodes, text(&store["node_id"])));
     let apps_run = apps.iter().all(|app| app.state == AppState::Running);
     let healthy = reached && own.is_empty() && faults.is_empty() && apps_run;
     let archive = archive_faults(store, nodes);
@@ -70,7 +70,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         let (id, raft, name) = (text(&node["id"]), text(&node["addr"]), name(node));
         println!("{id:<6} {role:<9} {http:<22} {raft:<22} {name:<width$} {reachable}");
     }
-    if let Some(line) = votes(nodes) {
+    if let Some(line) = quorum_warning(nodes) {
         println!("{line}");
     }
     if let Some(change) = store["membership_change"].as_object() {
@@ -146,8 +146,8 @@ fn faults_of(report: &Value) -> Vec<String> {
 }
 
 /// The same for the other nodes. Those of earlier versions report less.
-fn elsewhere(nodes: &Value, asked: &str) -> Vec<String> {
-    let others = list(nodes).filter(|node| text(&node["id"]) != asked);
+fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
+    let others = list(nodes).filter(|node| text(&node["id"]) != own_id);
     others
         .flat_map(|node| {
             let id = text(&node["id"]);
@@ -159,10 +159,10 @@ fn elsewhere(nodes: &Value, asked: &str) -> Vec<String> {
 /// The copies that nodes have set aside. They don't change the exit status: the cluster serves, and a copy stays
 /// after it was adopted.
 fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
-    let asked = text(&store["node_id"]);
-    let others = list(nodes).map(|node| (text(&node["id"]), &node["details"])).filter(|(id, _)| *id != asked);
+    let own_id = text(&store["node_id"]);
+    let others = list(nodes).map(|node| (text(&node["id"]), &node["details"])).filter(|(id, _)| *id != own_id);
     let mut lines = Vec::new();
-    for (id, report) in [(asked, store)].into_iter().chain(others) {
+    for (id, report) in [(own_id, store)].into_iter().chain(others) {
         for db in list(&report["databases"]) {
             lines.extend(list(&db["kept"]).map(|file| {
                 let (name, path, adopt) = (text(&db["name"]), text(&file["path"]), text(&file["adopt"]));
@@ -194,10 +194,10 @@ fn archive_state(archive: &Value) -> Option<String> {
     let delay = archive["delay_ms"].as_u64().filter(|_| waits).unwrap_or_default();
     let is_failing = archive["error"].is_string();
     let state = match delay {
-        0..BEHIND if is_failing => "not up to date".into(),
+        0..MAX_ARCHIVE_LAG_MS if is_failing => "not up to date".into(),
         // Earlier versions lack the key.
-        0..BEHIND if archive.get("complete_until") == Some(&Value::Null) => "not verified yet".into(),
-        0..BEHIND => "up to date".into(),
+        0..MAX_ARCHIVE_LAG_MS if archive.get("complete_until") == Some(&Value::Null) => "not verified yet".into(),
+        0..MAX_ARCHIVE_LAG_MS => "up to date".into(),
         _ => format!("{} s behind", delay / 1000),
     };
     // A new member has no report yet.
@@ -214,13 +214,13 @@ fn archive_state(archive: &Value) -> Option<String> {
 }
 
 /// A hint for two voters, as both are needed to write.
-fn votes(nodes: &Value) -> Option<String> {
+fn quorum_warning(nodes: &Value) -> Option<String> {
     let voters = || list(nodes).filter(|node| node["voter"] == true);
-    let (all, there) = (voters().count(), voters().filter(|node| node["reachable"] == true).count());
+    let (all, reachable) = (voters().count(), voters().filter(|node| node["reachable"] == true).count());
     let needed = all / 2 + 1;
-    if there < needed {
+    if reachable < needed {
         return Some(format!(
-            "no writes: {needed} of {all} voters are needed, {there} can be reached. Start the others; if they are lost for good, \
+            "no writes: {needed} of {all} voters are needed, {reachable} can be reached. Start the others; if they are lost for good, \
              `quire recover` goes on with what a survivor has"
         ));
     }
@@ -247,7 +247,7 @@ mod tests {
     fn the_number_of_voters_is_explained_where_it_matters() {
         let say = |reachable: &[bool]| {
             let node = |reachable| serde_json::json!({ "voter": true, "reachable": reachable });
-            votes(&reachable.iter().map(node).collect())
+            quorum_warning(&reachable.iter().map(node).collect())
         };
         assert_eq!(say(&[true]), None);
         assert_eq!(say(&[true, true, false]), None);
@@ -267,7 +267,7 @@ mod tests {
         let old = serde_json::json!({ "archive": { "error": "away" } });
         let nodes = Value::from(vec![node("1", told), node("2", full), node("3", old)]);
         let expected = ["node 2: the disk is full: 9 bytes are left", "node 2: app: no room"];
-        assert_eq!(elsewhere(&nodes, "1"), expected);
+        assert_eq!(peer_faults(&nodes, "1"), expected);
         let found = archive_faults(&serde_json::json!({ "node_id": "1", "archive": null }), &nodes);
         let found: Vec<_> = found.iter().map(|(node, why)| (node.as_str(), why.as_str())).collect();
         assert_eq!(found, [("2", "denied"), ("3", "away")]);

@@ -6,7 +6,7 @@ use anyhow::bail;
 use quire_vfs::format::transaction::TxnId;
 use std::process::ExitCode;
 
-/// Prints the outcome. Fails if it can't be told.
+/// Prints the outcome. Fails if it is unknown.
 pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
     if TxnId::parse(&args.id).is_none() {
         bail!("{:?} is no transaction id: give the 32 hexadecimal digits of the app's log line", args.id);

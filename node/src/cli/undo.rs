@@ -3,7 +3,7 @@
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, print, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
-use super::progress::at_work;
+use super::progress::spinner;
 use super::{confirm, database, time};
 use crate::config::args::UndoArgs;
 use anyhow::{anyhow, ensure};
@@ -27,7 +27,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
         let path = format!(
             "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{preview}&timeout={timeout}s"
         );
-        let bar = at_work(name, if preview.is_empty() { "undoing" } else { "preparing the preview" });
+        let bar = spinner(name, if preview.is_empty() { "undoing" } else { "preparing the preview" });
         let answer = client.post_long(&path);
         bar.finish_and_clear();
         answer.map_err(explain_refusal)

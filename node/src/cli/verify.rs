@@ -87,7 +87,7 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     let mut report = Report { index, identical: true, faults: Vec::new(), databases: BTreeMap::new() };
     for node in list(&nodes["nodes"]) {
         let id: u64 = node["id"].as_str().and_then(|id| id.parse().ok()).context("a node without an id")?;
-        let found = ask(client, node, index, deadline);
+        let found = fetch_result(client, node, index, deadline);
         match found {
             Err(error) => report.faults.push(format!("node {id}: {error:#}")),
             Ok(found) => {
@@ -126,7 +126,7 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
 }
 
 /// Reads what a node found at an entry. If the node has moved, its new address comes from the cluster.
-fn ask(cluster: &Client, node: &Value, index: u64, deadline: Instant) -> anyhow::Result<Value> {
+fn fetch_result(cluster: &Client, node: &Value, index: u64, deadline: Instant) -> anyhow::Result<Value> {
     let at = |node: &Value| cluster.at(node["api_addr"].as_str().unwrap_or_default());
     let mut client = at(node);
     loop {

@@ -5,7 +5,7 @@
 //! One thread serves all clients with `poll(2)`, so that the benchmark takes little CPU from servers on the same
 //! machine.
 
-use super::client::{authorization, wants_user};
+use super::client::{authorization, unauthorized_message};
 use super::postgres::Postgres;
 use super::stream::{ServerAddress, Stream};
 use super::{Round, Testbed, WARM_UP, directory, median_of, plain, say_unless};
@@ -256,7 +256,7 @@ impl Client {
         }
         let text = String::from_utf8_lossy(&self.response);
         if text.starts_with("HTTP/1.1 401") {
-            bail!(wants_user(&self.address));
+            bail!(unauthorized_message(&self.address));
         }
         if !text.starts_with("HTTP/1.1 200") || text.contains("\"error\"") {
             bail!("{} answered: {text}", self.address);

@@ -56,7 +56,7 @@ impl<R: Read> Lines<R> {
         Lines { from: BufReader::new(from), line: Vec::new() }
     }
 
-    /// `None`: there are no more whole ones.
+    /// `None`: there are no more complete lines.
     pub(super) fn next(&mut self) -> io::Result<Option<(LineHead, &[u8])>> {
         self.line.clear();
         self.from.read_until(b'\n', &mut self.line)?;

@@ -1,12 +1,12 @@
-//! Follows the changes of a database until it is dropped. Each transaction arrives whole and once, whichever
+//! Follows the changes of a database until it is dropped. Each transaction arrives complete and once, whichever
 //! nodes fail.
 //!
-//! If a node fails, the reader asks the next one for what follows the last whole transaction. So it keeps the
+//! If a node fails, the reader asks the next one for what follows the last complete transaction. So it keeps the
 //! parts of a large transaction in a file until the last part has arrived. Transactions that the nodes have
 //! deleted come from the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
-use super::nodes::{FeedError, FeedNodes, answered, check_exact};
+use super::nodes::{FeedError, FeedNodes, check_response, check_exact};
 use super::position::Position;
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
@@ -16,13 +16,13 @@ use tempfile::SpooledTempFile;
 use ureq::{Body, http::Response};
 
 /// A transaction beyond this size goes to a file.
-const HELD: usize = 4 << 20;
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// How long a node may take to begin its answer.
-const BEGIN: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout between two lines: a node sends its position every 10 s.
-const SILENCE: Duration = Duration::from_secs(35);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Timeout of the first transaction from the archive.
-const ARCHIVE: Duration = Duration::from_secs(6 * 3600);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How often the reader asks for an epoch. A cluster has none until all of its nodes are upgraded.
 const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Status if the node has deleted the transactions that were asked for.
@@ -34,8 +34,8 @@ const NEW_EPOCH: &str =
 pub(super) struct Live {
     pub(super) nodes: FeedNodes,
     /// `db=NAME&tables=a,b`
-    pub(super) what: String,
-    /// Whether `what` asks for exact values.
+    pub(super) base_query: String,
+    /// Whether `base_query` asks for exact values.
     pub(super) exact: bool,
     /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
     pub(super) has_tables: bool,
@@ -47,11 +47,11 @@ pub(super) struct Live {
     /// stored position may be older than what the receiver has.
     pub(super) webhook: Option<Position>,
     /// Advice for the user if neither the nodes nor the archive have what follows the last entry.
-    pub(super) way_out: String,
+    pub(super) advice: String,
 }
 
 /// Why a stream ended.
-enum End {
+enum StreamEnd {
     /// It had all transactions.
     Done,
     /// The cluster had no epoch, and may have one by now.
@@ -74,26 +74,26 @@ impl Live {
             let end = match opened {
                 Ok(stream) => self.read(stream, take, |nodes, head| {
                     if !head.dropped && reopen_at.is_some_and(|at| Instant::now() >= at) {
-                        return Some(End::Reopen);
+                        return Some(StreamEnd::Reopen);
                     }
-                    let is_cut_off = head.is_mark() && nodes.is_cut_off();
-                    let lost = || End::Lost(format!("{} knows no leader", nodes.address()));
-                    if head.dropped { Some(End::Done) } else { is_cut_off.then(lost) }
+                    let is_leaderless = head.is_mark() && nodes.is_leaderless();
+                    let lost = || StreamEnd::Lost(format!("{} knows no leader", nodes.address()));
+                    if head.dropped { Some(StreamEnd::Done) } else { is_leaderless.then(lost) }
                 })?,
-                Err(refused) => End::Refused(refused),
+                Err(refused) => StreamEnd::Refused(refused),
             };
             let why = match (end, self.last) {
-                (End::Done, _) => return Ok(()),
-                (End::Reopen, _) => continue,
-                (End::Lost(why) | End::Failed(why), _) => why,
-                (End::Refused(refused), Some(last)) if refused.status == Some(GONE) => {
+                (StreamEnd::Done, _) => return Ok(()),
+                (StreamEnd::Reopen, _) => continue,
+                (StreamEnd::Lost(why) | StreamEnd::Failed(why), _) => why,
+                (StreamEnd::Refused(refused), Some(last)) if refused.status == Some(GONE) => {
                     let archived = self.read_archive(&last.to_string(), take);
-                    archived.with_context(|| format!("{refused}; {}", self.way_out))?;
+                    archived.with_context(|| format!("{refused}; {}", self.advice))?;
                     refused.to_string()
                 }
-                (End::Refused(refused), _) => return Err(refused.into()),
+                (StreamEnd::Refused(refused), _) => return Err(refused.into()),
             };
-            self.nodes.turn();
+            self.nodes.next_node();
             if self.last == before {
                 self.nodes.wait(&why);
             }
@@ -110,25 +110,25 @@ impl Live {
                     self.has_tables = true;
                     return Ok(head.index.saturating_sub(u64::from(!head.is_mark())));
                 }
-                _ => self.nodes.turn(),
+                _ => self.nodes.next_node(),
             }
             self.nodes.wait("the stream has ended");
         }
     }
 
-    /// Passes on the changes that the archive has since a moment.
+    /// Passes on the changes that the archive has since a point in time.
     pub(super) fn read_archive(&mut self, from: &str, take: TakeLine<'_>) -> anyhow::Result<()> {
         let mut from = escape(from);
         loop {
             let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.query());
-            let answer = self.get(&path, ARCHIVE, ARCHIVE)?;
+            let answer = self.get(&path, ARCHIVE_TIMEOUT, ARCHIVE_TIMEOUT)?;
             let stream = answer.into_body().into_reader();
-            match self.read(stream, take, |_, head| head.is_mark().then_some(End::Done))? {
-                End::Done => return Ok(()),
-                End::Reopen => {}
-                End::Lost(why) => self.nodes.wait(&why),
-                End::Failed(why) => bail!(why),
-                End::Refused(refused) => return Err(refused.into()),
+            match self.read(stream, take, |_, head| head.is_mark().then_some(StreamEnd::Done))? {
+                StreamEnd::Done => return Ok(()),
+                StreamEnd::Reopen => {}
+                StreamEnd::Lost(why) => self.nodes.wait(&why),
+                StreamEnd::Failed(why) => bail!(why),
+                StreamEnd::Refused(refused) => return Err(refused.into()),
             }
             from = self.last.map_or(from, |last| last.to_string());
         }
@@ -137,24 +137,24 @@ impl Live {
     fn query(&self) -> String {
         let epoch = self.epoch.as_deref().map(|epoch| format!("&epoch={}", escape(epoch)));
         let allow_missing = if self.has_tables { "&allow_missing" } else { "" };
-        format!("{}{}{allow_missing}", self.what, epoch.unwrap_or_default())
+        format!("{}{}{allow_missing}", self.base_query, epoch.unwrap_or_default())
     }
 
-    fn get(&mut self, path: &str, begin: Duration, silence: Duration) -> Result<Response<Body>, FeedError> {
+    fn get(&mut self, path: &str, begin: Duration, idle_timeout: Duration) -> Result<Response<Body>, FeedError> {
         let exact = self.exact;
         self.nodes
-            .ask(|client| check_exact(client, answered(client, client.stream(path, begin, silence))?, exact))
+            .request(|client| check_exact(client, check_response(client, client.stream(path, begin, idle_timeout))?, exact))
     }
 
     fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
         let path = format!("/db/changes?{}{from}", self.query());
-        let answer = self.get(&path, BEGIN, SILENCE)?;
+        let answer = self.get(&path, RESPONSE_TIMEOUT, IDLE_TIMEOUT)?;
         if let Some(epoch) = answer.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
             match (&mut self.webhook, &self.epoch) {
                 (Some(position), None) => position.store_epoch(epoch)?,
                 (Some(_), Some(ours)) if ours != epoch => {
-                    return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.way_out) });
+                    return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.advice) });
                 }
                 _ => {}
             }
@@ -163,26 +163,26 @@ impl Live {
         Ok(answer.into_body().into_reader())
     }
 
-    /// Passes on each whole transaction, until `is_last` returns why the stream ends.
+    /// Passes on each complete transaction, until `is_last` returns why the stream ends.
     fn read(
         &mut self,
         stream: impl Read,
         take: TakeLine<'_>,
-        mut is_last: impl FnMut(&mut FeedNodes, &LineHead) -> Option<End>,
-    ) -> anyhow::Result<End> {
+        mut is_last: impl FnMut(&mut FeedNodes, &LineHead) -> Option<StreamEnd>,
+    ) -> anyhow::Result<StreamEnd> {
         let mut lines = Lines::new(stream);
-        let mut held = SpooledTempFile::new(HELD);
+        let mut buffered = SpooledTempFile::new(MAX_BUFFERED_BYTES);
         loop {
             let (head, line) = match lines.next() {
                 Ok(Some(next)) => next,
-                Ok(None) => return Ok(End::Lost(format!("{} has ended the stream", self.nodes.address()))),
-                Err(why) => return Ok(End::Lost(format!("{}: {why}", self.nodes.address()))),
+                Ok(None) => return Ok(StreamEnd::Lost(format!("{} has ended the stream", self.nodes.address()))),
+                Err(why) => return Ok(StreamEnd::Lost(format!("{}: {why}", self.nodes.address()))),
             };
             if let Some(why) = &head.error {
                 let why = format!("{}: {why}", self.nodes.address());
                 return Ok(match head.status {
-                    None => End::Failed(why),
-                    status => End::Refused(FeedError { status, why }),
+                    None => StreamEnd::Failed(why),
+                    status => StreamEnd::Refused(FeedError { status, why }),
                 });
             }
             // A node checks the tables before its first mark.
@@ -192,19 +192,19 @@ impl Live {
                 continue;
             }
             if head.more {
-                held.write_all(line).with_context(no_room)?;
+                buffered.write_all(line).with_context(spill_error_context)?;
                 continue;
             }
-            if held.stream_position()? > 0 {
-                held.rewind()?;
-                let mut parts = Lines::new(std::mem::replace(&mut held, SpooledTempFile::new(HELD)));
-                while let Some((head, line)) = parts.next().with_context(no_room)? {
+            if buffered.stream_position()? > 0 {
+                buffered.rewind()?;
+                let mut parts = Lines::new(std::mem::replace(&mut buffered, SpooledTempFile::new(MAX_BUFFERED_BYTES)));
+                while let Some((head, line)) = parts.next().with_context(spill_error_context)? {
                     take(&head, line)?;
                 }
             }
             take(&head, line)?;
             self.last = Some(head.index);
-            self.nodes.goes_on();
+            self.nodes.record_progress();
             if let Some(end) = is_last(&mut self.nodes, &head) {
                 return Ok(end);
             }
@@ -212,7 +212,7 @@ impl Live {
     }
 }
 
-fn no_room() -> String {
+fn spill_error_context() -> String {
     let directory = std::env::temp_dir();
     format!(
         "a large transaction waits in {} until it is whole; name another directory with TMPDIR",

@@ -3,7 +3,7 @@
 //! The command reads `/nodes` once a minute to learn of new members. It connects to them by the scheme of the
 //! first node only, so that it never sends a password for HTTPS in the clear.
 
-use crate::cli::client::{Client, check, said, told, wants_user};
+use crate::cli::client::{Client, check, error_message, describe_error, unauthorized_message};
 use crate::cli::shell::visible;
 use crate::config::args::ClientArgs;
 use serde_json::Value;
@@ -11,14 +11,14 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use ureq::{Body, http::Response};
 
-/// Pause after each round in which every node refused or failed.
-const PAUSE: Duration = Duration::from_millis(500);
-/// Timeout of a short answer.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Delay after each round in which every node refused or failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Timeout of a short request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between two requests for `/nodes`.
-const LEARN_AGAIN: Duration = Duration::from_secs(60);
-/// Interval between two checks whether a node is cut off.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between two checks whether a node has a leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A refusal or a failed request.
 #[derive(Debug, thiserror::Error)]
@@ -44,10 +44,10 @@ pub(super) struct FeedNodes {
     /// The first `named` ones are those that the user gave.
     named: usize,
     at: usize,
-    learnt: Option<Instant>,
-    looked: Option<Instant>,
-    /// Whether the user was told what the command waits for.
-    has_said: bool,
+    discovered_at: Option<Instant>,
+    checked_at: Option<Instant>,
+    /// Whether the warning about waiting was printed.
+    has_warned: bool,
 }
 
 impl FeedNodes {
@@ -62,28 +62,28 @@ impl FeedNodes {
             known.push(client.at(address).address().to_owned());
         }
         let named = known.len();
-        Ok(FeedNodes { client, known, named, at: 0, learnt: None, looked: None, has_said: false })
+        Ok(FeedNodes { client, known, named, at: 0, discovered_at: None, checked_at: None, has_warned: false })
     }
 
     /// Asks one node after the other until one returns a result, or until all that answer refuse for good.
     /// Tells the user once what it waits for.
-    pub(super) fn ask<T>(&mut self, what: impl Fn(&Client) -> Result<T, FeedError>) -> Result<T, FeedError> {
-        let (mut tries, mut last_word) = (0, None);
+    pub(super) fn request<T>(&mut self, send: impl Fn(&Client) -> Result<T, FeedError>) -> Result<T, FeedError> {
+        let (mut tries, mut final_error) = (0, None);
         loop {
-            let refused = match what(&self.client) {
+            let refused = match send(&self.client) {
                 Ok(done) => {
-                    self.learn();
+                    self.discover();
                     return Ok(done);
                 }
                 Err(refused) => refused,
             };
-            self.turn();
+            self.next_node();
             tries += 1;
             let is_round = tries % self.known.len() == 0;
             let why = refused.why.clone();
-            last_word = last_word.or(Some(refused).filter(FeedError::is_final));
+            final_error = final_error.or(Some(refused).filter(FeedError::is_final));
             if is_round {
-                match last_word {
+                match final_error {
                     Some(refused) => return Err(refused),
                     None => self.wait(&why),
                 }
@@ -92,7 +92,7 @@ impl FeedNodes {
     }
 
     /// Sends the next request to the next node.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn next_node(&mut self) {
         self.at = (self.at + 1) % self.known.len();
         self.client = self.client.at(&self.known[self.at]);
     }
@@ -101,34 +101,34 @@ impl FeedNodes {
         self.client.address()
     }
 
-    /// Forgets what the user was told, as the wait is over.
-    pub(super) fn goes_on(&mut self) {
-        self.has_said = false;
-        self.learn();
+    /// Records that the wait is over, so that the next one is reported again.
+    pub(super) fn record_progress(&mut self) {
+        self.has_warned = false;
+        self.discover();
     }
 
     pub(super) fn wait(&mut self, why: &str) {
-        if !std::mem::replace(&mut self.has_said, true) {
+        if !std::mem::replace(&mut self.has_warned, true) {
             eprintln!("quire: {}; waiting for a node that can go on", visible(why));
         }
-        sleep(PAUSE);
+        sleep(RETRY_DELAY);
     }
 
     /// Updates the nodes from `/nodes` once a minute. They stay as they are if that fails.
-    fn learn(&mut self) {
-        if self.learnt.is_some_and(|learnt| learnt.elapsed() < LEARN_AGAIN) {
+    fn discover(&mut self) {
+        if self.discovered_at.is_some_and(|discovered_at| discovered_at.elapsed() < DISCOVERY_INTERVAL) {
             return;
         }
-        self.learnt = Some(Instant::now());
+        self.discovered_at = Some(Instant::now());
         let Some(members) = self.client.members() else { return };
-        let asked = self.client.address();
+        let current = self.client.address();
         self.known.truncate(self.named);
         for address in members {
             if !self.known.contains(&address) {
                 self.known.push(address);
             }
         }
-        self.at = self.known.iter().position(|address| address == asked).unwrap_or(0);
+        self.at = self.known.iter().position(|address| address == current).unwrap_or(0);
     }
 
     /// Id of the node that gets the next request, if the user has the permission to read it.
@@ -138,21 +138,21 @@ impl FeedNodes {
     }
 
     /// Whether the last node has no leader, and so can't have new transactions.
-    pub(super) fn is_cut_off(&mut self) -> bool {
-        if self.looked.is_some_and(|looked| looked.elapsed() < LOOK_AGAIN) {
+    pub(super) fn is_leaderless(&mut self) -> bool {
+        if self.checked_at.is_some_and(|checked_at| checked_at.elapsed() < LEADER_CHECK_INTERVAL) {
             return false;
         }
-        self.looked = Some(Instant::now());
-        let answer = self.client.fetch("/readyz", PATIENCE);
-        answer.is_ok_and(|answer| answer.status() == 503 && said(answer).contains("[-]leader"))
+        self.checked_at = Some(Instant::now());
+        let answer = self.client.fetch("/readyz", REQUEST_TIMEOUT);
+        answer.is_ok_and(|answer| answer.status() == 503 && error_message(answer).contains("[-]leader"))
     }
 
     pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FeedError> {
         let body = body.to_string();
-        self.ask(|client| {
-            let mut response = answered(client, client.send(path, &body, PATIENCE))?;
+        self.request(|client| {
+            let mut response = check_response(client, client.send(path, &body, REQUEST_TIMEOUT))?;
             let answer: Result<Value, _> = response.body_mut().read_json();
-            let answer = answer.map_err(|why| FeedError { status: None, why: told(&why) })?;
+            let answer = answer.map_err(|why| FeedError { status: None, why: describe_error(&why) })?;
             // For example, the error of a statement that a change of leader interrupted.
             let failed = answer["error"].as_str().or(answer["results"][0]["error"].as_str());
             match failed {
@@ -177,17 +177,17 @@ pub(super) fn check_exact(
 }
 
 /// The answer, or an error if it is a refusal.
-pub(super) fn answered(
+pub(super) fn check_response(
     client: &Client,
     answer: Result<Response<Body>, ureq::Error>,
 ) -> Result<Response<Body>, FeedError> {
     let at = client.address();
     let response = answer
-        .map_err(|why| FeedError { status: None, why: format!("{at} does not answer ({})", told(&why)) })?;
+        .map_err(|why| FeedError { status: None, why: format!("{at} does not answer ({})", describe_error(&why)) })?;
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),
-        401 => Err(FeedError { status: Some(status), why: wants_user(at) }),
-        _ => Err(FeedError { status: Some(status), why: format!("{at}: {}", said(response)) }),
+        401 => Err(FeedError { status: Some(status), why: unauthorized_message(at) }),
+        _ => Err(FeedError { status: Some(status), why: format!("{at}: {}", error_message(response)) }),
     }
 }

@@ -35,7 +35,7 @@ const ALL_NAMES: &str = "SELECT name, target FROM webhook_name WHERE database = 
 const ALL_TARGETS: &str = "SELECT target FROM webhook WHERE database = ?";
 const ADD_NAME: &str = "INSERT INTO webhook_name VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
 /// Separates a URL's origin from its hash. A `--name` doesn't contain it.
-const HASHED: &str = "/…";
+const HASH_SEPARATOR: &str = "/…";
 /// Status if the database exists.
 const CONFLICT: u16 = 409;
 
@@ -160,7 +160,7 @@ impl StoredWebhooks {
                 ensure!(is_valid, "--name {name:?}: use letters, digits, '-', '_' and '.'");
                 // A webhook that gets its first name keeps its position. Another name is another webhook.
                 of_url.retain(|target| {
-                    !self.names.iter().any(|row| row[1] == **target && !row[0].contains(HASHED))
+                    !self.names.iter().any(|row| row[1] == **target && !row[0].contains(HASH_SEPARATOR))
                 });
                 Some(targets_of(name)).filter(|found| !found.is_empty()).unwrap_or(of_url)
             }
@@ -171,7 +171,7 @@ impl StoredWebhooks {
             [target] => return Ok(target.clone()),
             // An earlier version may have stored this webhook's position under another query.
             [] if !has_start => {
-                let origin = format!("{}{HASHED}", url.origin().ascii_serialization());
+                let origin = format!("{}{HASH_SEPARATOR}", url.origin().ascii_serialization());
                 let is_unclaimed = |target: &&String| !self.names.iter().any(|row| row[1] == **target);
                 self.targets
                     .iter()
@@ -203,7 +203,7 @@ fn default_name(url: &Url) -> String {
 /// `https://example.org/…1f2e3d4c5b6a7988`.
 fn target(url: &Url) -> String {
     let hash = hex(&digest(&SHA256, url.as_str().as_bytes()).as_ref()[..8]);
-    format!("{}{HASHED}{hash}", url.origin().ascii_serialization())
+    format!("{}{HASH_SEPARATOR}{hash}", url.origin().ascii_serialization())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! kernel removes when the command ends.
 
 use super::lines::{LineHead, TakeLine};
-use super::nodes::{FeedError, FeedNodes, answered};
+use super::nodes::{FeedError, FeedNodes, check_response};
 use crate::archive::history::point_in_time;
 use crate::cli::client::Client;
 use crate::config::args::ChangesArgs;
@@ -22,19 +22,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for the first byte of a backup, and for each later read.
-const PATIENCE: Duration = Duration::from_secs(90);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Approximate length of a line, in bytes.
-const LINE: usize = 1 << 20;
+const LINE_BYTES: usize = 1 << 20;
 
 /// A database as a file.
-struct Copy {
+struct Snapshot {
     file: File,
     index: u64,
     page_size: usize,
     pages: u32,
 }
 
-impl Pages for Copy {
+impl Pages for Snapshot {
     fn count(&self) -> u32 {
         self.pages
     }
@@ -49,20 +49,20 @@ impl Pages for Copy {
 
 /// Passes all rows of a database, or of these tables, to `take`, and returns the log entry of that state.
 pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>) -> anyhow::Result<u64> {
-    let (name, wanted) = (&args.name, &args.tables);
+    let (name, selected) = (&args.name, &args.tables);
     let values = ValueFormat { exact: args.exact, blob_array: args.exact };
-    let copy = nodes.ask(|client| copy(client, name))??;
-    let mut lines = Lines { index: copy.index, time: point_in_time::now(), line: None, values, take };
-    let read = copy.hand_over(name, wanted, &mut lines);
+    let snapshot = nodes.request(|client| download(client, name))??;
+    let mut lines = Lines { index: snapshot.index, time: point_in_time::now(), line: None, values, take };
+    let read = snapshot.emit_rows(name, selected, &mut lines);
     read.with_context(|| format!("the rows of {name} can't be read"))?;
     lines.end()?;
-    Ok(copy.index)
+    Ok(snapshot.index)
 }
 
 /// The outer error comes from the node, the inner one from this machine.
-fn copy(client: &Client, name: &str) -> Result<anyhow::Result<Copy>, FeedError> {
+fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, FeedError> {
     let path = format!("/db/backup?db={name}&fmt=binary");
-    let response = answered(client, client.stream(&path, PATIENCE, PATIENCE))?;
+    let response = check_response(client, client.stream(&path, BACKUP_TIMEOUT, BACKUP_TIMEOUT))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));
     let broken = |why: String| FeedError {
@@ -71,33 +71,33 @@ fn copy(client: &Client, name: &str) -> Result<anyhow::Result<Copy>, FeedError> 
     };
     let (index, size) = index.zip(size).ok_or_else(|| broken("it doesn't name its entry".into()))?;
     let mut from = response.into_body().into_reader();
-    let no_room =
+    let spill_error_context =
         || format!("{size} bytes in {}: name another directory with TMPDIR", std::env::temp_dir().display());
     let mut file = match tempfile::tempfile() {
         Ok(file) => file,
-        Err(why) => return Ok(Err(why).with_context(no_room)),
+        Err(why) => return Ok(Err(why).with_context(spill_error_context)),
     };
-    let (mut came, mut bytes) = (0, vec![0; 256 << 10]);
+    let (mut received, mut bytes) = (0, vec![0; 256 << 10]);
     loop {
         let length = from.read(&mut bytes).map_err(|why| broken(why.to_string()))?;
         if length == 0 {
             break;
         }
-        came += length as u64;
+        received += length as u64;
         if let Err(why) = file.write_all(&bytes[..length]) {
-            return Ok(Err(why).with_context(no_room));
+            return Ok(Err(why).with_context(spill_error_context));
         }
     }
-    if came != size {
-        return Err(broken(format!("{came} of {size} bytes came")));
+    if received != size {
+        return Err(broken(format!("{received} of {size} bytes came")));
     }
-    Ok(Copy::new(file, index, size))
+    Ok(Snapshot::new(file, index, size))
 }
 
-impl Copy {
-    fn new(file: File, index: u64, size: u64) -> anyhow::Result<Copy> {
+impl Snapshot {
+    fn new(file: File, index: u64, size: u64) -> anyhow::Result<Snapshot> {
         if size == 0 {
-            return Ok(Copy { file, index, page_size: 0, pages: 0 });
+            return Ok(Snapshot { file, index, page_size: 0, pages: 0 });
         }
         let mut bytes = [0; 2];
         file.read_exact_at(&mut bytes, 16)?;
@@ -105,22 +105,22 @@ impl Copy {
         let page_size =
             Some(u16::from_be_bytes(bytes)).filter(|size| *size != 1).map_or(1 << 16, usize::from);
         let pages = size.checked_div(page_size as u64).and_then(|pages| u32::try_from(pages).ok());
-        Ok(Copy { file, index, page_size, pages: pages.context("the backup is no database")? })
+        Ok(Snapshot { file, index, page_size, pages: pages.context("the backup is no database")? })
     }
 
-    fn hand_over(&self, name: &str, wanted: &[String], lines: &mut Lines<'_>) -> Result<(), rows::RowsError> {
+    fn emit_rows(&self, name: &str, selected: &[String], lines: &mut Lines<'_>) -> Result<(), rows::RowsError> {
         let side = Side::new(self)?;
         // All rows are compared with the empty state.
-        let empty = Copy { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };
+        let empty = Snapshot { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };
         let nothing = Side::new(&empty)?;
         let comparison = Comparison::of_all(&nothing, &side);
         let all = tables(&side.schema()?)?;
-        let is_it = |table: &Arc<Table>, name: &String| name.eq_ignore_ascii_case(&table.name);
-        for missing in wanted.iter().filter(|name| !all.iter().any(|table| is_it(table, name))) {
+        let is_named = |table: &Arc<Table>, name: &String| name.eq_ignore_ascii_case(&table.name);
+        for missing in selected.iter().filter(|name| !all.iter().any(|table| is_named(table, name))) {
             eprintln!("quire: there is no table {missing} in {name} so far");
         }
         for table in all {
-            if !wanted.is_empty() && !wanted.iter().any(|name| is_it(&table, name)) {
+            if !selected.is_empty() && !selected.iter().any(|name| is_named(&table, name)) {
                 continue;
             }
             let pair = Pair::new(None, Some(table));
@@ -146,7 +146,7 @@ struct Lines<'a> {
 impl Lines<'_> {
     /// The line for the next event.
     fn next(&mut self) -> io::Result<&mut Json> {
-        if self.line.as_ref().is_some_and(|line| line.out.len() >= LINE) {
+        if self.line.as_ref().is_some_and(|line| line.out.len() >= LINE_BYTES) {
             self.close(true)?;
         }
         Ok(self.line.get_or_insert_with(|| event::begin_line(self.index, self.time)))

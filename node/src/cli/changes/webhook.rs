@@ -11,7 +11,7 @@
 use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
 use super::position::Position;
-use crate::cli::client::{authorization, told};
+use crate::cli::client::{authorization, describe_error};
 use crate::core::text::hex;
 use anyhow::{Context as _, ensure};
 use ring::hmac;
@@ -26,16 +26,16 @@ use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
 
 /// Timeout of the receiver.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// First and longest pause between attempts. Each pause is twice as long as the one before.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bounds of the exponential backoff between attempts.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The largest body, unless a single event is larger. By default, Express accepts 100 KiB and nginx 1 MiB.
 const MAX_BODY: usize = 100_000;
-/// The command reads so much of an answer, to reuse the connection.
-const ANSWER: u64 = 64 << 10;
+/// A response is read up to this size, so that the connection can be reused.
+const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// After so many entries, the command stores the position even if it had nothing to send.
-const OLD: u64 = 100;
+const IDLE_STORE_ENTRIES: u64 = 100;
 
 /// A line to send, and its fields.
 pub(super) type Delivery = (LineHead, Vec<u8>);
@@ -79,9 +79,9 @@ impl Webhook {
             .unversioned_rustls_crypto_provider(provider);
         // A redirect would turn the POST into a GET.
         let config = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0);
-        let config = config.tls_config(tls.build()).timeout_connect(Some(PATIENCE));
-        let config = config.timeout_per_write(Some(PATIENCE)).timeout_recv_response(Some(PATIENCE));
-        let agent = config.timeout_recv_body(Some(PATIENCE)).build().into();
+        let config = config.tls_config(tls.build()).timeout_connect(Some(REQUEST_TIMEOUT));
+        let config = config.timeout_per_write(Some(REQUEST_TIMEOUT)).timeout_recv_response(Some(REQUEST_TIMEOUT));
+        let agent = config.timeout_recv_body(Some(REQUEST_TIMEOUT)).build().into();
 
         let user = format!("{}:{}", decoded(url.username()), decoded(url.password().unwrap_or_default()));
         let authorization = (user != ":").then(|| authorization(&user));
@@ -112,7 +112,7 @@ impl Webhook {
                 continue;
             }
             pending.pop(&payload);
-            let is_due = |index: &u64| has_events || position.at.is_none_or(|at| *index >= at + OLD);
+            let is_due = |index: &u64| has_events || position.at.is_none_or(|at| *index >= at + IDLE_STORE_ENTRIES);
             if let Some(index) = payload.complete.filter(is_due) {
                 position.store(index)?;
             }
@@ -122,7 +122,7 @@ impl Webhook {
     /// Repeats a request until the receiver acknowledges it. False: it is too large, and can be divided.
     fn deliver(&self, payload: &Payload) -> bool {
         let body = [&self.begin, &payload.json, &b"]}"[..]].concat();
-        let (mut pause, mut reported) = (FIRST_PAUSE, None);
+        let (mut backoff, mut reported) = (MIN_BACKOFF, None);
         while let Err(why) = self.post(&body) {
             let is_too_large = matches!(why, PostError::Status(StatusCode::PAYLOAD_TOO_LARGE));
             if is_too_large && payload.events > 1 {
@@ -142,8 +142,8 @@ impl Webhook {
                     }
                 }
             }
-            sleep(pause);
-            pause = (2 * pause).min(MAX_PAUSE);
+            sleep(backoff);
+            backoff = (2 * backoff).min(MAX_BACKOFF);
         }
         true
     }
@@ -156,10 +156,10 @@ impl Webhook {
         if let Some(secret) = &self.secret {
             request = request.header("x-quire-signature", signature(secret, body));
         }
-        let mut answer = request.send(body).map_err(|why| PostError::Unreachable(told(&why)))?;
+        let mut answer = request.send(body).map_err(|why| PostError::Unreachable(describe_error(&why)))?;
         match answer.status().as_u16() {
             200..300 => {
-                let _ = answer.body_mut().with_config().limit(ANSWER).read_to_vec();
+                let _ = answer.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
                 Ok(())
             }
             _ => Err(PostError::Status(answer.status())),
@@ -175,7 +175,7 @@ fn key(file: &Path) -> anyhow::Result<hmac::Key> {
     Ok(hmac::Key::new(hmac::HMAC_SHA256, secret))
 }
 
-/// As GitHub signs.
+/// A signature in the format of GitHub's webhooks.
 fn signature(key: &hmac::Key, body: &[u8]) -> String {
     format!("sha256={}", hex(hmac::sign(key, body).as_ref()))
 }

@@ -115,24 +115,24 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
 };
 
 pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
-    let mut words = split(line).map_err(ShellError::said)?;
+    let mut words = split(line).map_err(ShellError::message)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();
-    let command = find(&name).map_err(ShellError::Said)?;
+    let command = find(&name).map_err(ShellError::Message)?;
     if words.len() > command.most {
         return Err(usage(command));
     }
     (command.run)(shell, &words).map_err(|error| match error {
-        ShellError::Said(text) if text.is_empty() => usage(command),
+        ShellError::Message(text) if text.is_empty() => usage(command),
         error => error,
     })
 }
 
 fn usage(command: &DotCommand) -> ShellError {
-    ShellError::said(format!("usage: {}", command.usage()))
+    ShellError::message(format!("usage: {}", command.usage()))
 }
 
 pub(super) fn misused<T>() -> Result<T, ShellError> {
-    Err(ShellError::said(""))
+    Err(ShellError::message(""))
 }
 
 /// By its name, or the beginning of it; else what may be meant.
@@ -208,7 +208,7 @@ fn mode(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(name) = args.first() else {
         return Ok(shell.output.line(shell.look.mode.name())?);
     };
-    shell.look.mode = Mode::find(name).map_err(ShellError::Said)?;
+    shell.look.mode = Mode::find(name).map_err(ShellError::Message)?;
     if let Some(table) = args.get(1) {
         shell.look.table.clone_from(table);
     }
@@ -220,7 +220,7 @@ fn level(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         return Ok(shell.output.line(&shell.session.level)?);
     };
     if !LEVELS.contains(&&*level) {
-        return Err(ShellError::said(format!("there is no level {level}; there are {}", LEVELS.join(", "))));
+        return Err(ShellError::message(format!("there is no level {level}; there are {}", LEVELS.join(", "))));
     }
     shell.session.level = level;
     Ok(())
@@ -232,11 +232,11 @@ fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     };
     // Whoever means seconds says so as elsewhere.
     let parsed = Params::parse(&format!("timeout={text}")).duration("timeout");
-    match parsed.map_err(|why| ShellError::Said(why.to_string()))? {
+    match parsed.map_err(|why| ShellError::Message(why.to_string()))? {
         Some(timeout) if timeout.as_millis() > 0 && timeout.as_secs() <= 3600 => {
             shell.session.timeout = timeout
         }
-        _ => return Err(ShellError::said("give a time from 1ms to 1h")),
+        _ => return Err(ShellError::message("give a time from 1ms to 1h")),
     }
     Ok(())
 }
@@ -280,7 +280,7 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         Err(why) => {
             let begun = begun(&name);
             if begun.is_empty() {
-                return Err(ShellError::Said(why));
+                return Err(ShellError::Message(why));
             }
             begun.into_iter().map(|(_, command)| command).collect()
         }

@@ -4,11 +4,11 @@ use super::cell::Cell;
 use super::dot::misused;
 use super::error::ShellError;
 use super::mode::{Mode, Printer};
-use super::nodes::said;
+use super::nodes::error_message;
 use super::reply::Rows;
 use super::{Shell, Style};
 use crate::cli::backup::escape;
-use crate::cli::client::{members, wants_user};
+use crate::cli::client::{members, unauthorized_message};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -53,13 +53,13 @@ pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.client_that_answers()?;
     let at = client.address();
     let answer = client.fetch("/readyz", PATIENCE);
-    let answer = answer.map_err(|error| ShellError::said(format!("{at}: {error}")))?;
-    let (status, text) = (answer.status().as_u16(), said(answer));
+    let answer = answer.map_err(|error| ShellError::message(format!("{at}: {error}")))?;
+    let (status, text) = (answer.status().as_u16(), error_message(answer));
     match status {
         200 => shell.output.line(&text)?,
-        401 => return Err(ShellError::said(wants_user(at))),
-        503 => return Err(ShellError::said(format!("{at} is not ready\n{text}"))),
-        _ => return Err(ShellError::said(text)),
+        401 => return Err(ShellError::message(unauthorized_message(at))),
+        503 => return Err(ShellError::message(format!("{at} is not ready\n{text}"))),
+        _ => return Err(ShellError::message(text)),
     }
     Ok(())
 }

@@ -34,7 +34,7 @@ pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 
 fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
     let target =
-        BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::said(why.to_string()))?;
+        BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
     // Earlier output comes first.
     shell.output.flush()?;
     let state = shell.session.state()?;
@@ -82,7 +82,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     if let Server::Other(server) = shell.session.nodes.meet()?
         && !does_replace
     {
-        return Err(ShellError::said(format!(
+        return Err(ShellError::message(format!(
             "{server} replaces what the database has; say so with --force"
         )));
     }
@@ -102,7 +102,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let errors =
         loaded["results"].as_array().into_iter().flatten().filter_map(|result| result["error"].as_str());
     if let Some(error) = errors.chain(loaded["error"].as_str()).next() {
-        return Err(ShellError::said(error));
+        return Err(ShellError::message(error));
     }
     let index = match &loaded["index"] {
         Value::Null => String::new(),
@@ -114,11 +114,11 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     let [name] = args else { return misused() };
     if shell.scripts.len() >= MAX_DEPTH {
-        return Err(ShellError::said(format!(
+        return Err(ShellError::message(format!(
             "{name}: files are read within each other {MAX_DEPTH} deep at most"
         )));
     }
-    let file = File::open(name).map_err(|error| ShellError::said(format!("{name}: {error}")))?;
+    let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());
     let flow = shell.input(&mut BufReader::new(file), Some(name));
     shell.scripts.pop();
@@ -130,7 +130,7 @@ pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     shell.output = match args.first().map(String::as_str) {
         None | Some("stdout" | "-") => ShellOutput::stdout(),
         Some(file) if is_input(shell, Path::new(file)) => {
-            return Err(ShellError::said(format!("{file} is being read; name another file")));
+            return Err(ShellError::message(format!("{file} is being read; name another file")));
         }
         Some(file) => ShellOutput::file(Path::new(file))?,
     };

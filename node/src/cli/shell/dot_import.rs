@@ -21,13 +21,13 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
             "--csv" => separator = Some(",".into()),
             "--tabs" => separator = Some("\t".into()),
             "--skip" => {
-                options.skip = args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::said(""))?;
+                options.skip = args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::message(""))?;
             }
             "--header" => options.has_header = Some(true),
             "--no-header" => options.has_header = Some(false),
-            "--separator" => separator = Some(args.next().ok_or(ShellError::said(""))?.clone()),
+            "--separator" => separator = Some(args.next().ok_or(ShellError::message(""))?.clone()),
             "--encoding" => {
-                let name = args.next().ok_or(ShellError::said(""))?;
+                let name = args.next().ok_or(ShellError::message(""))?;
                 options.encoding = Some(encoding(name).map_err(anyhow::Error::from)?);
             }
             _ => words.push(arg.as_str()),
@@ -46,8 +46,8 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
     shell.names = None;
     let count = done?;
-    for doubt in &plan.warnings {
-        eprintln!("quire: {}", visible(doubt));
+    for warning in &plan.warnings {
+        eprintln!("quire: {}", visible(warning));
     }
     if shell.has_changes {
         shell.output.line(&format!("changes: {count}"))?;

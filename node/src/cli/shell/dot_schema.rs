@@ -108,7 +108,7 @@ pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
 
 pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     if shell.session.past().is_some() {
-        return Err(ShellError::said(
+        return Err(ShellError::message(
             ".dbs: a node knows the databases of now only; quire restore --archive URL --list shows all that the archive has",
         ));
     }

@@ -6,7 +6,7 @@ use std::io;
 pub(in crate::cli) enum ShellError {
     /// The server's error for a statement, or the shell's for a command.
     #[error("{0}")]
-    Said(String),
+    Message(String),
     #[error("interrupted{0}")]
     Interrupted(&'static str),
     #[error("writing the results: {0}")]
@@ -14,8 +14,8 @@ pub(in crate::cli) enum ShellError {
 }
 
 impl ShellError {
-    pub(super) fn said(text: impl Into<String>) -> ShellError {
-        ShellError::Said(text.into())
+    pub(super) fn message(text: impl Into<String>) -> ShellError {
+        ShellError::Message(text.into())
     }
 
     /// The reader of the output is gone.
@@ -32,6 +32,6 @@ impl From<io::Error> for ShellError {
 
 impl From<anyhow::Error> for ShellError {
     fn from(error: anyhow::Error) -> ShellError {
-        ShellError::Said(format!("{error:#}"))
+        ShellError::Message(format!("{error:#}"))
     }
 }

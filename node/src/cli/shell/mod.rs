@@ -290,7 +290,7 @@ impl Shell {
                 Ok(None) => break,
                 Err(error) => {
                     let line = gatherer.lines + 1;
-                    return self.failed(&ShellError::said(format!("reading the input: {error}")), line, name);
+                    return self.failed(&ShellError::message(format!("reading the input: {error}")), line, name);
                 }
             };
             for piece in pieces {
@@ -348,9 +348,9 @@ impl Shell {
             self.names = None;
         }
         let summary = ran.map_err(|error| match error {
-            ShellError::Said(why) if self.is_interactive => {
+            ShellError::Message(why) if self.is_interactive => {
                 let place = mark::mark(sql, &why).map(|place| format!("\n{place}"));
-                ShellError::Said(why + &place.unwrap_or_default())
+                ShellError::Message(why + &place.unwrap_or_default())
             }
             error => error,
         })?;

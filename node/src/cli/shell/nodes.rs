@@ -8,8 +8,8 @@
 
 use super::error::ShellError;
 use super::interrupt::Interrupt;
-use crate::cli::client::{Client, wants_user};
-pub(super) use crate::cli::client::{said, told};
+use crate::cli::client::{Client, unauthorized_message};
+pub(super) use crate::cli::client::{error_message, describe_error};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -126,12 +126,12 @@ impl Nodes {
             // If no node has ever answered, the address is probably wrong.
             let is_hopeless = is_round && self.server == Server::Unknown;
             if is_hopeless {
-                return Err(ShellError::said(format!(
+                return Err(ShellError::message(format!(
                     "{why}; start the node, or name another: quire shell HOST:PORT"
                 )));
             }
             if Instant::now() + PAUSE >= deadline {
-                return Err(ShellError::said(why));
+                return Err(ShellError::message(why));
             }
             if tries == 1 {
                 eprintln!("quire: {why}; looking for another node for up to {} s", PATIENCE.as_secs());
@@ -159,13 +159,13 @@ impl Nodes {
             Ok(response) => {
                 self.recognize(&response);
                 match response.status().as_u16() {
-                    503 => Err(Refused::Elsewhere(format!("{at}: {}", said(response)))),
+                    503 => Err(Refused::Elsewhere(format!("{at}: {}", error_message(response)))),
                     401 => match ask.path.strip_prefix("/db/request").filter(|_| ask.is_repeatable) {
                         // Users who may only read use another path.
                         Some(rest) => {
                             self.once(client, NodeRequest { path: &format!("/db/query{rest}"), ..ask })
                         }
-                        None => Err(Refused::Final(ShellError::said(wants_user(at)))),
+                        None => Err(Refused::Final(ShellError::message(unauthorized_message(at)))),
                     },
                     _ => Ok(response),
                 }
@@ -175,22 +175,22 @@ impl Nodes {
                 Err(Refused::Final(ShellError::Interrupted(doubt)))
             }
             Err(error) if was_not_sent(&error) => {
-                Err(Refused::Elsewhere(format!("{at} does not answer ({})", told(&error))))
+                Err(Refused::Elsewhere(format!("{at} does not answer ({})", describe_error(&error))))
             }
             Err(error) if is_of_tls(&error) => {
-                Err(Refused::Final(ShellError::said(format!("{at}: {error}"))))
+                Err(Refused::Final(ShellError::message(format!("{at}: {error}"))))
             }
             Err(ureq::Error::Timeout(_)) if ask.is_repeatable => {
-                Err(Refused::Silent(ShellError::said(format!("{at} took longer than {:?}", ask.patience))))
+                Err(Refused::Silent(ShellError::message(format!("{at} took longer than {:?}", ask.patience))))
             }
             Err(error) if ask.is_repeatable => {
-                Err(Refused::Elsewhere(format!("{at} does not answer ({})", told(&error))))
+                Err(Refused::Elsewhere(format!("{at} does not answer ({})", describe_error(&error))))
             }
             Err(error) => {
-                let why = ShellError::said(format!(
+                let why = ShellError::message(format!(
                     "outcome unknown: {at} did not answer ({}); the statement may or may not have been done. Look \
                      before you try again",
-                    told(&error)
+                    describe_error(&error)
                 ));
                 let is_silent = matches!(error, ureq::Error::Timeout(_));
                 Err(if is_silent { Refused::Silent(why) } else { Refused::Final(why) })
@@ -285,8 +285,8 @@ mod tests {
         for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {
             let ask = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, patience };
             assert_eq!(nodes.client().address(), format!("http://{first}"));
-            let said = nodes.ask(ask).unwrap_err().to_string();
-            assert!(said.contains(why) && said.contains(&first), "{said}");
+            let error_message = nodes.ask(ask).unwrap_err().to_string();
+            assert!(error_message.contains(why) && error_message.contains(&first), "{error_message}");
             assert_eq!(nodes.client().address(), format!("http://{second}"));
             nodes.turn();
         }

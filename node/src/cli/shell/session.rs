@@ -7,12 +7,12 @@
 
 use super::cell::Cell;
 use super::error::ShellError;
-use super::nodes::{NodeRequest, Nodes, Server, said, told, was_not_sent};
+use super::nodes::{NodeRequest, Nodes, Server, error_message, describe_error, was_not_sent};
 use super::past::ShellMoment;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
-use crate::cli::client::{Client, wants_user};
+use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl ShellSession {
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
             let chosen = database::default_of(&self.database_names()?);
-            self.database = chosen.map_err(|why| ShellError::said(format!("{why} or .db NAME")))?;
+            self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }
         Ok(self.database.clone())
@@ -92,7 +92,7 @@ impl ShellSession {
     fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
         let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, patience: GRACE };
         let mut response = match self.nodes.ask(request) {
-            Err(ShellError::Said(why)) if why == wants_user(self.nodes.client().address()) => {
+            Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Vec::new());
             }
             response => response?,
@@ -101,9 +101,9 @@ impl ShellSession {
             return Ok(Vec::new());
         }
         if !response.status().is_success() {
-            return Err(ShellError::Said(said(response)));
+            return Err(ShellError::Message(error_message(response)));
         }
-        let list: Value = response.body_mut().read_json().map_err(|error| ShellError::Said(told(&error)))?;
+        let list: Value = response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
         Ok(list["databases"].as_array().map(|all| database::names(all)).unwrap_or_default())
     }
 
@@ -118,7 +118,7 @@ impl ShellSession {
 
     /// Goes on with another database.
     pub(super) fn switch(&mut self, name: &str) -> Result<(), ShellError> {
-        crate::core::name::check(name).map_err(|why| ShellError::said(why.to_string()))?;
+        crate::core::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
         self.outside_transaction(".db")?;
         self.quire(".db")?;
         (self.database, self.is_chosen) = (name.to_owned(), true);
@@ -134,7 +134,7 @@ impl ShellSession {
     pub(super) fn outside_transaction(&self, what: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::said(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
+            _ => Err(ShellError::message(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
         }
     }
 
@@ -147,7 +147,7 @@ impl ShellSession {
     pub(super) fn present(&self, what: &str) -> Result<(), ShellError> {
         match self.past {
             None => Ok(()),
-            Some(_) => Err(ShellError::said(format!(
+            Some(_) => Err(ShellError::message(format!(
                 "{what}: this shell reads a past state, which can't be changed; start one without --at"
             ))),
         }
@@ -157,7 +157,7 @@ impl ShellSession {
     pub(super) fn quire(&mut self, what: &str) -> Result<(), ShellError> {
         match self.nodes.meet()? {
             Server::Other(server) => {
-                Err(ShellError::said(format!("{what}: only Quire's nodes can do that, and this is {server}")))
+                Err(ShellError::message(format!("{what}: only Quire's nodes can do that, and this is {server}")))
             }
             Server::Quire | Server::Unknown => Ok(()),
         }
@@ -180,12 +180,12 @@ impl ShellSession {
                 return self.begin().map(|()| ReplySummary::default());
             }
             (StatementKind::Begin, Transaction::Open { .. }) => {
-                return Err(ShellError::said("cannot start a transaction within a transaction"));
+                return Err(ShellError::message("cannot start a transaction within a transaction"));
             }
             (StatementKind::Commit, _) => return self.commit().map(|()| ReplySummary::default()),
             (StatementKind::Rollback, _) => return self.rollback().map(|()| ReplySummary::default()),
             (_, Transaction::Lost(_)) => {
-                return Err(ShellError::said(
+                return Err(ShellError::message(
                     "not run: the transaction that it belongs to is lost; ROLLBACK first",
                 ));
             }
@@ -263,7 +263,7 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         if !response.status().is_success() {
-            return Err(ShellError::Said(in_shell(said(response))));
+            return Err(ShellError::Message(in_shell(error_message(response))));
         }
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
@@ -271,11 +271,11 @@ impl ShellSession {
             Err(ReplyError::Answer(_)) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(""));
             }
-            Err(error) if kind == StatementKind::Read => return Err(ShellError::said(error.to_string())),
-            Err(error) => return Err(ShellError::said(format!("{error}; the statement may have been done"))),
+            Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
+            Err(error) => return Err(ShellError::message(format!("{error}; the statement may have been done"))),
         };
         match summary.error {
-            Some(error) => Err(ShellError::Said(in_shell(error))),
+            Some(error) => Err(ShellError::Message(in_shell(error))),
             None => Ok(summary),
         }
     }
@@ -336,17 +336,17 @@ impl ShellSession {
         statements: &[Value],
     ) -> Result<Option<(usize, String)>, ShellError> {
         let Transaction::Open { id, address } = &self.transaction else {
-            return Err(ShellError::said("no transaction is open"));
+            return Err(ShellError::message("no transaction is open"));
         };
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
         let mut response =
             self.within(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
         if !response.status().is_success() {
-            return Err(ShellError::said(said(response)));
+            return Err(ShellError::message(error_message(response)));
         }
         let answer = response.body_mut().read_json::<Value>();
         let answer =
-            answer.map_err(|error| ShellError::said(format!("{}: {}", client.address(), told(&error))))?;
+            answer.map_err(|error| ShellError::message(format!("{}: {}", client.address(), describe_error(&error))))?;
         let results = answer["results"].as_array().into_iter().flatten();
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
@@ -356,7 +356,7 @@ impl ShellSession {
     fn begin(&mut self) -> Result<(), ShellError> {
         self.present("BEGIN")?;
         if let Server::Other(server) = self.nodes.meet()? {
-            return Err(ShellError::said(format!(
+            return Err(ShellError::message(format!(
                 "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
             )));
         }
@@ -366,12 +366,12 @@ impl ShellSession {
             NodeRequest { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };
         let mut response = self.nodes.ask(ask)?;
         if !response.status().is_success() {
-            return Err(ShellError::said(format!("BEGIN: {}", said(response))));
+            return Err(ShellError::message(format!("BEGIN: {}", error_message(response))));
         }
         let answer = response.body_mut().read_json::<Value>();
         let id = answer.ok().and_then(|answer| Some(answer["id"].as_str()?.to_owned()));
         let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let id = id.ok_or_else(|| ShellError::said("BEGIN: the node gave the transaction no id"))?;
+        let id = id.ok_or_else(|| ShellError::message("BEGIN: the node gave the transaction no id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         Ok(())
     }
@@ -387,8 +387,8 @@ impl ShellSession {
         let patience = self.timeout + GRACE;
         let why = match client.send(path, body, patience) {
             Ok(response) if !matches!(response.status().as_u16(), 404 | 409) => return Ok(response),
-            Ok(response) => match said(response) {
-                why if is_at_work(&why) => return Err(ShellError::Said(why)),
+            Ok(response) => match error_message(response) {
+                why if is_at_work(&why) => return Err(ShellError::Message(why)),
                 why => why,
             },
             Err(_) if self.nodes.was_interrupted() => {
@@ -400,18 +400,18 @@ impl ShellSession {
             Err(error) => format!(
                 "{} does not answer ({}), and the transaction is only there; it will be rolled back",
                 client.address(),
-                told(&error)
+                describe_error(&error)
             ),
         };
         self.transaction = Transaction::Lost(why.clone());
-        Err(ShellError::Said(format!("the transaction is lost: {why}")))
+        Err(ShellError::Message(format!("the transaction is lost: {why}")))
     }
 
     fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => return Err(ShellError::said("cannot commit - no transaction is active")),
+            Transaction::None => return Err(ShellError::message("cannot commit - no transaction is active")),
             Transaction::Lost(why) => {
-                return Err(ShellError::Said(format!(
+                return Err(ShellError::Message(format!(
                     "nothing was committed: the transaction was lost: {why}"
                 )));
             }
@@ -419,23 +419,23 @@ impl ShellSession {
         };
         match self.end(id, &address, "commit")? {
             Ok((200..300, _)) => Ok(()),
-            Ok((404, why)) => Err(ShellError::Said(format!("nothing was committed: {why}"))),
-            Ok((_, why)) => Err(ShellError::Said(why)),
-            Err(error) if was_not_sent(&error) => Err(ShellError::Said(format!(
+            Ok((404, why)) => Err(ShellError::Message(format!("nothing was committed: {why}"))),
+            Ok((_, why)) => Err(ShellError::Message(why)),
+            Err(error) if was_not_sent(&error) => Err(ShellError::Message(format!(
                 "nothing was committed: {address} does not answer ({})",
-                told(&error)
+                describe_error(&error)
             ))),
-            Err(error) => Err(ShellError::Said(format!(
+            Err(error) => Err(ShellError::Message(format!(
                 "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Look before \
                  you try again",
-                told(&error)
+                describe_error(&error)
             ))),
         }
     }
 
     fn rollback(&mut self) -> Result<(), ShellError> {
         match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => Err(ShellError::said("cannot rollback - no transaction is active")),
+            Transaction::None => Err(ShellError::message("cannot rollback - no transaction is active")),
             Transaction::Lost(_) => Ok(()),
             // If the transaction or its node is gone, it is rolled back in any case.
             Transaction::Open { id, address } => self.end(id, &address, "rollback").map(drop),
@@ -451,12 +451,12 @@ impl ShellSession {
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
         let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + GRACE);
-        let answer = answer.map(|response| (response.status().as_u16(), said(response)));
+        let answer = answer.map(|response| (response.status().as_u16(), error_message(response)));
         if let Ok((409, why)) = &answer
             && is_at_work(why)
         {
             self.transaction = Transaction::Open { id, address: address.to_owned() };
-            return Err(ShellError::said(why.as_str()));
+            return Err(ShellError::message(why.as_str()));
         }
         Ok(answer)
     }

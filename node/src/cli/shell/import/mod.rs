@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 impl From<ImportError> for ShellError {
     fn from(error: ImportError) -> ShellError {
         match error {
-            ImportError::Invalid(why) => ShellError::Said(why),
+            ImportError::Invalid(why) => ShellError::Message(why),
             ImportError::Interrupted => ShellError::Interrupted("; nothing was changed"),
         }
     }

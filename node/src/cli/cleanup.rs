@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex};
 
 /// An incomplete file or directory, to remove if the command ends now.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Litter(Arc<Mutex<Option<PathBuf>>>);
+pub(super) struct CleanupGuard(Arc<Mutex<Option<PathBuf>>>);
 
-impl Litter {
+impl CleanupGuard {
     /// Blocks the signals and waits for them in a thread. Call it before other threads start, as they inherit
     /// the mask.
-    pub(super) fn watch() -> anyhow::Result<Litter> {
-        let litter = Litter::default();
+    pub(super) fn watch() -> anyhow::Result<CleanupGuard> {
+        let guard = CleanupGuard::default();
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
         signals.thread_block()?;
-        let ours = litter.clone();
+        let ours = guard.clone();
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             if let Ok(signal) = signals.wait() {
                 // The lock is kept, so that no other file is begun.
@@ -32,11 +32,11 @@ impl Litter {
                 std::process::exit(128 + signal as i32);
             }
         })?;
-        Ok(litter)
+        Ok(guard)
     }
 
     /// Sets the incomplete file.
-    pub(super) fn is(&self, path: &Path) {
+    pub(super) fn track(&self, path: &Path) {
         *lock(&self.0) = Some(path.to_owned());
     }
 }

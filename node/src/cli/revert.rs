@@ -4,7 +4,7 @@ use super::backup::{escape, tables};
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
-use super::progress::at_work;
+use super::progress::spinner;
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
 use crate::config::args::{ForkArgs, RevertArgs};
@@ -117,7 +117,7 @@ fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) ->
     let timeout = LOAD_TIMEOUT.as_secs();
     let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={timeout}s", escape(at));
     let client = leader(client);
-    let bar = at_work(name, "committing the past state");
+    let bar = spinner(name, "committing the past state");
     let done = client.post_long(&path);
     bar.finish_and_clear();
     done
