@@ -95,7 +95,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let exists = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
     let known =
         if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
-    let plan = Plan::new(&|| session.may_go_on(), input, &options, &known)?;
+    let plan = Plan::new(&|| session.should_continue(), input, &options, &known)?;
     if args.force && !known.is_empty() {
         confirm::before_losing(args.confirm, || {
             let sql = format!("SELECT count(*) FROM {}", quoted(&options.table));

@@ -1,4 +1,4 @@
-//! What Tab offers: dot commands and what goes behind them; keywords, tables and columns.
+//! Tab completion: dot commands and their arguments; keywords, tables and columns.
 
 use super::mode::MODES;
 use super::session::LEVELS;
@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Names(pub(super) Vec<(String, Vec<String>)>);
 
-/// What could stand there.
+/// Candidates for completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Completions {
-    /// These, in place of what stands from this byte on.
+    /// Words that replace the text from this byte offset on.
     Words(usize, Vec<String>),
     Files,
 }

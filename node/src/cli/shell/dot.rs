@@ -7,8 +7,8 @@ use super::{Flow, Shell, dot_cluster, dot_files, dot_import, dot_schema};
 use crate::sql::params::Params;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Task {
-    Look,
+enum Category {
+    Inspect,
     Results,
     Files,
     Statements,
@@ -17,17 +17,17 @@ enum Task {
 }
 
 /// As `.help` shows them.
-const TASKS: [(Task, &str); 6] = [
-    (Task::Look, "See what is there"),
-    (Task::Results, "Choose how results look"),
-    (Task::Files, "Move data in and out"),
-    (Task::Statements, "Choose how statements run"),
-    (Task::Cluster, "See and change the cluster"),
-    (Task::Shell, "Use the shell"),
+const CATEGORIES: [(Category, &str); 6] = [
+    (Category::Inspect, "See what is there"),
+    (Category::Results, "Choose how results look"),
+    (Category::Files, "Move data in and out"),
+    (Category::Statements, "Choose how statements run"),
+    (Category::Cluster, "See and change the cluster"),
+    (Category::Shell, "Use the shell"),
 ];
 
-/// Commands of `sqlite3` that people try here, and what does it.
-const ELSEWHERE: [(&str, &str); 4] = [
+/// Unsupported commands of `sqlite3`, with their alternatives.
+const UNSUPPORTED: [(&str, &str); 4] = [
     ("open", "the databases are the cluster's: .db NAME goes on with another one"),
     ("save", ".backup FILE does that"),
     ("once", ".output FILE does that until the next .output"),
@@ -35,19 +35,19 @@ const ELSEWHERE: [(&str, &str); 4] = [
 ];
 
 pub(super) struct DotCommand {
-    task: Task,
+    category: Category,
     /// Without the dot; the first is its own, the others are rqlite's or SQLite's.
     pub(super) names: &'static [&'static str],
     arguments: &'static str,
     help: &'static str,
-    most: usize,
+    max_args: usize,
     run: fn(&mut Shell, &[String]) -> Result<Flow, ShellError>,
 }
 
 macro_rules! commands {
-    ($($task:ident, $names:expr, $arguments:literal, $most:expr, $help:literal, $run:expr;)*) => {
+    ($($category:ident, $names:expr, $arguments:literal, $max_args:expr, $help:literal, $run:expr;)*) => {
         &[$(DotCommand {
-            task: Task::$task, names: &$names, arguments: $arguments, most: $most, help: $help,
+            category: Category::$category, names: &$names, arguments: $arguments, max_args: $max_args, help: $help,
             run: |shell, args| {
                 let run: fn(&mut Shell, &[String]) -> Result<_, ShellError> = $run;
                 run(shell, args).map(Flow::from)
@@ -66,26 +66,26 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
         shell.has_changes = is_on(args)?;
         Ok(())
     };
-    Look, ["db"], "[NAME]", 1, "Switch to another database; without NAME, show this one", dot_schema::db;
-    Look, ["dbs", "databases"], "", 0, "List the databases of the cluster", dot_schema::dbs;
+    Inspect, ["db"], "[NAME]", 1, "Switch to another database; without NAME, show this one", dot_schema::db;
+    Inspect, ["dbs", "databases"], "", 0, "List the databases of the cluster", dot_schema::dbs;
     Files, ["dump"], "[--force] [FILE|-] [TABLE …]", 100, "Save the database, or some tables, as an SQL script", dot_files::dump;
     Cluster, ["expvar"], "[KEY]", 1, "Show the node's counters, as JSON", |shell, args| {
         dot_cluster::describe(shell, "/debug/vars", args)
     };
     Results, ["headers"], "on|off", 1, "Print headings", |shell, args| {
-        shell.look.headers = Some(is_on(args)?);
+        shell.style.headers = Some(is_on(args)?);
         Ok(())
     };
     Shell, ["help"], "[COMMAND]", 1, "List the commands, or explain one", help;
     Files, ["import"], "[--csv|--tabs] [--skip N] [--header|--no-header] [--encoding NAME] FILE TABLE", 10, "Load the rows of a text file, such as CSV, into a table", dot_import::import;
-    Look, ["indexes", "indices"], "[TABLE]", 1, "List the indexes", dot_schema::indexes;
+    Inspect, ["indexes", "indices"], "[TABLE]", 1, "List the indexes", dot_schema::indexes;
     Cluster, ["leader"], "[transfer [NODE_ID]]", 2, "Show the leader, or have it hand over the lead", dot_cluster::leader;
     Statements, ["level", "consistency"], "[LEVEL]", 1, "Choose how new reads are: none, weak, linearizable, strong, auto", level;
     Results, ["mode"], "[MODE [TABLE]]", 2,
         "Choose how results look, such as box, csv, spreadsheet, json or line", mode;
     Cluster, ["nodes"], "", 0, "List the nodes of the cluster", dot_cluster::nodes;
     Results, ["nullvalue"], "TEXT", 1, "Print this for NULL", |shell, args| {
-        shell.look.null = args.first().cloned().unwrap_or_default();
+        shell.style.null = args.first().cloned().unwrap_or_default();
         Ok(())
     };
     Results, ["output"], "[FILE]", 1, "Write results to a file; without one, here again", dot_files::output;
@@ -97,16 +97,16 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Cluster, ["ready"], "", 0, "Show whether the node serves", dot_cluster::ready;
     Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster for good", dot_cluster::remove;
     Files, ["restore"], "[--force] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
-    Look, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
+    Inspect, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
     Results, ["separator"], "TEXT", 1, "Print this between the columns of a list", |shell, args| {
-        shell.look.separator = args.first().cloned().unwrap_or_default();
+        shell.style.separator = args.first().cloned().unwrap_or_default();
         Ok(())
     };
     Shell, ["show"], "", 0, "Show the settings", show;
     Cluster, ["status"], "[KEY]", 1, "Show everything about the node, as JSON", |shell, args| {
         dot_cluster::describe(shell, "/status", args)
     };
-    Look, ["tables"], "[PATTERN]", 1, "List the tables and views", dot_schema::tables;
+    Inspect, ["tables"], "[PATTERN]", 1, "List the tables and views", dot_schema::tables;
     Statements, ["timeout"], "[TIME]", 1, "Limit how long a statement may take, such as 30s or 5m", timeout;
     Results, ["timer"], "on|off", 1, "Print how long each statement took", |shell, args| {
         shell.session.has_timings = is_on(args)?;
@@ -118,7 +118,7 @@ pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
     let mut words = split(line).map_err(ShellError::message)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();
     let command = find(&name).map_err(ShellError::Message)?;
-    if words.len() > command.most {
+    if words.len() > command.max_args {
         return Err(usage(command));
     }
     (command.run)(shell, &words).map_err(|error| match error {
@@ -131,20 +131,20 @@ fn usage(command: &DotCommand) -> ShellError {
     ShellError::message(format!("usage: {}", command.usage()))
 }
 
-pub(super) fn misused<T>() -> Result<T, ShellError> {
+pub(super) fn usage_error<T>() -> Result<T, ShellError> {
     Err(ShellError::message(""))
 }
 
-/// By its name, or the beginning of it; else what may be meant.
+/// Finds a command by name or unique prefix; the error has suggestions.
 fn find(name: &str) -> Result<&'static DotCommand, String> {
     if let Some(exact) = COMMANDS.iter().find(|command| command.names.contains(&name)) {
         return Ok(exact);
     }
-    match begun(name)[..] {
+    match by_prefix(name)[..] {
         [(_, only)] => Ok(only),
         [] => {
-            let elsewhere = ELSEWHERE.iter().find(|(other, _)| *other == name);
-            let hint = elsewhere.map_or(".help lists them", |(_, hint)| hint);
+            let unsupported = UNSUPPORTED.iter().find(|(other, _)| *other == name);
+            let hint = unsupported.map_or(".help lists them", |(_, hint)| hint);
             Err(format!("there is no command .{name}; {hint}"))
         }
         [ref others @ .., (last, _)] => {
@@ -154,8 +154,8 @@ fn find(name: &str) -> Result<&'static DotCommand, String> {
     }
 }
 
-/// The commands that begin so, each with the first of its names that does.
-fn begun(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
+/// The commands with this prefix, each with its first matching name.
+fn by_prefix(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
     let begins = |command: &'static DotCommand| {
         let known = command.names.iter().find(|known| !name.is_empty() && known.starts_with(name));
         known.map(|known| (*known, command))
@@ -200,17 +200,17 @@ fn is_on(args: &[String]) -> Result<bool, ShellError> {
     match args.first().map(|word| word.to_lowercase()).as_deref() {
         Some("on" | "yes" | "1" | "true") => Ok(true),
         Some("off" | "no" | "0" | "false") => Ok(false),
-        _ => misused(),
+        _ => usage_error(),
     }
 }
 
 fn mode(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(name) = args.first() else {
-        return Ok(shell.output.line(shell.look.mode.name())?);
+        return Ok(shell.output.line(shell.style.mode.name())?);
     };
-    shell.look.mode = Mode::find(name).map_err(ShellError::Message)?;
+    shell.style.mode = Mode::find(name).map_err(ShellError::Message)?;
     if let Some(table) = args.get(1) {
-        shell.look.table.clone_from(table);
+        shell.style.table.clone_from(table);
     }
     Ok(())
 }
@@ -245,7 +245,7 @@ fn quit(_: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     match args.first().map(|status| status.parse()) {
         None => Ok(Flow::Quit(0)),
         Some(Ok(status)) => Ok(Flow::Quit(status)),
-        Some(Err(_)) => misused(),
+        Some(Err(_)) => usage_error(),
     }
 }
 
@@ -253,15 +253,15 @@ fn show(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let flag = |flag: bool| if flag { "on" } else { "off" }.to_owned();
     let all = [
         ("address", shell.session.nodes.client().address().to_owned()),
-        ("at", shell.session.past().unwrap_or("now").to_owned()),
+        ("at", shell.session.point_in_time().unwrap_or("now").to_owned()),
         ("bail", flag(shell.has_bail)),
         ("changes", flag(shell.has_changes)),
         ("db", shell.session.chosen_database().unwrap_or("(the default)").to_owned()),
-        ("headers", shell.look.headers.map_or_else(|| "as the mode has it".into(), flag)),
+        ("headers", shell.style.headers.map_or_else(|| "as the mode has it".into(), flag)),
         ("level", shell.session.level.clone()),
-        ("mode", shell.look.mode.name().to_owned()),
-        ("nullvalue", format!("{:?}", shell.look.null)),
-        ("separator", format!("{:?}", shell.look.separator)),
+        ("mode", shell.style.mode.name().to_owned()),
+        ("nullvalue", format!("{:?}", shell.style.null)),
+        ("separator", format!("{:?}", shell.style.separator)),
         ("timeout", format!("{:?}", shell.session.timeout)),
         ("timer", flag(shell.session.has_timings)),
     ];
@@ -278,11 +278,11 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let commands = match find(&name) {
         Ok(command) => vec![command],
         Err(why) => {
-            let begun = begun(&name);
-            if begun.is_empty() {
+            let by_prefix = by_prefix(&name);
+            if by_prefix.is_empty() {
                 return Err(ShellError::Message(why));
             }
-            begun.into_iter().map(|(_, command)| command).collect()
+            by_prefix.into_iter().map(|(_, command)| command).collect()
         }
     };
     for command in commands {
@@ -294,9 +294,9 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
 /// All commands by what they are for, a line for each.
 fn overview() -> String {
     let mut text = String::new();
-    for (task, heading) in TASKS {
+    for (category, heading) in CATEGORIES {
         text += &format!("{heading}\n");
-        for command in COMMANDS.iter().filter(|command| command.task == task) {
+        for command in COMMANDS.iter().filter(|command| command.category == category) {
             text += &format!("  {:<32} {}\n", command.short(), command.help);
         }
         text.push('\n');

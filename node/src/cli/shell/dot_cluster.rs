@@ -1,7 +1,7 @@
 //! Commands that ask about the cluster, or change it.
 
 use super::cell::Cell;
-use super::dot::misused;
+use super::dot::usage_error;
 use super::error::ShellError;
 use super::mode::{Mode, Printer};
 use super::nodes::error_message;
@@ -12,21 +12,21 @@ use crate::cli::client::{members, unauthorized_message};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// For an answer about the node.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout of a request about the node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prints objects as the rows of a result, with headings, in the present mode.
 pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> Result<(), ShellError> {
     // A list is for results, which have few columns; here it would be hard to read.
-    let mode = if shell.look.mode == Mode::List { Mode::Column } else { shell.look.mode };
-    let look = Style { mode, headers: Some(true), ..shell.look.clone() };
-    let mut printer = Printer::new(&look, &mut shell.output);
+    let mode = if shell.style.mode == Mode::List { Mode::Column } else { shell.style.mode };
+    let style = Style { mode, headers: Some(true), ..shell.style.clone() };
+    let mut printer = Printer::new(&style, &mut shell.output);
     printer.columns(columns.iter().map(|name| (*name).to_owned()).collect())?;
     for object in objects {
         let cell = |name: &&str| match &object[*name] {
-            Value::Null if mode.is_table() => Cell::Text(look.null.clone()),
+            Value::Null if mode.is_table() => Cell::Text(style.null.clone()),
             // `true` and `false`, not 1 and 0.
-            Value::Bool(value) if look.mode != Mode::Json => Cell::Text(value.to_string()),
+            Value::Bool(value) if style.mode != Mode::Json => Cell::Text(value.to_string()),
             value => Cell::parse(&value.to_string()),
         };
         printer.row(columns.iter().map(cell).collect())?;
@@ -35,14 +35,14 @@ pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> R
 }
 
 pub(super) fn nodes(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let nodes = members(&client.get("/nodes?nonvoters&ver=2")?);
     print(shell, &["id", "api_addr", "addr", "voter", "leader", "reachable", "error"], &nodes)
 }
 
 /// Prints what a path of the node answers, or the part of it that is named.
 pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result<(), ShellError> {
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let key = args.first().map(|key| format!("?key={}", escape(key))).unwrap_or_default();
     let value = client.get(&format!("{path}{key}"))?;
     let text = serde_json::to_string_pretty(&value).unwrap_or_default();
@@ -50,9 +50,9 @@ pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result
 }
 
 pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let at = client.address();
-    let answer = client.fetch("/readyz", PATIENCE);
+    let answer = client.fetch("/readyz", REQUEST_TIMEOUT);
     let answer = answer.map_err(|error| ShellError::message(format!("{at}: {error}")))?;
     let (status, text) = (answer.status().as_u16(), error_message(answer));
     match status {
@@ -69,12 +69,12 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
         [] => None,
         [what] if what == "transfer" => Some(json!({})),
         [what, id] if what == "transfer" => Some(json!({ "id": id })),
-        _ => return misused(),
+        _ => return usage_error(),
     };
     if to.is_some() {
-        shell.session.outside_transaction(".leader transfer")?;
+        shell.session.check_no_transaction(".leader transfer")?;
     }
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     if let Some(to) = to {
         client.post_json("/leader?wait", &to)?;
     }
@@ -83,9 +83,9 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 }
 
 pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let Some(id) = args.first() else { return misused() };
-    shell.session.outside_transaction(".remove")?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let Some(id) = args.first() else { return usage_error() };
+    shell.session.check_no_transaction(".remove")?;
+    let client = shell.session.nodes.reachable_client()?;
     if shell.may_ask() {
         crate::cli::members::confirm_removal(&client, id)?;
     }

@@ -1,6 +1,6 @@
 //! Commands that read and write files.
 
-use super::dot::misused;
+use super::dot::usage_error;
 use super::error::ShellError;
 use super::nodes::Server;
 use super::output::ShellOutput;
@@ -28,7 +28,7 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, rest) = flag(args, "--force");
-    let [file] = rest.as_slice() else { return misused() };
+    let [file] = rest.as_slice() else { return usage_error() };
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
@@ -38,7 +38,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     // Earlier output comes first.
     shell.output.flush()?;
     let state = shell.session.state()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let name = shell.session.database()?;
     let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
     let done = done.map_err(|error| interrupted(shell, error))?;
@@ -57,7 +57,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         _ => {}
     }
     let state = shell.session.state()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let path = format!("/db/backup?{state}&{parameters}");
     let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
     let mut script = BufReader::new(response.into_body().into_reader());
@@ -76,10 +76,10 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let (is_forced, rest) = flag(args, "--force");
     let (has_former_flag, rest) = flag(&rest, "--replace");
     let does_replace = is_forced || has_former_flag;
-    let [file] = rest.as_slice() else { return misused() };
-    shell.session.present(".restore")?;
-    shell.session.outside_transaction(".restore")?;
-    if let Server::Other(server) = shell.session.nodes.meet()?
+    let [file] = rest.as_slice() else { return usage_error() };
+    shell.session.check_not_historical(".restore")?;
+    shell.session.check_no_transaction(".restore")?;
+    if let Server::Other(server) = shell.session.nodes.detect_server()?
         && !does_replace
     {
         return Err(ShellError::message(format!(
@@ -87,7 +87,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
         )));
     }
     let name = shell.session.database()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     if does_replace
         && shell.may_ask()
         && let Some(content) = database::content(&client, &name)
@@ -112,7 +112,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 }
 
 pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
-    let [name] = args else { return misused() };
+    let [name] = args else { return usage_error() };
     if shell.scripts.len() >= MAX_DEPTH {
         return Err(ShellError::message(format!(
             "{name}: files are read within each other {MAX_DEPTH} deep at most"

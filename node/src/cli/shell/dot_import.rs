@@ -1,19 +1,19 @@
 //! `.import`: the rows of a text file become rows of a table, all or none.
 
-use super::dot::misused;
+use super::dot::usage_error;
 use super::error::ShellError;
 use super::import;
-use super::mode::{Mode, Style, USUAL_SEPARATOR};
+use super::mode::{Mode, Style, DEFAULT_SEPARATOR};
 use super::{Shell, visible};
 use crate::backup::import::{ImportOptions, Plan, encoding, separator};
 use crate::backup::input::Input;
 use std::path::Path;
 
 pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    shell.session.present(".import")?;
+    shell.session.check_not_historical(".import")?;
     let mut separator = None;
     let mut options =
-        ImportOptions { null: shell.look.null.clone(), is_literal: true, ..ImportOptions::default() };
+        ImportOptions { null: shell.style.null.clone(), is_literal: true, ..ImportOptions::default() };
     let mut words = Vec::new();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -33,16 +33,16 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
             _ => words.push(arg.as_str()),
         }
     }
-    let [file, table] = words[..] else { return misused() };
+    let [file, table] = words[..] else { return usage_error() };
     options.table = table.to_owned();
-    let separator = separator.or_else(|| usual(&shell.look, file));
+    let separator = separator.or_else(|| default_separator(&shell.style, file));
     options.separator = separator.as_deref().map(self::separator).transpose().map_err(anyhow::Error::from)?;
     // Standard input is the shell's own.
     let path = Path::new(".").join(file);
     let input =
         Input::open(if file == "-" { &path } else { Path::new(file) }).map_err(anyhow::Error::from)?;
     let known = import::columns(&mut shell.session, table)?;
-    let plan = Plan::new(&|| shell.session.may_go_on(), &input, &options, &known)?;
+    let plan = Plan::new(&|| shell.session.should_continue(), &input, &options, &known)?;
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
     shell.names = None;
     let count = done?;
@@ -56,12 +56,12 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 }
 
 /// What separates columns in the present mode; `None` if that is to be found out.
-fn usual(look: &Style, file: &str) -> Option<String> {
+fn default_separator(style: &Style, file: &str) -> Option<String> {
     let is_table = [".csv", ".tsv"].iter().any(|ending| file.to_ascii_lowercase().ends_with(ending));
-    match look.mode {
-        // In a pipe that is so from the start, whatever the file.
-        Mode::List if is_table && look.separator == USUAL_SEPARATOR => None,
-        Mode::List => Some(look.separator.clone()),
+    match style.mode {
+        // This is the default mode in a pipe, so it says nothing about the file.
+        Mode::List if is_table && style.separator == DEFAULT_SEPARATOR => None,
+        Mode::List => Some(style.separator.clone()),
         Mode::Tabs => Some("\t".into()),
         Mode::Csv => Some(",".into()),
         _ => None,

@@ -1,4 +1,4 @@
-//! Commands that tell what is in a database, and which databases there are.
+//! Commands that list databases and their schemas.
 
 use super::Shell;
 use super::cell::Cell;
@@ -11,28 +11,28 @@ use serde_json::json;
 use unicode_width::UnicodeWidthStr;
 
 /// SQLite's own tables are not shown.
-const OWN: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
-/// A terminal has so many columns.
-const WIDTH: usize = 80;
-/// Completion knows no more columns.
+const NOT_INTERNAL: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
+/// The assumed width of a terminal.
+const TERMINAL_WIDTH: usize = 80;
+/// The most columns that are loaded for completion.
 const MAX_NAMES: usize = 20_000;
 
 impl Shell {
     /// Names for completion: read at the first use, and again after a change of the schema.
     pub(super) fn names(&mut self) -> Names {
         if self.names.is_none() {
-            self.names = self.look_up();
+            self.names = self.load_names();
         }
         self.names.clone().unwrap_or_default()
     }
 
-    fn look_up(&mut self) -> Option<Names> {
-        let tables = format!("FROM sqlite_master AS m WHERE m.type IN ('table','view') AND m.{OWN}");
+    fn load_names(&mut self) -> Option<Names> {
+        let tables = format!("FROM sqlite_master AS m WHERE m.type IN ('table','view') AND m.{NOT_INTERNAL}");
         let columns = tables.replace(" WHERE", " LEFT JOIN pragma_table_info(m.name) AS p WHERE");
-        let all = self.session.glance(&format!("SELECT m.name, p.name {columns} LIMIT {MAX_NAMES}"));
+        let all = self.session.quick_query(&format!("SELECT m.name, p.name {columns} LIMIT {MAX_NAMES}"));
         // A broken view fails, and has no columns.
         let all =
-            all.or_else(|| self.session.glance(&format!("SELECT name, NULL {tables} LIMIT {MAX_NAMES}")));
+            all.or_else(|| self.session.quick_query(&format!("SELECT name, NULL {tables} LIMIT {MAX_NAMES}")));
         let mut names: Vec<(String, Vec<String>)> = Vec::new();
         for row in all?.0 {
             let mut cells = row.into_iter();
@@ -54,7 +54,7 @@ impl Shell {
         let names: Vec<String> =
             rows.into_iter().flatten().map(|cell| visible(&cell.text("")).into_owned()).collect();
         let widest = names.iter().map(|name| name.width()).max().unwrap_or(0) + 2;
-        let per_line = if self.output.is_terminal() { (WIDTH / widest).max(1) } else { 1 };
+        let per_line = if self.output.is_terminal() { (TERMINAL_WIDTH / widest).max(1) } else { 1 };
         // Down the columns, as in ls.
         let lines = names.len().div_ceil(per_line);
         for line in 0..lines {
@@ -71,7 +71,7 @@ impl Shell {
 
 pub(super) fn tables(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let sql = format!(
-        "SELECT name FROM sqlite_master WHERE type IN ('table','view') AND {OWN} AND name LIKE ? ORDER BY name"
+        "SELECT name FROM sqlite_master WHERE type IN ('table','view') AND {NOT_INTERNAL} AND name LIKE ? ORDER BY name"
     );
     shell.list(&sql, args.first())
 }
@@ -83,7 +83,7 @@ pub(super) fn indexes(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 
 pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let sql = format!(
-        "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL AND {OWN} AND tbl_name LIKE ? \
+        "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL AND {NOT_INTERNAL} AND tbl_name LIKE ? \
          ORDER BY tbl_name, type='table' DESC, type='view' DESC, name"
     );
     let pattern = args.first().map_or("%", String::as_str);
@@ -107,13 +107,13 @@ pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
 }
 
 pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
-    if shell.session.past().is_some() {
+    if shell.session.point_in_time().is_some() {
         return Err(ShellError::message(
             ".dbs: a node knows the databases of now only; quire restore --archive URL --list shows all that the archive has",
         ));
     }
-    shell.session.quire(".dbs")?;
-    let client = shell.session.nodes.client_that_answers()?;
+    shell.session.check_quire_server(".dbs")?;
+    let client = shell.session.nodes.reachable_client()?;
     let all = backup::databases(&client)?;
     print(shell, &["name", "page_size", "bytes", "index", "fenced"], &all)
 }

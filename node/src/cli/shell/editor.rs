@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 /// Entries that are kept.
-const HISTORY: usize = 5000;
+const MAX_HISTORY: usize = 5000;
 
 pub(super) struct Editor {
-    editor: rustyline::Editor<Help, FileHistory>,
+    editor: rustyline::Editor<ShellHelper, FileHistory>,
     history: Option<PathBuf>,
 }
 
@@ -32,13 +32,13 @@ impl Editor {
         let config = Config::builder()
             .completion_type(CompletionType::List)
             .history_ignore_space(true)
-            .max_history_size(HISTORY)
+            .max_history_size(MAX_HISTORY)
             .context("the history can't be kept")?
             // Where results go elsewhere, the prompt must not.
             .behavior(if stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = rustyline::Editor::with_config(config)?;
-        let help = Help { shell: shell.clone(), before: String::new(), files: FilenameCompleter::new() };
+        let help = ShellHelper { shell: shell.clone(), before: String::new(), files: FilenameCompleter::new() };
         editor.set_helper(Some(help));
         let mut history = history_file();
         if let Some(path) = &history
@@ -65,7 +65,7 @@ impl Editor {
 
     /// Adds an entry to the history and appends it to the file, so that shells that run at the same time keep
     /// each other's entries.
-    pub(super) fn remember(&mut self, entry: &str) {
+    pub(super) fn add_history(&mut self, entry: &str) {
         let added = self.editor.add_history_entry(entry.trim_end());
         if let (Ok(true), Some(path)) = (added, &self.history)
             && let Err(why) = self.editor.append_history(path)
@@ -99,14 +99,14 @@ fn prepare(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Completion and hints for the editor.
-struct Help {
+struct ShellHelper {
     shell: Rc<RefCell<Shell>>,
     /// The statement so far.
     before: String,
     files: FilenameCompleter,
 }
 
-impl Completer for Help {
+impl Completer for ShellHelper {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, pos: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
@@ -120,19 +120,19 @@ impl Completer for Help {
     }
 }
 
-impl Help {
+impl ShellHelper {
     fn names(&self) -> Names {
         // Nothing else borrows the shell while it waits for this line.
         self.shell.try_borrow_mut().map(|mut shell| shell.names()).unwrap_or_default()
     }
 }
 
-impl Hinter for Help {
+impl Hinter for ShellHelper {
     type Hint = String;
 }
 
-impl Highlighter for Help {}
+impl Highlighter for ShellHelper {}
 
-impl Validator for Help {}
+impl Validator for ShellHelper {}
 
-impl Helper for Help {}
+impl Helper for ShellHelper {}

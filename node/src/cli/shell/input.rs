@@ -15,7 +15,7 @@ pub(super) struct InputItem {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Gatherer {
+pub(super) struct InputBuffer {
     splitter: Splitter,
     /// The statement so far.
     pub(super) text: String,
@@ -25,29 +25,29 @@ pub(super) struct Gatherer {
     begins: u64,
 }
 
-impl Gatherer {
+impl InputBuffer {
     /// Takes a line, or several, without the last line's end; returns what is complete.
     pub(super) fn take(&mut self, lines: &str) -> Vec<InputItem> {
-        let mut pieces = Vec::new();
+        let mut items = Vec::new();
         for line in lines.split('\n') {
             self.lines += 1;
             if self.text.is_empty() && line.starts_with('.') {
-                pieces.push(InputItem { is_dot: true, text: line.trim_end().to_owned(), line: self.lines });
+                items.push(InputItem { is_dot: true, text: line.trim_end().to_owned(), line: self.lines });
                 continue;
             }
-            self.line(line, &mut pieces);
+            self.line(line, &mut items);
         }
-        pieces
+        items
     }
 
-    fn line(&mut self, line: &str, pieces: &mut Vec<InputItem>) {
+    fn line(&mut self, line: &str, items: &mut Vec<InputItem>) {
         let mut from = 0;
         for (at, byte) in line.bytes().enumerate() {
             if self.splitter.feed(byte) {
                 self.add(&line[from..=at]);
                 from = at + 1;
                 let text = std::mem::take(&mut self.text);
-                pieces.push(InputItem { is_dot: false, text, line: self.begins });
+                items.push(InputItem { is_dot: false, text, line: self.begins });
             }
         }
         self.splitter.feed(b'\n');
@@ -125,44 +125,44 @@ mod tests {
 
     #[test]
     fn statements_over_lines_and_lines_with_statements() {
-        let mut gatherer = Gatherer::default();
-        assert_eq!(gatherer.take("SELECT 1; SELECT 2;"), [sql("SELECT 1;", 1), sql("SELECT 2;", 1)]);
-        assert!(!gatherer.is_open());
-        assert_eq!(gatherer.take("  SELECT"), []);
-        assert!(gatherer.is_open());
-        assert_eq!(gatherer.take(".tables"), [], "within a statement, it is none");
-        assert_eq!(gatherer.awaits(), "");
-        assert_eq!(gatherer.take("';"), []);
-        assert_eq!(gatherer.awaits(), "'");
-        assert_eq!(gatherer.take("';  SELECT 3"), [sql("SELECT\n.tables\n';\n';", 2)]);
-        assert_eq!(gatherer.rest(), Some(sql("SELECT 3\n", 5)));
-        assert_eq!(gatherer.rest(), None);
-        assert_eq!(gatherer.take(".mode csv  "), [dot(".mode csv", 6)]);
+        let mut buffer = InputBuffer::default();
+        assert_eq!(buffer.take("SELECT 1; SELECT 2;"), [sql("SELECT 1;", 1), sql("SELECT 2;", 1)]);
+        assert!(!buffer.is_open());
+        assert_eq!(buffer.take("  SELECT"), []);
+        assert!(buffer.is_open());
+        assert_eq!(buffer.take(".tables"), [], "within a statement, it is none");
+        assert_eq!(buffer.awaits(), "");
+        assert_eq!(buffer.take("';"), []);
+        assert_eq!(buffer.awaits(), "'");
+        assert_eq!(buffer.take("';  SELECT 3"), [sql("SELECT\n.tables\n';\n';", 2)]);
+        assert_eq!(buffer.rest(), Some(sql("SELECT 3\n", 5)));
+        assert_eq!(buffer.rest(), None);
+        assert_eq!(buffer.take(".mode csv  "), [dot(".mode csv", 6)]);
     }
 
     #[test]
     fn triggers_have_semicolons() {
-        let mut gatherer = Gatherer::default();
+        let mut buffer = InputBuffer::default();
         let lines = ["CREATE TRIGGER t AFTER INSERT ON a BEGIN", "  DELETE FROM b;", "END;"];
-        assert_eq!(gatherer.take(lines[0]), []);
-        assert_eq!(gatherer.take(lines[1]), []);
-        assert_eq!(gatherer.take(lines[2]), [sql(&lines.join("\n"), 1)]);
-        assert_eq!(gatherer.take(&lines.join("\n")), [sql(&lines.join("\n"), 4)], "pasted");
+        assert_eq!(buffer.take(lines[0]), []);
+        assert_eq!(buffer.take(lines[1]), []);
+        assert_eq!(buffer.take(lines[2]), [sql(&lines.join("\n"), 1)]);
+        assert_eq!(buffer.take(&lines.join("\n")), [sql(&lines.join("\n"), 4)], "pasted");
     }
 
     #[test]
     fn comments_are_no_statements() {
-        let mut gatherer = Gatherer::default();
-        assert_eq!(gatherer.take("-- nothing; to do"), []);
-        assert!(!gatherer.is_open());
-        assert_eq!(gatherer.take(".quit"), [dot(".quit", 2)]);
-        assert_eq!(gatherer.take("/* open;"), []);
-        assert!(gatherer.is_open());
-        assert_eq!(gatherer.take(".x */"), []);
-        assert!(!gatherer.is_open());
-        gatherer.take("SELECT 'never");
-        gatherer.clear();
-        assert_eq!(gatherer.take("SELECT 1;"), [sql("SELECT 1;", 6)]);
+        let mut buffer = InputBuffer::default();
+        assert_eq!(buffer.take("-- nothing; to do"), []);
+        assert!(!buffer.is_open());
+        assert_eq!(buffer.take(".quit"), [dot(".quit", 2)]);
+        assert_eq!(buffer.take("/* open;"), []);
+        assert!(buffer.is_open());
+        assert_eq!(buffer.take(".x */"), []);
+        assert!(!buffer.is_open());
+        buffer.take("SELECT 'never");
+        buffer.clear();
+        assert_eq!(buffer.take("SELECT 1;"), [sql("SELECT 1;", 6)]);
     }
 
     #[test]

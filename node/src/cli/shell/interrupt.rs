@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Debug, Default)]
 pub(super) struct Interrupt {
     was_pressed: AtomicBool,
-    at_work: Mutex<Option<Client>>,
+    active_client: Mutex<Option<Client>>,
 }
 
 impl Interrupt {
@@ -31,20 +31,20 @@ impl Interrupt {
     }
 
     fn press(&self) {
-        let at_work = lock(&self.at_work);
+        let active_client = lock(&self.active_client);
         self.was_pressed.store(true, SeqCst);
-        if let Some(client) = &*at_work {
+        if let Some(client) = &*active_client {
             client.shutdown();
         }
     }
 
     /// Ctrl-C ends the requests of this client from now on.
     pub(super) fn arm(&self, client: &Client) {
-        let mut at_work = lock(&self.at_work);
+        let mut active_client = lock(&self.active_client);
         if self.was_pressed.load(SeqCst) {
             client.shutdown();
         }
-        *at_work = Some(client.clone());
+        *active_client = Some(client.clone());
     }
 
     /// Whether Ctrl-C was pressed since the last `clear`.

@@ -1,27 +1,27 @@
-//! Where a statement is wrong: its line, with a mark below the place.
+//! Shows where a statement is wrong: its line, with a caret below the error.
 
 use rusqlite::Connection;
 use unicode_width::UnicodeWidthStr;
 
-/// So many characters of a line are shown before and behind the place.
-const AROUND: usize = 36;
+/// Characters of a line that are shown before and after the error.
+const CONTEXT_CHARS: usize = 36;
 
 /// The line with the error, if that is known.
 pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
     let at = parsed(sql, error).or_else(|| named(sql, error))?;
-    let (before, behind) = sql.split_at_checked(at)?;
+    let (before, after) = sql.split_at_checked(at)?;
     let before = before.rsplit('\n').next().unwrap_or_default();
-    let behind = behind.split('\n').next().unwrap_or_default();
+    let after = after.split('\n').next().unwrap_or_default();
     let plain = |c: char| if c.is_control() { ' ' } else { c };
-    let skipped = before.chars().count().saturating_sub(AROUND);
+    let skipped = before.chars().count().saturating_sub(CONTEXT_CHARS);
     let cut = if skipped > 0 { "…" } else { "" };
     let before: String = cut.chars().chain(before.chars().skip(skipped)).map(plain).collect();
-    let more = if behind.chars().nth(AROUND).is_some() { "…" } else { "" };
-    let behind: String = behind.chars().take(AROUND).map(plain).collect();
-    Some(format!("  {before}{behind}{more}\n  {:width$}^", "", width = before.width()))
+    let more = if after.chars().nth(CONTEXT_CHARS).is_some() { "…" } else { "" };
+    let after: String = after.chars().take(CONTEXT_CHARS).map(plain).collect();
+    Some(format!("  {before}{after}{more}\n  {:width$}^", "", width = before.width()))
 }
 
-/// The place of a syntax error. SQLite finds it here as it does on the node, without the database.
+/// The offset of a syntax error. SQLite finds it here as it does on the node, without the database.
 fn parsed(sql: &str, error: &str) -> Option<usize> {
     match Connection::open_in_memory().ok()?.prepare(sql) {
         Err(rusqlite::Error::SqlInputError { msg, offset, .. }) if msg == error => offset.try_into().ok(),
@@ -29,7 +29,7 @@ fn parsed(sql: &str, error: &str) -> Option<usize> {
     }
 }
 
-/// The place of the name that isn't known, if the statement has it once.
+/// The offset of the unknown name, if the statement has it once.
 fn named(sql: &str, error: &str) -> Option<usize> {
     const KINDS: [&str; 5] =
         ["no such column: ", "no such table: ", "no such function: ", "column named ", "column name: "];

@@ -13,7 +13,7 @@ mod dot_import;
 mod dot_schema;
 mod editor;
 mod error;
-mod habits;
+mod aliases;
 pub(in crate::cli) mod import;
 mod input;
 mod interrupt;
@@ -21,7 +21,7 @@ mod mark;
 mod mode;
 mod nodes;
 mod output;
-mod past;
+mod pinned;
 mod reply;
 mod session;
 mod statement;
@@ -35,13 +35,13 @@ use anyhow::{Context as _, bail, ensure};
 use complete::Names;
 use editor::Editor;
 use error::ShellError;
-use input::{Gatherer, InputItem, read_line};
+use input::{InputBuffer, InputItem, read_line};
 use interrupt::Interrupt;
-use mode::{Mode, Printer, Style, USUAL_SEPARATOR};
+use mode::{Mode, Printer, Style, DEFAULT_SEPARATOR};
 use nodes::{Nodes, Server};
 use output::ShellOutput;
 pub(super) use output::visible;
-use past::ShellMoment;
+use pinned::PinnedState;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
 use statement::{StatementKind, kind};
@@ -56,7 +56,7 @@ use std::time::Instant;
 /// What the shell does after a statement or a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
-    Go,
+    Continue,
     /// Ends this input.
     Stop,
     /// Ends the shell with this exit status.
@@ -65,13 +65,13 @@ enum Flow {
 
 impl From<()> for Flow {
     fn from((): ()) -> Flow {
-        Flow::Go
+        Flow::Continue
     }
 }
 
 struct Shell {
     session: ShellSession,
-    look: Style,
+    style: Style,
     output: ShellOutput,
     /// Standard input is a terminal.
     is_interactive: bool,
@@ -98,9 +98,9 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     } else if sql.is_empty() {
         shell.input(&mut stdin().lock(), Some(""))
     } else {
-        let mut flow = Flow::Go;
+        let mut flow = Flow::Continue;
         for text in sql {
-            if flow == Flow::Go {
+            if flow == Flow::Continue {
                 flow = shell.input(&mut text.as_bytes(), None);
             }
         }
@@ -150,41 +150,41 @@ fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
 /// Reads lines at the prompt and runs what they say.
 fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
     let mut editor = Editor::new(shell)?;
-    let mut gatherer = Gatherer::default();
+    let mut buffer = InputBuffer::default();
     // What goes into the history: all lines of a statement.
     let mut entry = String::new();
     loop {
-        let prompt = shell.borrow().prompt(gatherer.is_open().then(|| gatherer.awaits()));
-        match editor.line(&prompt, &gatherer.text) {
+        let prompt = shell.borrow().prompt(buffer.is_open().then(|| buffer.awaits()));
+        match editor.line(&prompt, &buffer.text) {
             // Ctrl-D.
-            Err(ReadlineError::Eof) => return Ok(Flow::Go),
+            Err(ReadlineError::Eof) => return Ok(Flow::Continue),
             Err(ReadlineError::Interrupted) => {
-                gatherer.clear();
+                buffer.clear();
                 entry.clear();
             }
             Err(error) => return Err(error).context("reading from the terminal"),
             Ok(line) => {
                 let command = shell.borrow().command(&line);
-                if gatherer.is_open() && matches!(command.as_deref(), Some(".quit" | ".help")) {
+                if buffer.is_open() && matches!(command.as_deref(), Some(".quit" | ".help")) {
                     eprintln!(
                         "quire: a statement is open: {}; ends it, Ctrl-C discards it",
-                        gatherer.awaits()
+                        buffer.awaits()
                     );
                 }
-                let line = command.filter(|_| !gatherer.is_open()).unwrap_or(line);
-                shell.borrow_mut().look.room = editor.width();
+                let line = command.filter(|_| !buffer.is_open()).unwrap_or(line);
+                shell.borrow_mut().style.max_width = editor.width();
                 entry += &line;
-                let pieces = gatherer.take(&line);
-                if gatherer.is_open() {
+                let items = buffer.take(&line);
+                if buffer.is_open() {
                     entry.push('\n');
                 } else {
-                    editor.remember(&std::mem::take(&mut entry));
+                    editor.add_history(&std::mem::take(&mut entry));
                 }
                 let mut shell = shell.borrow_mut();
                 shell.session.nodes.resume();
-                for piece in pieces {
-                    match shell.piece(&piece, None) {
-                        Flow::Go => {}
+                for item in items {
+                    match shell.item(&item, None) {
+                        Flow::Continue => {}
                         Flow::Stop => break,
                         quit => return Ok(quit),
                     }
@@ -206,7 +206,7 @@ impl Shell {
         database.map(crate::core::name::check).transpose()?;
         let mut addresses = address.split(',').map(str::trim).filter(|address| !address.is_empty());
         let first = addresses.next().context("no address is given")?;
-        let asks = ClientArgs {
+        let client_args = ClientArgs {
             http_addr: first.to_owned(),
             user: user(args.user.as_ref())?,
             cacert: args.cacert.clone(),
@@ -214,7 +214,7 @@ impl Shell {
         };
         let others: Vec<&str> = addresses.collect();
         others.iter().try_for_each(|other| client::check(other))?;
-        let nodes = Nodes::new(Client::with(&asks)?, &others, interrupt);
+        let nodes = Nodes::new(Client::with(&client_args)?, &others, interrupt);
         let output = ShellOutput::stdout();
         let mode = match &args.mode {
             Some(name) => Mode::find(name).map_err(|why| anyhow::anyhow!("--mode {name}: {why}"))?,
@@ -225,19 +225,19 @@ impl Shell {
         };
         let level = args.level.as_deref().unwrap_or("weak");
         ensure!(LEVELS.contains(&level), "--level {level}: give one of {}", LEVELS.join(", "));
-        let past = time::resolve_optional("--at", args.at.as_deref())?
+        let pinned = time::resolve_optional("--at", args.at.as_deref())?
             .as_deref()
-            .map(ShellMoment::new)
+            .map(PinnedState::new)
             .transpose()?;
         Ok(Shell {
-            session: ShellSession::new(nodes, database, level, past),
-            look: Style {
+            session: ShellSession::new(nodes, database, level, pinned),
+            style: Style {
                 mode,
                 headers: args.headers.then_some(true),
                 null: args.nullvalue.clone().unwrap_or_default(),
-                separator: USUAL_SEPARATOR.into(),
+                separator: DEFAULT_SEPARATOR.into(),
                 table: "tab".into(),
-                room: None,
+                max_width: None,
             },
             output,
             is_interactive,
@@ -250,11 +250,11 @@ impl Shell {
     }
 
     fn greet(&mut self) -> anyhow::Result<()> {
-        let server = match self.session.nodes.meet().map_err(|why| anyhow::anyhow!("{why}"))? {
+        let server = match self.session.nodes.detect_server().map_err(|why| anyhow::anyhow!("{why}"))? {
             Server::Other(server) => server.clone(),
             _ => "a node of Quire".into(),
         };
-        self.session.nodes.learn_once();
+        self.session.nodes.discover_once();
         let address = self.session.nodes.client().address().to_owned();
         let version = env!("CARGO_PKG_VERSION");
         self.output.line(&format!("Quire shell {version} at {address}, {server}. Type .help for help."))?;
@@ -267,14 +267,14 @@ impl Shell {
 
     /// The command for a line that belongs to another shell.
     fn command(&self, line: &str) -> Option<String> {
-        habits::command(line, self.look.mode, self.session.has_timings)
+        aliases::command(line, self.style.mode, self.session.has_timings)
     }
 
     /// The prompt; within a statement, with what the text has to have before a semicolon ends it.
     fn prompt(&self, awaits: Option<&str>) -> String {
-        let past = self.session.past().map(|past| format!("@{past}")).unwrap_or_default();
+        let pinned = self.session.point_in_time().map(|pinned| format!("@{pinned}")).unwrap_or_default();
         let database = self.session.chosen_database().map(|name| format!(":{name}")).unwrap_or_default();
-        let prompt = format!("quire{database}{past}{}> ", self.session.mark());
+        let prompt = format!("quire{database}{pinned}{}> ", self.session.mark());
         match awaits {
             Some(awaits) => format!("{:>width$}", format!("{awaits}...> "), width = prompt.len()),
             None => prompt,
@@ -283,35 +283,35 @@ impl Shell {
 
     /// Runs all of an input, whose name is for errors.
     fn input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
-        let mut gatherer = Gatherer::default();
+        let mut buffer = InputBuffer::default();
         loop {
-            let pieces = match read_line(input) {
-                Ok(Some(line)) => gatherer.take(&line),
+            let items = match read_line(input) {
+                Ok(Some(line)) => buffer.take(&line),
                 Ok(None) => break,
                 Err(error) => {
-                    let line = gatherer.lines + 1;
+                    let line = buffer.lines + 1;
                     return self.failed(&ShellError::message(format!("reading the input: {error}")), line, name);
                 }
             };
-            for piece in pieces {
-                let flow = self.piece(&piece, name);
-                if flow != Flow::Go {
+            for item in items {
+                let flow = self.item(&item, name);
+                if flow != Flow::Continue {
                     return flow;
                 }
             }
             // Learns the other nodes while this one answers. A single statement needs no others.
             if name.is_some() {
-                self.session.nodes.learn_once();
+                self.session.nodes.discover_once();
             }
         }
-        gatherer.rest().map_or(Flow::Go, |piece| self.piece(&piece, name))
+        buffer.rest().map_or(Flow::Continue, |item| self.item(&item, name))
     }
 
-    fn piece(&mut self, piece: &InputItem, input: Option<&str>) -> Flow {
-        let text = &piece.text;
-        let done = if piece.is_dot { dot::run(self, text) } else { self.statement(text).map(Flow::from) };
+    fn item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
+        let text = &item.text;
+        let done = if item.is_dot { dot::run(self, text) } else { self.statement(text).map(Flow::from) };
         let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output));
-        done.unwrap_or_else(|error| self.failed(&error, piece.line, input))
+        done.unwrap_or_else(|error| self.failed(&error, item.line, input))
     }
 
     /// Whether a destructive command asks first: it was typed at the prompt.
@@ -324,23 +324,23 @@ impl Shell {
             return Flow::Quit(CLOSED_OUTPUT);
         }
         let _ = self.output.flush();
-        let place = match input {
+        let location = match input {
             Some("") => format!(" near line {line}"),
             Some(name) => format!(" near line {line} of {name}"),
             None => String::new(),
         };
-        eprintln!("Error{place}: {}", visible(&error.to_string()));
+        eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
         match error {
             _ if self.has_bail => Flow::Quit(1),
             ShellError::Interrupted(_) => Flow::Stop,
-            _ => Flow::Go,
+            _ => Flow::Continue,
         }
     }
 
     fn statement(&mut self, sql: &str) -> Result<(), ShellError> {
         let began = Instant::now();
-        let mut printer = Printer::new(&self.look, &mut self.output);
+        let mut printer = Printer::new(&self.style, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
         let ended = printer.end(ran.is_ok());
         let kind = kind(sql);
@@ -349,13 +349,13 @@ impl Shell {
         }
         let summary = ran.map_err(|error| match error {
             ShellError::Message(why) if self.is_interactive => {
-                let place = mark::mark(sql, &why).map(|place| format!("\n{place}"));
-                ShellError::Message(why + &place.unwrap_or_default())
+                let location = mark::mark(sql, &why).map(|location| format!("\n{location}"));
+                ShellError::Message(why + &location.unwrap_or_default())
             }
             error => error,
         })?;
         ended?;
-        if let Some(what) = statement::passing(sql)
+        if let Some(what) = statement::connection_scoped(sql)
             && self.session.has_own_connections()
         {
             eprintln!("quire: {what} lasts as long as its statement, which has a connection to itself");

@@ -10,7 +10,7 @@ use std::io;
 use unicode_width::UnicodeWidthStr;
 
 /// Default separator of a list's columns.
-pub(super) const USUAL_SEPARATOR: &str = "|";
+pub(super) const DEFAULT_SEPARATOR: &str = "|";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -45,7 +45,7 @@ pub(super) const MODES: [(&str, Mode); 12] = [
 ];
 
 impl Mode {
-    /// By its name, or the beginning of it.
+    /// Finds a mode by name or unique prefix.
     pub(super) fn named(name: &str) -> Option<Mode> {
         let name = name.to_ascii_lowercase();
         let exact = MODES.iter().find(|(known, _)| *known == name);
@@ -85,12 +85,12 @@ pub(super) struct Style {
     pub(super) separator: String,
     /// The table of INSERT statements.
     pub(super) table: String,
-    /// How many characters a line of the terminal has.
-    pub(super) room: Option<usize>,
+    /// The terminal's width in characters.
+    pub(super) max_width: Option<usize>,
 }
 
 pub(super) struct Printer<'a> {
-    look: &'a Style,
+    style: &'a Style,
     output: &'a mut ShellOutput,
     names: Vec<String>,
     rows: u64,
@@ -98,8 +98,8 @@ pub(super) struct Printer<'a> {
 }
 
 impl<'a> Printer<'a> {
-    pub(super) fn new(look: &'a Style, output: &'a mut ShellOutput) -> Printer<'a> {
-        Printer { look, output, names: Vec::new(), rows: 0, table: None }
+    pub(super) fn new(style: &'a Style, output: &'a mut ShellOutput) -> Printer<'a> {
+        Printer { style, output, names: Vec::new(), rows: 0, table: None }
     }
 
     /// Ends the result, which may be incomplete because of an error.
@@ -110,7 +110,7 @@ impl<'a> Printer<'a> {
         if let Some(mut table) = self.table {
             return table.end(self.output);
         }
-        if self.look.mode == Mode::Json && !self.names.is_empty() {
+        if self.style.mode == Mode::Json && !self.names.is_empty() {
             // An incomplete result gets no end mark, so that no reader takes it for complete.
             let end = if !is_complete { "" } else { "]" };
             let begin = if self.rows == 0 { "[" } else { "" };
@@ -121,12 +121,12 @@ impl<'a> Printer<'a> {
 
     /// Whether a person reads the result, rather than a program that relies on its form.
     fn is_for_people(&self) -> bool {
-        self.output.is_terminal() && (self.look.mode.is_table() || self.look.mode == Mode::Line)
+        self.output.is_terminal() && (self.style.mode.is_table() || self.style.mode == Mode::Line)
     }
 
     /// The text for NULL, which people must be able to tell from the empty text.
     fn null(&self) -> &'a str {
-        if self.look.null.is_empty() && self.is_for_people() { "NULL" } else { &self.look.null }
+        if self.style.null.is_empty() && self.is_for_people() { "NULL" } else { &self.style.null }
     }
 
     fn values(&self, row: &[Cell], separator: &str, form: impl Fn(&Cell) -> String) -> String {
@@ -137,20 +137,20 @@ impl<'a> Printer<'a> {
 impl Rows for Printer<'_> {
     fn columns(&mut self, names: Vec<String>) -> io::Result<()> {
         self.names = names;
-        let headers = self.look.headers.unwrap_or_else(|| self.look.mode.has_headers());
-        let mode = self.look.mode;
+        let headers = self.style.headers.unwrap_or_else(|| self.style.mode.has_headers());
+        let mode = self.style.mode;
         if mode == Mode::Spreadsheet {
             self.output.mark_encoding()?;
         }
         if mode.is_table() {
-            let room = self.look.room.filter(|_| mode == Mode::Table && self.output.is_terminal());
-            self.table = Some(TextTable::new(mode, &self.names, headers, self.null(), room));
+            let max_width = self.style.max_width.filter(|_| mode == Mode::Table && self.output.is_terminal());
+            self.table = Some(TextTable::new(mode, &self.names, headers, self.null(), max_width));
         }
         if !headers {
             return Ok(());
         }
         match mode {
-            Mode::List => self.output.line(&self.names.join(&self.look.separator)),
+            Mode::List => self.output.line(&self.names.join(&self.style.separator)),
             Mode::Tabs => self.output.line(&self.names.join("\t")),
             Mode::Csv => {
                 let names: Vec<String> = self.names.iter().map(|name| csv(name, "")).collect();
@@ -174,8 +174,8 @@ impl Rows for Printer<'_> {
             return table.row(row, self.output);
         }
         let null = self.null();
-        let line = match self.look.mode {
-            Mode::List => self.values(&row, &self.look.separator, |cell| cell.text(null)),
+        let line = match self.style.mode {
+            Mode::List => self.values(&row, &self.style.separator, |cell| cell.text(null)),
             Mode::Tabs => self.values(&row, "\t", |cell| cell.text(null)),
             Mode::Csv => self.values(&row, ",", |cell| match cell {
                 Cell::Null => null.to_owned(),
@@ -195,11 +195,11 @@ impl Rows for Printer<'_> {
             }),
             Mode::Quote => self.values(&row, ",", Cell::literal),
             Mode::Insert => {
-                let headers = self.look.headers.unwrap_or(false);
+                let headers = self.style.headers.unwrap_or(false);
                 let names: Vec<String> = self.names.iter().map(|name| quoted(name)).collect();
                 let names = if headers { format!("({})", names.join(",")) } else { String::new() };
                 let values = self.values(&row, ",", Cell::literal);
-                format!("INSERT INTO {}{names} VALUES({values});", quoted(&self.look.table))
+                format!("INSERT INTO {}{names} VALUES({values});", quoted(&self.style.table))
             }
             Mode::Json => {
                 let pairs = self.names.iter().zip(&row);

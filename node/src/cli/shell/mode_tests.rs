@@ -3,27 +3,27 @@ use crate::cli::shell::reply;
 use std::fs;
 
 /// What is printed of an answer.
-fn printed(look: &Style, answer: &str) -> String {
+fn printed(style: &Style, answer: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut output = ShellOutput::file(file.path()).unwrap();
-    let mut printer = Printer::new(look, &mut output);
+    let mut printer = Printer::new(style, &mut output);
     let read = reply::read(answer.as_bytes(), &mut printer);
     printer.end(read.is_ok()).unwrap();
     output.flush().unwrap();
     fs::read_to_string(file.path()).unwrap()
 }
 
-fn look(mode: Mode) -> Style {
-    Style { mode, headers: None, null: String::new(), separator: "|".into(), table: "tab".into(), room: None }
+fn style(mode: Mode) -> Style {
+    Style { mode, headers: None, null: String::new(), separator: "|".into(), table: "tab".into(), max_width: None }
 }
 
 const ANSWER: &str = r#"{"results":[{"columns":["id","na\"me","data"],"types":["integer","text","blob"],"values":[
     [1,"it's, \"é\"\u001b[2J",[0,255]],[-2.5,null,null],[3,"two\nlines",[]],[true,"","a|b"]]}]}"#;
 
 fn golden(mode: Mode, expected: &str) {
-    let mut look = look(mode);
-    look.null = "NIL".into();
-    assert_eq!(printed(&look, ANSWER), expected.trim_start_matches('\n'), "{}", mode.name());
+    let mut style = style(mode);
+    style.null = "NIL".into();
+    assert_eq!(printed(&style, ANSWER), expected.trim_start_matches('\n'), "{}", mode.name());
 }
 
 #[test]
@@ -128,7 +128,7 @@ id    na"me           data
 
 #[test]
 fn headers_nothing_and_nothing_to_show() {
-    let with = |mode, headers| Style { headers, ..look(mode) };
+    let with = |mode, headers| Style { headers, ..style(mode) };
     let one = r#"{"results":[{"columns":["a","b c"],"types":["",""],"values":[[1,2]]}]}"#;
     assert_eq!(printed(&with(Mode::List, Some(true)), one), "a|b c\n1|2\n");
     assert_eq!(printed(&with(Mode::Csv, Some(true)), one), "a,b c\n1,2\n");
@@ -137,11 +137,11 @@ fn headers_nothing_and_nothing_to_show() {
     assert_eq!(printed(&with(Mode::Insert, Some(true)), one), "INSERT INTO tab(a,\"b c\") VALUES(1,2);\n");
     assert_eq!(printed(&with(Mode::Column, Some(false)), one), "1  2\n");
     let none = r#"{"results":[{"columns":["a"],"types":[""]}]}"#;
-    assert_eq!(printed(&look(Mode::Json), none), "[]\n");
-    assert_eq!(printed(&look(Mode::Table), none), "");
-    assert_eq!(printed(&look(Mode::Json), r#"{"results":[{"rows_affected":1}]}"#), "");
+    assert_eq!(printed(&style(Mode::Json), none), "[]\n");
+    assert_eq!(printed(&style(Mode::Table), none), "");
+    assert_eq!(printed(&style(Mode::Json), r#"{"results":[{"rows_affected":1}]}"#), "");
     let cut = r#"{"results":[{"columns":["a"],"types":[""],"values":[[1],"#;
-    assert_eq!(printed(&look(Mode::Json), cut), "[{\"a\":1}\n", "it must not look complete");
+    assert_eq!(printed(&style(Mode::Json), cut), "[{\"a\":1}\n", "it must not look complete");
 }
 
 #[test]
@@ -151,10 +151,10 @@ fn tables_of_wide_characters_long_blobs_and_many_rows() {
         format!(r#"{{"results":[{{"columns":["a","b"],"types":["",""],"values":[["日本\tx",[{blob}]]]}}]}}"#);
     let shown = format!("x'{}…' (40 bytes)", "07".repeat(16));
     let expected = format!("a          b\n---------  {}\n日本    x  {shown}\n", "-".repeat(47));
-    assert_eq!(printed(&look(Mode::Column), &answer), expected);
+    assert_eq!(printed(&style(Mode::Column), &answer), expected);
     let rows = (0..5000).map(|n| format!("[{n}]")).collect::<Vec<_>>().join(",");
     let answer = format!(r#"{{"results":[{{"columns":["a"],"types":[""],"values":[{rows},[1234567]]}}]}}"#);
-    let lines = printed(&look(Mode::Table), &answer);
+    let lines = printed(&style(Mode::Table), &answer);
     assert_eq!(lines.lines().count(), 5001 + 4);
     assert!(lines.contains("| 4999 |\n| 1234567 |\n+------+\n"), "a wider row widens its line");
 }
@@ -177,6 +177,6 @@ fn a_spreadsheet_gets_text_as_text() {
 "é ""1""",
 "'2026-05-01","'TRUE"
 "#;
-    assert_eq!(printed(&look(Mode::Spreadsheet), answer), format!("\u{feff}{expected}"));
-    assert!(printed(&look(Mode::Csv), answer).starts_with("=1+1,@SUM(A1:A2)\n"));
+    assert_eq!(printed(&style(Mode::Spreadsheet), answer), format!("\u{feff}{expected}"));
+    assert!(printed(&style(Mode::Csv), answer).starts_with("=1+1,@SUM(A1:A2)\n"));
 }

@@ -1,9 +1,9 @@
 //! The nodes that the shell knows, and requests that find one that answers.
 //!
 //! A request goes to the node that answered last. If that one can't be reached, or says that nobody leads,
-//! the request was certainly not done: it goes to the next one, and so on, until [`PATIENCE`] is over. If a
+//! the request was certainly not done: it goes to the next one, and so on, until [`FAILOVER_TIMEOUT`] is over. If a
 //! connection breaks during a request, the shell repeats only a request that is safe to repeat. The others
-//! are learnt from `/nodes`, and asked only over the same scheme as the first: a password that was given for
+//! are discovered from `/nodes`, and asked only over the same scheme as the first: a password that was given for
 //! HTTPS is sent to nobody in the clear.
 
 use super::error::ShellError;
@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use ureq::{Body, Timeout, http::Response};
 
 /// How long a request looks for a node that takes it.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Between two rounds.
-const PAUSE: Duration = Duration::from_millis(200);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay between two rounds over all nodes.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Timeout of `/readyz`.
-const MEET: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Server {
@@ -38,7 +38,7 @@ pub(super) struct Nodes {
     known: Vec<String>,
     at: usize,
     pub(super) server: Server,
-    has_learnt: bool,
+    has_discovered: bool,
     interrupt: Arc<Interrupt>,
 }
 
@@ -47,10 +47,10 @@ pub(super) struct NodeRequest<'a> {
     pub(super) path: &'a str,
     /// JSON for POST; `None` for GET.
     pub(super) body: Option<&'a str>,
-    /// Doing it twice does no harm.
+    /// Whether it is idempotent.
     pub(super) is_repeatable: bool,
-    /// How long the answer may take to begin.
-    pub(super) patience: Duration,
+    /// Timeout for the first byte of the response.
+    pub(super) timeout: Duration,
 }
 
 impl Nodes {
@@ -58,7 +58,7 @@ impl Nodes {
     pub(super) fn new(client: Client, others: &[&str], interrupt: Arc<Interrupt>) -> Nodes {
         let known = std::iter::once(client.address().to_owned());
         let known = known.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
-        Nodes { client, known, at: 0, server: Server::Unknown, has_learnt: false, interrupt }
+        Nodes { client, known, at: 0, server: Server::Unknown, has_discovered: false, interrupt }
     }
 
     /// A client of the node that answered last. Ctrl-C ends its requests.
@@ -68,9 +68,9 @@ impl Nodes {
     }
 
     /// The same, for another node if the last one no longer answers.
-    pub(super) fn client_that_answers(&mut self) -> Result<Client, ShellError> {
-        let ask = NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, patience: MEET };
-        match self.ask(ask) {
+    pub(super) fn reachable_client(&mut self) -> Result<Client, ShellError> {
+        let request = NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, timeout: PROBE_TIMEOUT };
+        match self.send(request) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
             // It answers, even if with a refusal.
             _ => Ok(self.client()),
@@ -81,7 +81,7 @@ impl Nodes {
         self.interrupt.was_pressed()
     }
 
-    /// Goes on after Ctrl-C.
+    /// Resumes after Ctrl-C.
     pub(super) fn resume(&mut self) {
         if self.interrupt.was_pressed() {
             self.client = self.client.renewed();
@@ -89,102 +89,102 @@ impl Nodes {
         }
     }
 
-    pub(super) fn meet(&mut self) -> Result<&Server, ShellError> {
+    pub(super) fn detect_server(&mut self) -> Result<&Server, ShellError> {
         if self.server == Server::Unknown {
-            self.client_that_answers()?;
+            self.reachable_client()?;
         }
         Ok(&self.server)
     }
 
-    /// Finds a node that answers this.
-    pub(super) fn ask(&mut self, ask: NodeRequest<'_>) -> Result<Response<Body>, ShellError> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Sends a request, failing over to other nodes.
+    pub(super) fn send(&mut self, request: NodeRequest<'_>) -> Result<Response<Body>, ShellError> {
+        let deadline = Instant::now() + FAILOVER_TIMEOUT;
         let (first, mut tries) = (self.at, 0);
         loop {
             if self.was_interrupted() {
                 return Err(ShellError::Interrupted(""));
             }
             let client = self.client();
-            let why = match self.once(&client, ask) {
+            let why = match self.attempt(&client, request) {
                 Ok(response) => {
                     if self.at != first {
                         eprintln!("quire: now at {}", client.address());
-                        self.learn();
+                        self.discover();
                     }
                     return Ok(response);
                 }
-                Err(Refused::Final(error)) => return Err(error),
-                Err(Refused::Silent(error)) => {
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::TimedOut(error)) => {
                     // The stream may pause for long.
-                    self.turn();
+                    self.next_node();
                     return Err(error);
                 }
-                Err(Refused::Elsewhere(why)) => why,
+                Err(AttemptError::Retryable(why)) => why,
             };
             tries += 1;
             let is_round = tries % self.known.len() == 0;
             // If no node has ever answered, the address is probably wrong.
-            let is_hopeless = is_round && self.server == Server::Unknown;
-            if is_hopeless {
+            let is_unreachable = is_round && self.server == Server::Unknown;
+            if is_unreachable {
                 return Err(ShellError::message(format!(
                     "{why}; start the node, or name another: quire shell HOST:PORT"
                 )));
             }
-            if Instant::now() + PAUSE >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(ShellError::message(why));
             }
             if tries == 1 {
-                eprintln!("quire: {why}; looking for another node for up to {} s", PATIENCE.as_secs());
+                eprintln!("quire: {why}; looking for another node for up to {} s", FAILOVER_TIMEOUT.as_secs());
             }
             if is_round {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
-            self.turn();
+            self.next_node();
         }
     }
 
     /// Sends the next request to the next node.
-    fn turn(&mut self) {
+    fn next_node(&mut self) {
         self.at = (self.at + 1) % self.known.len();
         self.client = self.client.at(&self.known[self.at]);
     }
 
-    fn once(&mut self, client: &Client, ask: NodeRequest<'_>) -> Result<Response<Body>, Refused> {
-        let sent = match ask.body {
-            Some(body) => client.send(ask.path, body, ask.patience),
-            None => client.fetch(ask.path, ask.patience),
+    fn attempt(&mut self, client: &Client, request: NodeRequest<'_>) -> Result<Response<Body>, AttemptError> {
+        let sent = match request.body {
+            Some(body) => client.send(request.path, body, request.timeout),
+            None => client.fetch(request.path, request.timeout),
         };
         let at = client.address();
         match sent {
             Ok(response) => {
                 self.recognize(&response);
                 match response.status().as_u16() {
-                    503 => Err(Refused::Elsewhere(format!("{at}: {}", error_message(response)))),
-                    401 => match ask.path.strip_prefix("/db/request").filter(|_| ask.is_repeatable) {
+                    503 => Err(AttemptError::Retryable(format!("{at}: {}", error_message(response)))),
+                    401 => match request.path.strip_prefix("/db/request").filter(|_| request.is_repeatable) {
                         // Users who may only read use another path.
                         Some(rest) => {
-                            self.once(client, NodeRequest { path: &format!("/db/query{rest}"), ..ask })
+                            self.attempt(client, NodeRequest { path: &format!("/db/query{rest}"), ..request })
                         }
-                        None => Err(Refused::Final(ShellError::message(unauthorized_message(at)))),
+                        None => Err(AttemptError::Final(ShellError::message(unauthorized_message(at)))),
                     },
                     _ => Ok(response),
                 }
             }
             Err(_) if self.interrupt.was_pressed() => {
-                let doubt = if ask.is_repeatable { "" } else { "; it may or may not have been done" };
-                Err(Refused::Final(ShellError::Interrupted(doubt)))
+                let suffix = if request.is_repeatable { "" } else { "; it may or may not have been done" };
+                Err(AttemptError::Final(ShellError::Interrupted(suffix)))
             }
             Err(error) if was_not_sent(&error) => {
-                Err(Refused::Elsewhere(format!("{at} does not answer ({})", describe_error(&error))))
+                Err(AttemptError::Retryable(format!("{at} does not answer ({})", describe_error(&error))))
             }
-            Err(error) if is_of_tls(&error) => {
-                Err(Refused::Final(ShellError::message(format!("{at}: {error}"))))
+            Err(error) if is_tls_error(&error) => {
+                Err(AttemptError::Final(ShellError::message(format!("{at}: {error}"))))
             }
-            Err(ureq::Error::Timeout(_)) if ask.is_repeatable => {
-                Err(Refused::Silent(ShellError::message(format!("{at} took longer than {:?}", ask.patience))))
+            Err(ureq::Error::Timeout(_)) if request.is_repeatable => {
+                Err(AttemptError::TimedOut(ShellError::message(format!("{at} took longer than {:?}", request.timeout))))
             }
-            Err(error) if ask.is_repeatable => {
-                Err(Refused::Elsewhere(format!("{at} does not answer ({})", describe_error(&error))))
+            Err(error) if request.is_repeatable => {
+                Err(AttemptError::Retryable(format!("{at} does not answer ({})", describe_error(&error))))
             }
             Err(error) => {
                 let why = ShellError::message(format!(
@@ -192,8 +192,8 @@ impl Nodes {
                      before you try again",
                     describe_error(&error)
                 ));
-                let is_silent = matches!(error, ureq::Error::Timeout(_));
-                Err(if is_silent { Refused::Silent(why) } else { Refused::Final(why) })
+                let is_timeout = matches!(error, ureq::Error::Timeout(_));
+                Err(if is_timeout { AttemptError::TimedOut(why) } else { AttemptError::Final(why) })
             }
         }
     }
@@ -208,15 +208,15 @@ impl Nodes {
     }
 
     /// Reads `/nodes` once, after the first answer.
-    pub(super) fn learn_once(&mut self) {
-        if self.server != Server::Unknown && !self.has_learnt {
-            self.learn();
+    pub(super) fn discover_once(&mut self) {
+        if self.server != Server::Unknown && !self.has_discovered {
+            self.discover();
         }
     }
 
     /// Updates the nodes from `/nodes`. They stay as they are if that fails.
-    fn learn(&mut self) {
-        self.has_learnt = true;
+    fn discover(&mut self) {
+        self.has_discovered = true;
         for address in self.client().members().unwrap_or_default() {
             if !self.known.contains(&address) {
                 self.known.push(address);
@@ -225,12 +225,12 @@ impl Nodes {
     }
 }
 
-enum Refused {
+enum AttemptError {
     /// The request had no effect, or can be repeated: the next node may get it.
-    Elsewhere(String),
+    Retryable(String),
     Final(ShellError),
     /// The node took it, and did not answer in time.
-    Silent(ShellError),
+    TimedOut(ShellError),
 }
 
 /// Whether the request certainly didn't reach the node.
@@ -250,7 +250,7 @@ pub(super) fn was_not_sent(error: &ureq::Error) -> bool {
     }
 }
 
-fn is_of_tls(error: &ureq::Error) -> bool {
+fn is_tls_error(error: &ureq::Error) -> bool {
     let inner = |error: &std::io::Error| error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
     match error {
         ureq::Error::Tls(_) | ureq::Error::Rustls(_) | ureq::Error::Pem(_) | ureq::Error::BadUri(_) => true,
@@ -281,14 +281,14 @@ mod tests {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let [first, second] = [&still, &other].map(|listener| listener.local_addr().unwrap().to_string());
         let mut nodes = Nodes::new(Client::new(&first), &[&second], Arc::default());
-        let patience = Duration::from_millis(500);
+        let timeout = Duration::from_millis(500);
         for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {
-            let ask = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, patience };
+            let request = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, timeout };
             assert_eq!(nodes.client().address(), format!("http://{first}"));
-            let error_message = nodes.ask(ask).unwrap_err().to_string();
+            let error_message = nodes.send(request).unwrap_err().to_string();
             assert!(error_message.contains(why) && error_message.contains(&first), "{error_message}");
             assert_eq!(nodes.client().address(), format!("http://{second}"));
-            nodes.turn();
+            nodes.next_node();
         }
     }
 }

@@ -181,12 +181,12 @@ seed! { Values, "rows",
 pub(super) struct CollectedRows(pub(super) Vec<Vec<Cell>>);
 
 /// Most rows of the shell's own queries.
-pub(super) const MAX_KEPT: usize = 100_000;
+pub(super) const MAX_COLLECTED_ROWS: usize = 100_000;
 
 impl Rows for CollectedRows {
     fn row(&mut self, row: Vec<Cell>) -> io::Result<()> {
-        if self.0.len() == MAX_KEPT {
-            return Err(io::Error::other(format!("there are more than {MAX_KEPT}")));
+        if self.0.len() == MAX_COLLECTED_ROWS {
+            return Err(io::Error::other(format!("there are more than {MAX_COLLECTED_ROWS}")));
         }
         self.0.push(row);
         Ok(())

@@ -8,7 +8,7 @@
 use super::cell::Cell;
 use super::error::ShellError;
 use super::nodes::{NodeRequest, Nodes, Server, error_message, describe_error, was_not_sent};
-use super::past::ShellMoment;
+use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
@@ -19,11 +19,11 @@ use std::time::Duration;
 use ureq::{Body, http::Response};
 
 /// Extra time for an answer, beyond a statement's own timeout.
-const GRACE: Duration = Duration::from_secs(20);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
 /// The longest duration and the longest pause of a transaction that a node allows.
-const TRANSACTION: &str = "timeout=1h&idle=60s";
+const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 /// Timeout of completion's queries.
-const GLANCE: Duration = Duration::from_secs(2);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -46,7 +46,7 @@ pub(in crate::cli) struct ShellSession {
     is_chosen: bool,
     pub(super) level: String,
     /// Which past state is read.
-    past: Option<ShellMoment>,
+    pinned: Option<PinnedState>,
     /// How long a statement may take.
     pub(super) timeout: Duration,
     /// Whether requests ask for the server's time.
@@ -59,14 +59,14 @@ impl ShellSession {
         nodes: Nodes,
         database: Option<&str>,
         level: &str,
-        past: Option<ShellMoment>,
+        pinned: Option<PinnedState>,
     ) -> ShellSession {
         ShellSession {
             nodes,
             database: database.unwrap_or(MAIN).to_owned(),
             is_chosen: database.is_some(),
             level: level.to_owned(),
-            past,
+            pinned,
             timeout: Duration::from_secs(30),
             has_timings: false,
             transaction: Transaction::None,
@@ -90,8 +90,8 @@ impl ShellSession {
 
     /// The cluster's databases; none if the user may not list them, or the server is rqlite.
     fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
-        let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, patience: GRACE };
-        let mut response = match self.nodes.ask(request) {
+        let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, timeout: RESPONSE_MARGIN };
+        let mut response = match self.nodes.send(request) {
             Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Vec::new());
             }
@@ -116,11 +116,11 @@ impl ShellSession {
         }
     }
 
-    /// Goes on with another database.
+    /// Switches to another database.
     pub(super) fn switch(&mut self, name: &str) -> Result<(), ShellError> {
         crate::core::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
-        self.outside_transaction(".db")?;
-        self.quire(".db")?;
+        self.check_no_transaction(".db")?;
+        self.check_quire_server(".db")?;
         (self.database, self.is_chosen) = (name.to_owned(), true);
         Ok(())
     }
@@ -131,7 +131,7 @@ impl ShellSession {
     }
 
     /// Refuses commands that would wait for the open transaction, while that waits for them.
-    pub(super) fn outside_transaction(&self, what: &str) -> Result<(), ShellError> {
+    pub(super) fn check_no_transaction(&self, what: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
             _ => Err(ShellError::message(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
@@ -139,13 +139,13 @@ impl ShellSession {
     }
 
     /// As `--at` names it.
-    pub(super) fn past(&self) -> Option<&str> {
-        self.past.as_ref().map(|past| &*past.given)
+    pub(super) fn point_in_time(&self) -> Option<&str> {
+        self.pinned.as_ref().map(|pinned| &*pinned.given)
     }
 
     /// Refuses commands that need the present state.
-    pub(super) fn present(&self, what: &str) -> Result<(), ShellError> {
-        match self.past {
+    pub(super) fn check_not_historical(&self, what: &str) -> Result<(), ShellError> {
+        match self.pinned {
             None => Ok(()),
             Some(_) => Err(ShellError::message(format!(
                 "{what}: this shell reads a past state, which can't be changed; start one without --at"
@@ -154,8 +154,8 @@ impl ShellSession {
     }
 
     /// Refuses commands that only Quire's nodes support.
-    pub(super) fn quire(&mut self, what: &str) -> Result<(), ShellError> {
-        match self.nodes.meet()? {
+    pub(super) fn check_quire_server(&mut self, what: &str) -> Result<(), ShellError> {
+        match self.nodes.detect_server()? {
             Server::Other(server) => {
                 Err(ShellError::message(format!("{what}: only Quire's nodes can do that, and this is {server}")))
             }
@@ -201,7 +201,7 @@ impl ShellSession {
             }
             _ => {
                 if self.database != MAIN {
-                    self.quire(&format!("database {}", self.database))?;
+                    self.check_quire_server(&format!("database {}", self.database))?;
                 }
                 let parameters = format!("{}&level={}", self.output(), self.level);
                 self.request(&parameters, &body, kind == StatementKind::Read)?
@@ -219,14 +219,14 @@ impl ShellSession {
     ) -> Result<Response<Body>, ShellError> {
         let (database, timeout) = (&self.database, self.timeout.as_millis());
         let path = format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at());
-        let patience = self.timeout + GRACE;
-        self.nodes.ask(NodeRequest { path: &path, body: Some(body), is_repeatable, patience })
+        let timeout = self.timeout + RESPONSE_MARGIN;
+        self.nodes.send(NodeRequest { path: &path, body: Some(body), is_repeatable, timeout })
     }
 
     /// The parameter for a past state.
     fn at(&self) -> String {
-        let past = self.past.as_ref();
-        past.map(|past| format!("&at={}", escape(&past.moment(&self.database)))).unwrap_or_default()
+        let pinned = self.pinned.as_ref();
+        pinned.map(|pinned| format!("&at={}", escape(&pinned.parameter(&self.database)))).unwrap_or_default()
     }
 
     /// The parameters that name the database, and its state if that is a past one.
@@ -238,15 +238,15 @@ impl ShellSession {
     /// Chooses the database, and has a node resolve a relative time to an entry. Both then stay the same.
     fn resolve(&mut self) -> Result<(), ShellError> {
         self.database()?;
-        if self.past.as_ref().is_none_or(|past| !past.is_open(&self.database)) {
+        if self.pinned.as_ref().is_none_or(|pinned| !pinned.is_unresolved(&self.database)) {
             return Ok(());
         }
         let body = json!(["SELECT file FROM pragma_database_list WHERE name = 'main'"]).to_string();
         let answer = self.request("blob_array", &body, true)?;
-        let mut kept = CollectedRows::default();
-        self.read(answer, StatementKind::Read, &mut kept)?;
-        if let (Some(past), Some(Cell::Text(file))) = (&mut self.past, kept.0.iter().flatten().next()) {
-            past.is_found(&self.database, file);
+        let mut collected = CollectedRows::default();
+        self.read(answer, StatementKind::Read, &mut collected)?;
+        if let (Some(pinned), Some(Cell::Text(file))) = (&mut self.pinned, collected.0.iter().flatten().next()) {
+            pinned.record_entry(&self.database, file);
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         if !response.status().is_success() {
-            return Err(ShellError::Message(in_shell(error_message(response))));
+            return Err(ShellError::Message(adapt_advice(error_message(response))));
         }
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
@@ -275,20 +275,20 @@ impl ShellSession {
             Err(error) => return Err(ShellError::message(format!("{error}; the statement may have been done"))),
         };
         match summary.error {
-            Some(error) => Err(ShellError::Message(in_shell(error))),
+            Some(error) => Err(ShellError::Message(adapt_advice(error))),
             None => Ok(summary),
         }
     }
 
     /// Runs a query of the shell itself, at the session's consistency level and in its open transaction.
     pub(super) fn rows(&mut self, sql: &str, params: &[Value]) -> Result<CollectedRows, ShellError> {
-        let mut kept = CollectedRows::default();
-        self.run(sql, params, &mut kept)?;
-        Ok(kept)
+        let mut collected = CollectedRows::default();
+        self.run(sql, params, &mut collected)?;
+        Ok(collected)
     }
 
     /// The same for completion: with a short timeout, and without an error message.
-    pub(super) fn glance(&mut self, sql: &str) -> Option<CollectedRows> {
+    pub(super) fn quick_query(&mut self, sql: &str) -> Option<CollectedRows> {
         let (client, path) = match &self.transaction {
             Transaction::Lost(_) => return None,
             Transaction::Open { id, address } => {
@@ -299,24 +299,24 @@ impl ShellSession {
                 format!("/db/query?blob_array&level=none&db={}{}", self.database, self.at()),
             ),
         };
-        let response = client.send(&path, &json!([sql]).to_string(), GLANCE).ok()?;
-        let mut kept = CollectedRows::default();
-        self.read(response, StatementKind::Read, &mut kept).ok().map(|_| kept)
+        let response = client.send(&path, &json!([sql]).to_string(), COMPLETION_TIMEOUT).ok()?;
+        let mut collected = CollectedRows::default();
+        self.read(response, StatementKind::Read, &mut collected).ok().map(|_| collected)
     }
 
     /// Whether Ctrl-C wasn't pressed.
-    pub(in crate::cli) fn may_go_on(&self) -> bool {
+    pub(in crate::cli) fn should_continue(&self) -> bool {
         !self.nodes.was_interrupted()
     }
 
     /// Runs `work` in a transaction of its own, which is rolled back if that fails.
-    pub(super) fn all_or_nothing<T>(
+    pub(super) fn in_transaction<T>(
         &mut self,
         what: &str,
         work: impl FnOnce(&mut ShellSession) -> Result<T, ShellError>,
     ) -> Result<T, ShellError> {
-        self.outside_transaction(what)?;
-        self.quire(what)?;
+        self.check_no_transaction(what)?;
+        self.check_quire_server(what)?;
         self.begin()?;
         let done = work(self).and_then(|done| self.commit().map(|()| done));
         if !matches!(self.transaction, Transaction::None) {
@@ -354,17 +354,17 @@ impl ShellSession {
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
-        self.present("BEGIN")?;
-        if let Server::Other(server) = self.nodes.meet()? {
+        self.check_not_historical("BEGIN")?;
+        if let Server::Other(server) = self.nodes.detect_server()? {
             return Err(ShellError::message(format!(
                 "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
             )));
         }
-        let path = format!("/tx?db={}&{TRANSACTION}", self.database()?);
+        let path = format!("/tx?db={}&{TRANSACTION_LIMITS}", self.database()?);
         // An unused transaction has changed nothing.
-        let ask =
-            NodeRequest { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };
-        let mut response = self.nodes.ask(ask)?;
+        let request =
+            NodeRequest { path: &path, body: Some(""), is_repeatable: true, timeout: self.timeout + RESPONSE_MARGIN };
+        let mut response = self.nodes.send(request)?;
         if !response.status().is_success() {
             return Err(ShellError::message(format!("BEGIN: {}", error_message(response))));
         }
@@ -384,11 +384,11 @@ impl ShellSession {
         body: &str,
         kind: StatementKind,
     ) -> Result<Response<Body>, ShellError> {
-        let patience = self.timeout + GRACE;
-        let why = match client.send(path, body, patience) {
+        let timeout = self.timeout + RESPONSE_MARGIN;
+        let why = match client.send(path, body, timeout) {
             Ok(response) if !matches!(response.status().as_u16(), 404 | 409) => return Ok(response),
             Ok(response) => match error_message(response) {
-                why if is_at_work(&why) => return Err(ShellError::Message(why)),
+                why if is_busy(&why) => return Err(ShellError::Message(why)),
                 why => why,
             },
             Err(_) if self.nodes.was_interrupted() => {
@@ -442,7 +442,7 @@ impl ShellSession {
         }
     }
 
-    /// Has the node end a transaction, and returns what it says, with the status. One that is at work stays open.
+    /// Has the node end a transaction, and returns the status and message. A busy one stays open.
     fn end(
         &mut self,
         id: String,
@@ -450,10 +450,10 @@ impl ShellSession {
         how: &str,
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
-        let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + GRACE);
+        let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + RESPONSE_MARGIN);
         let answer = answer.map(|response| (response.status().as_u16(), error_message(response)));
         if let Ok((409, why)) = &answer
-            && is_at_work(why)
+            && is_busy(why)
         {
             self.transaction = Transaction::Open { id, address: address.to_owned() };
             return Err(ShellError::message(why.as_str()));
@@ -472,7 +472,7 @@ impl ShellSession {
 }
 
 /// Replaces advice about an HTTP parameter by the shell's command.
-fn in_shell(error: String) -> String {
+fn adapt_advice(error: String) -> String {
     if error.starts_with("transactions can't be begun or ended by a statement") {
         return "savepoints work within one: BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
             .into();
@@ -489,6 +489,6 @@ fn in_shell(error: String) -> String {
 }
 
 /// Whether the transaction still runs a statement, and accepts others after that.
-fn is_at_work(why: &str) -> bool {
+fn is_busy(why: &str) -> bool {
     why == crate::sql::interactive::EndError::Busy.to_string()
 }

@@ -1,11 +1,11 @@
 //! Classifies a statement for the shell: whether it begins or ends a transaction, whether it can be repeated,
-//! whether it changes the schema. SQLite judges everything else.
+//! whether it changes the schema. SQLite decides everything else.
 
 use crate::sql::guard::is_setting;
 use crate::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
-const MARK: char = '\u{feff}';
+const BOM: char = '\u{feff}';
 
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum StatementKind {
 
 /// What a statement does, by its first words.
 pub(super) fn kind(sql: &str) -> StatementKind {
-    let mut words = words(sql.trim_start_matches(MARK));
+    let mut words = words(sql.trim_start_matches(BOM));
     let Some(first) = words.next() else { return StatementKind::Empty };
     let mut has = |known: &[&str]| words.any(|word| is_any(word, known));
     match first {
@@ -41,8 +41,8 @@ pub(super) fn kind(sql: &str) -> StatementKind {
     }
 }
 
-/// What a statement makes that lasts no longer than its connection, which is its own outside a transaction.
-pub(super) fn passing(sql: &str) -> Option<&'static str> {
+/// What a statement creates that ends with its connection. Outside a transaction, each statement has its own.
+pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let words: Vec<Word<'_>> = words(sql).take(6).collect();
     let is = |at: usize, known: &[&str]| words.get(at).is_some_and(|word| is_any(*word, known));
     if is(0, &["create"]) && is(1, &["temp", "temporary"]) {
@@ -96,9 +96,9 @@ mod tests {
     fn what_is_over_with_its_statement() {
         for sql in ["PRAGMA foreign_keys=ON;", "pragma main.foreign_keys ( 1 )", "PRAGMA busy_timeout = 100"]
         {
-            assert_eq!(passing(sql), Some("a setting"), "{sql}");
+            assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");
         }
-        assert_eq!(passing("CREATE /**/ TEMP TABLE t(a);"), Some("what is temporary"));
+        assert_eq!(connection_scoped("CREATE /**/ TEMP TABLE t(a);"), Some("what is temporary"));
         for sql in [
             "PRAGMA foreign_keys;",
             "PRAGMA foreign_keys=OFF;",
@@ -108,7 +108,7 @@ mod tests {
             "SELECT 1",
             "",
         ] {
-            assert_eq!(passing(sql), None, "{sql}");
+            assert_eq!(connection_scoped(sql), None, "{sql}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Results as tables: columns as wide as what is in them. The first rows, up to [`HELD_ROWS`] or
-//! [`HELD_BYTES`], decide about the widths. Later rows are printed at once; a wider value makes its line
+//! Results as tables: columns as wide as what is in them. The first rows, up to [`MAX_BUFFERED_ROWS`] or
+//! [`MAX_BUFFERED_BYTES`], decide about the widths. Later rows are printed at once; a wider value makes its line
 //! longer.
 //!
 //! If a table is wider than the terminal, each value gets its own line.
@@ -11,10 +11,10 @@ use std::io;
 use unicode_width::UnicodeWidthStr;
 
 /// Most rows that decide about the widths.
-const HELD_ROWS: usize = 2000;
+const MAX_BUFFERED_ROWS: usize = 2000;
 /// Most bytes of them.
-const HELD_BYTES: usize = 4 << 20;
-const SHOWN_BLOB: usize = 16;
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
+const MAX_BLOB_PREVIEW: usize = 16;
 
 /// A cell, line by line.
 struct Shown {
@@ -28,14 +28,14 @@ pub(super) struct TextTable {
     has_headers: bool,
     null: String,
     widths: Vec<usize>,
-    held: Vec<Vec<Shown>>,
+    buffered: Vec<Vec<Shown>>,
     bytes: usize,
     /// The heading is printed.
     has_begun: bool,
     /// How many characters a line may have.
-    room: Option<usize>,
+    max_width: Option<usize>,
     /// Each value has its own line. The number counts the rows so far.
-    upright: Option<u64>,
+    vertical: Option<u64>,
 }
 
 impl TextTable {
@@ -44,15 +44,15 @@ impl TextTable {
         names: &[String],
         has_headers: bool,
         null: &str,
-        room: Option<usize>,
+        max_width: Option<usize>,
     ) -> TextTable {
         let names: Vec<String> = names.iter().map(|name| flat(name)).collect();
         // A Markdown table needs headings.
         let has_headers = has_headers || mode == Mode::Markdown;
         let widths = names.iter().map(|name| if has_headers { name.width() } else { 0 }).collect();
         let null = null.to_owned();
-        let (held, bytes, has_begun, upright) = (Vec::new(), 0, false, None);
-        TextTable { mode, names, has_headers, null, widths, held, bytes, has_begun, room, upright }
+        let (buffered, bytes, has_begun, vertical) = (Vec::new(), 0, false, None);
+        TextTable { mode, names, has_headers, null, widths, buffered, bytes, has_begun, max_width, vertical }
     }
 
     pub(super) fn row(&mut self, row: Vec<Cell>, output: &mut ShellOutput) -> io::Result<()> {
@@ -66,27 +66,27 @@ impl TextTable {
                 self.bytes += line.len();
             }
         }
-        self.held.push(row);
-        if self.held.len() >= HELD_ROWS || self.bytes >= HELD_BYTES { self.begin(output) } else { Ok(()) }
+        self.buffered.push(row);
+        if self.buffered.len() >= MAX_BUFFERED_ROWS || self.bytes >= MAX_BUFFERED_BYTES { self.begin(output) } else { Ok(()) }
     }
 
     /// Prints what is left. A result without rows is not printed, as in SQLite's shell.
     pub(super) fn end(&mut self, output: &mut ShellOutput) -> io::Result<()> {
         if !self.has_begun {
-            if self.held.is_empty() {
+            if self.buffered.is_empty() {
                 return Ok(());
             }
             self.begin(output)?;
         }
-        if self.upright.is_some() { Ok(()) } else { self.rule(["└", "─", "┴", "┘"], output) }
+        if self.vertical.is_some() { Ok(()) } else { self.rule(["└", "─", "┴", "┘"], output) }
     }
 
     fn begin(&mut self, output: &mut ShellOutput) -> io::Result<()> {
         self.has_begun = true;
         let width = 1 + self.widths.iter().map(|width| width + 3).sum::<usize>();
-        if self.room.is_some_and(|room| width > room) {
-            self.upright = Some(0);
-            return std::mem::take(&mut self.held).iter().try_for_each(|row| self.next(row, output));
+        if self.max_width.is_some_and(|max_width| width > max_width) {
+            self.vertical = Some(0);
+            return std::mem::take(&mut self.buffered).iter().try_for_each(|row| self.next(row, output));
         }
         self.rule(["┌", "─", "┬", "┐"], output)?;
         if self.has_headers {
@@ -102,14 +102,14 @@ impl TextTable {
                 _ => self.rule(["├", "─", "┼", "┤"], output)?,
             }
         }
-        for row in std::mem::take(&mut self.held) {
+        for row in std::mem::take(&mut self.buffered) {
             self.print(&row, output)?;
         }
         Ok(())
     }
 
     fn next(&mut self, row: &[Shown], output: &mut ShellOutput) -> io::Result<()> {
-        let Some(rows) = &mut self.upright else { return self.print(row, output) };
+        let Some(rows) = &mut self.vertical else { return self.print(row, output) };
         *rows += 1;
         output.line(&format!("-- row {rows}"))?;
         let width = self.names.iter().map(|name| name.width()).max().unwrap_or(0);
@@ -125,8 +125,8 @@ impl TextTable {
 
     fn show(&self, cell: &Cell) -> Shown {
         let text = match cell {
-            Cell::Blob(bytes) if bytes.len() > SHOWN_BLOB => {
-                let shown = hex(&bytes[..SHOWN_BLOB]);
+            Cell::Blob(bytes) if bytes.len() > MAX_BLOB_PREVIEW => {
+                let shown = hex(&bytes[..MAX_BLOB_PREVIEW]);
                 format!("{}…' ({} bytes)", shown.trim_end_matches('\''), bytes.len())
             }
             cell => cell.text(&self.null),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long the node may take for some rows, and to commit all of them.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl From<ImportError> for ShellError {
     fn from(error: ImportError) -> ShellError {
@@ -51,8 +51,8 @@ pub(in crate::cli) fn run(
     progress: &dyn Fn(u64),
 ) -> Result<u64, ShellError> {
     let timeout = session.timeout;
-    let done = session.all_or_nothing(what, |session| {
-        session.timeout = PATIENCE;
+    let done = session.in_transaction(what, |session| {
+        session.timeout = IMPORT_TIMEOUT;
         plan.load(session, progress)
     });
     session.timeout = timeout;

@@ -1,6 +1,6 @@
 use crate::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::input::Input;
-use crate::cli::shell::input::{Gatherer, read_line};
+use crate::cli::shell::input::{InputBuffer, read_line};
 use crate::cli::shell::mode::{Mode, Printer, Style};
 use crate::cli::shell::output::ShellOutput;
 use crate::cli::shell::reply;
@@ -103,7 +103,7 @@ fn stored(connection: &Connection, table: &str) -> Vec<Vec<Stored>> {
 }
 
 /// What the shell prints of rows, as a node sends them.
-fn exported(rows: &[Vec<Stored>], look: &Style, file: &Path) {
+fn exported(rows: &[Vec<Stored>], style: &Style, file: &Path) {
     let mut json = Json::default();
     json.begin_array();
     for row in rows {
@@ -116,7 +116,7 @@ fn exported(rows: &[Vec<Stored>], look: &Style, file: &Path) {
     let answer =
         format!(r#"{{"results":[{{"columns":["i","r","t","b","d","x"],"types":[],"values":{values}}}]}}"#);
     let mut output = ShellOutput::file(file).unwrap();
-    let mut printer = Printer::new(look, &mut output);
+    let mut printer = Printer::new(style, &mut output);
     reply::read(answer.as_bytes(), &mut printer).unwrap();
     printer.end(true).unwrap();
     output.flush().unwrap();
@@ -158,14 +158,14 @@ fn import(connection: &Connection, null: &str, file: &Path) {
 
 /// Runs a script as the shell reads it.
 fn run(connection: &Connection, mut script: &[u8]) {
-    let mut gatherer = Gatherer::default();
+    let mut buffer = InputBuffer::default();
     while let Some(line) = read_line(&mut script).unwrap() {
-        for piece in gatherer.take(&line) {
-            assert!(!piece.is_dot, "a value became a command: {piece:?}");
-            connection.execute(&piece.text, []).unwrap();
+        for item in buffer.take(&line) {
+            assert!(!item.is_dot, "a value became a command: {item:?}");
+            connection.execute(&item.text, []).unwrap();
         }
     }
-    assert!(!gatherer.is_open());
+    assert!(!buffer.is_open());
 }
 
 fn of_json(value: &Value, like: &Stored) -> Stored {
@@ -195,22 +195,22 @@ proptest! {
         // In memory, as each case would wait for the disk.
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let file = dir.path().join("export");
-        let look = |mode| Style { mode, headers: Some(headers), null: null.into(), separator: "|".into(), table: "again".into(), room: None };
+        let style = |mode| Style { mode, headers: Some(headers), null: null.into(), separator: "|".into(), table: "again".into(), max_width: None };
         for mode in [Mode::Csv, Mode::Insert, Mode::Quote, Mode::Json] {
             connection.execute("DELETE FROM again", []).unwrap();
-            exported(&rows, &look(mode), &file);
+            exported(&rows, &style(mode), &file);
             let text = std::fs::read_to_string(&file).unwrap();
             match mode {
                 Mode::Csv => import(&connection, null, &file),
                 Mode::Insert => run(&connection, text.as_bytes()),
                 Mode::Quote => {
                     // Each row is a list of literals.
-                    exported(&rows, &Style { headers: Some(false), ..look(mode) }, &file);
+                    exported(&rows, &Style { headers: Some(false), ..style(mode) }, &file);
                     let lists = std::fs::read_to_string(&file).unwrap();
                     let mut rest = &*lists;
                     for row in &rows {
                         let one = dir.path().join("one");
-                        exported(std::slice::from_ref(row), &Style { headers: Some(false), ..look(mode) }, &one);
+                        exported(std::slice::from_ref(row), &Style { headers: Some(false), ..style(mode) }, &one);
                         let list = std::fs::read_to_string(&one).unwrap();
                         rest = rest.strip_prefix(&*list).unwrap();
                         run(&connection, format!("INSERT INTO again VALUES({});\n", list.trim_end_matches('\n')).as_bytes());

@@ -5,7 +5,7 @@ use crate::archive::history::point_in_time::PointInTime;
 use std::time::Instant;
 
 #[derive(Debug)]
-pub(super) struct ShellMoment {
+pub(super) struct PinnedState {
     pub(super) given: String,
     /// Seconds before the start of the shell.
     ago: Option<u64>,
@@ -14,16 +14,16 @@ pub(super) struct ShellMoment {
     found: Option<(String, String)>,
 }
 
-impl ShellMoment {
+impl PinnedState {
     /// From the value of `--at`.
-    pub(super) fn new(given: &str) -> anyhow::Result<ShellMoment> {
-        let moment = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
-        let ago = if let PointInTime::Ago(millis) = moment { Some(millis / 1000) } else { None };
-        Ok(ShellMoment { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
+    pub(super) fn new(given: &str) -> anyhow::Result<PinnedState> {
+        let point = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
+        let ago = if let PointInTime::Ago(millis) = point { Some(millis / 1000) } else { None };
+        Ok(PinnedState { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
     }
 
     /// The parameter for a request that is sent now.
-    pub(super) fn moment(&self, database: &str) -> String {
+    pub(super) fn parameter(&self, database: &str) -> String {
         match (&self.found, self.ago) {
             (Some((of, entry)), _) if of == database => entry.clone(),
             (_, Some(ago)) => format!("-{}s", ago + self.began.elapsed().as_secs()),
@@ -31,13 +31,13 @@ impl ShellMoment {
         }
     }
 
-    /// Whether a node has to resolve the moment to an entry first.
-    pub(super) fn is_open(&self, database: &str) -> bool {
+    /// Whether a node has to resolve the time to an entry first.
+    pub(super) fn is_unresolved(&self, database: &str) -> bool {
         self.ago.is_some() && self.found.as_ref().is_none_or(|(of, _)| of != database)
     }
 
     /// The node names the entry in the file name that SQLite reports: `NAME@ENTRY.NUMBER`.
-    pub(super) fn is_found(&mut self, database: &str, file: &str) {
+    pub(super) fn record_entry(&mut self, database: &str, file: &str) {
         let entry = file.rsplit_once('@').and_then(|(_, rest)| rest.split('.').next());
         self.found = entry.map(|entry| (database.to_owned(), entry.to_owned()));
     }
@@ -51,17 +51,17 @@ mod tests {
     /// Who looked around for ten minutes saved what was ten minutes younger.
     #[test]
     fn it_does_not_move_while_the_shell_runs() {
-        let mut past = ShellMoment::new("-10m").unwrap();
-        assert_eq!((past.moment("app"), past.is_open("app")), ("-600s".into(), true));
+        let mut past = PinnedState::new("-10m").unwrap();
+        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("-600s".into(), true));
         if let Some(began) = past.began.checked_sub(Duration::from_secs(90)) {
             past.began = began;
-            assert_eq!(past.moment("app"), "-690s");
+            assert_eq!(past.parameter("app"), "-690s");
         }
-        past.is_found("app", "app@17.3");
-        assert_eq!((past.moment("app"), past.is_open("app")), ("17".into(), false));
-        assert!(past.is_open("other") && past.moment("other").starts_with('-'));
-        let past = ShellMoment::new("2026-05-01").unwrap();
-        assert_eq!((past.moment("app"), past.is_open("app")), ("2026-05-01".into(), false));
-        assert!(ShellMoment::new("yesterday").is_err());
+        past.record_entry("app", "app@17.3");
+        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("17".into(), false));
+        assert!(past.is_unresolved("other") && past.parameter("other").starts_with('-'));
+        let past = PinnedState::new("2026-05-01").unwrap();
+        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("2026-05-01".into(), false));
+        assert!(PinnedState::new("yesterday").is_err());
     }
 }
