@@ -147,14 +147,14 @@ impl Origin {
     fn name(&self) -> &str {
         match self {
             Origin::Current(database) => &database.name,
-            Origin::Historical(past) => past.database(),
+            Origin::Historical(view) => view.database(),
         }
     }
 
     fn bytes(&self) -> u64 {
         match self {
             Origin::Current(database) => u64::from(database.pages()) * u64::from(database.page_size.get()),
-            Origin::Historical(past) => past.size(),
+            Origin::Historical(view) => view.size(),
         }
     }
 
@@ -165,7 +165,7 @@ impl Origin {
                 database.storage.ensure_present()?;
                 Ok(connection)
             }
-            Origin::Historical(past) => Ok(past.connect().map_err(dump::DumpError::from)?),
+            Origin::Historical(view) => Ok(view.connect().map_err(dump::DumpError::from)?),
         }
     }
 }
@@ -173,7 +173,7 @@ impl Origin {
 /// The source of the body.
 enum Source {
     View(Arc<Database>, Box<View>),
-    Past(Arc<HistoricalView>),
+    Historical(Arc<HistoricalView>),
     /// A compacted copy, and its size.
     Vacuumed(TempDir, File, u64),
     /// A connection in a read transaction.
@@ -191,7 +191,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     }
     let permit = api.backup_permit()?;
     let origin = match options.at {
-        Some(moment) => Origin::Historical(Box::pin(api.past(&options.name, moment)).await?),
+        Some(point) => Origin::Historical(Box::pin(api.historical_view(&options.name, point)).await?),
         None => Origin::Current(Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?),
     };
     let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
@@ -271,8 +271,8 @@ fn open(
     };
     put("content-type", kind);
     put("content-disposition", &format!("attachment; filename=\"{}\"", options.file_name()));
-    if let Origin::Historical(past) = origin {
-        put("x-quire-at", &rfc3339(past.time));
+    if let Origin::Historical(view) = origin {
+        put("x-quire-at", &rfc3339(view.time));
     }
     let source = match &options.format {
         Format::Sql(tables) => {
@@ -308,10 +308,10 @@ fn open(
                 put("x-quire-checksum", &view.checksum.to_string());
                 Source::View(database.clone(), Box::new(view))
             }
-            Origin::Historical(past) => {
-                put("x-quire-size", &past.size().to_string());
-                put("x-quire-index", &past.index.to_string());
-                Source::Past(past.clone())
+            Origin::Historical(view) => {
+                put("x-quire-size", &view.size().to_string());
+                put("x-quire-index", &view.index.to_string());
+                Source::Historical(view.clone())
             }
         },
     };
@@ -344,7 +344,7 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Resul
     match source {
         Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
         Source::View(database, view) => view.write_file(&database, journal, out)?,
-        Source::Past(past) => write_past(&past, journal, out)?,
+        Source::Historical(view) => write_historical(&view, journal, out)?,
         Source::Vacuumed(_dir, file, size) => {
             let mut file = file.take(size);
             let mut head = vec![0; 512];
@@ -358,10 +358,10 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Resul
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_past(past: &HistoricalView, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
+fn write_historical(view: &HistoricalView, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
     let mut sum = 0;
-    for page in (1..=past.pages()).map(PageNo) {
-        let mut image = past.image(page).map_err(BackupError::Archive)?.to_vec();
+    for page in (1..=view.pages()).map(PageNo) {
+        let mut image = view.image(page).map_err(BackupError::Archive)?.to_vec();
         if page == PageNo(1) {
             set_journal(&mut image, JournalMode::Wal);
         }
@@ -369,8 +369,8 @@ fn write_past(past: &HistoricalView, journal: JournalMode, out: &mut impl Write)
         if page == PageNo(1) {
             set_journal(&mut image, journal);
         }
-        if page.0 == past.pages() && past.checksum.is_some_and(|checksum| checksum != DbChecksum(sum)) {
-            return Err(BackupError::ChecksumMismatch(past.index));
+        if page.0 == view.pages() && view.checksum.is_some_and(|checksum| checksum != DbChecksum(sum)) {
+            return Err(BackupError::ChecksumMismatch(view.index));
         }
         out.write_all(&image)?;
     }

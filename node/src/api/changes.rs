@@ -66,7 +66,7 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     let last = last.transpose()?;
     let moments = match last {
         Some(_) if params.get("from").is_some() => return Err("give either from or last".into()),
-        Some(_) => (PointInTime::Newest, common::moment(params, "to")?),
+        Some(_) => (PointInTime::Newest, common::point_in_time(params, "to")?),
         None => common::moments(params)?,
     };
     if let PointInTime::Entry(from) = moments.0 {
@@ -78,14 +78,14 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
         values,
         allows_missing: params.flag("allow_missing"),
     };
-    let wanted = common::wanted(params);
+    let filter = common::change_filter(params);
     let grace = params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE);
     let permit = api.compare_permit()?;
     let limit = last.map(|last| last.min(MAX_LAST));
     let changes = api.sql.pasts.changes(&api.node, &name, moments, limit, ARCHIVE_TIMEOUT).await?;
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
-        if let Err(why) = send(&changes, &wanted, output, &api, sink) {
+        if let Err(why) = send(&changes, &filter, output, &api, sink) {
             warn!(database = name, "changes not completed: {why}");
         }
         drop(permit);
@@ -106,20 +106,20 @@ struct OutputOptions {
 
 fn send(
     changes: &Changes,
-    wanted: &ChangeFilter,
+    filter: &ChangeFilter,
     output: OutputOptions,
     api: &Api,
     sink: BodySink,
 ) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
-    let may_go_on = || match stop.reason() {
+    let check_cancelled = || match stop.reason() {
         Some(why) => Err(why.to_owned()),
         None if is_gone() => Err("the client is gone".into()),
         None => Ok(()),
     };
     let tally = output.counts.then(Tally::default);
     let mut lines = Lines { sink, open: None, tally, values: output.values, last_write: Instant::now() };
-    let read = changes.read(wanted, &api.staging, &may_go_on, &mut |at, event| lines.take(at, &event));
+    let read = changes.read(filter, &api.staging, &check_cancelled, &mut |at, event| lines.take(at, &event));
     let read = match read {
         Err(ChangesError::NoTable(_)) if output.allows_missing => Ok(()),
         read => read,

@@ -60,12 +60,12 @@ impl Api {
         Api { node, sql, feeds, auth, staging, backups, loads }
     }
 
-    pub(super) async fn past(
+    pub(super) async fn historical_view(
         &self,
         database: &str,
-        moment: PointInTime,
+        point: PointInTime,
     ) -> Result<Arc<HistoricalView>, ArchiveError> {
-        self.sql.pasts.get(&self.node, database, moment, ARCHIVE_TIMEOUT).await
+        self.sql.pasts.get(&self.node, database, point, ARCHIVE_TIMEOUT).await
     }
 
     /// Permits a backup, unless too many are running.
@@ -96,15 +96,15 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
 
 /// The two points in time of a request: `from`, and `to`, which is now by default.
 pub(super) fn moments(params: &Params) -> Result<(PointInTime, PointInTime), Refused> {
-    Ok((moment(params, "from")?, moment(params, "to")?))
+    Ok((point_in_time(params, "from")?, point_in_time(params, "to")?))
 }
 
-pub(super) fn moment(params: &Params, key: &str) -> Result<PointInTime, Refused> {
+pub(super) fn point_in_time(params: &Params, key: &str) -> Result<PointInTime, Refused> {
     let default = if key == "to" { "now" } else { "" };
     params.get(key).unwrap_or(default).parse().map_err(|why| format!("{key}: {why}").into())
 }
 
-pub(super) fn wanted(params: &Params) -> ChangeFilter {
+pub(super) fn change_filter(params: &Params) -> ChangeFilter {
     ChangeFilter { tables: tables(params), key: params.all("key").map(str::to_owned).collect() }
 }
 

@@ -32,24 +32,24 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     };
     let timeout = common::operation_timeout(&params)?;
     let permit = api.compare_permit()?;
-    let diff = Diff::new(api.past(&name, from).await?, api.past(&name, to).await?).await?;
+    let diff = Diff::new(api.historical_view(&name, from).await?, api.historical_view(&name, to).await?).await?;
     let stop = Stop::after(timeout);
     let _cancel = stop.cancel_on_drop();
-    let wanted = params.flag("paired").then(|| common::wanted(&params));
+    let filter = params.flag("paired").then(|| common::change_filter(&params));
     let mut response = json!({});
-    if wanted.is_some() {
-        let describe = |past: &HistoricalView| json!({ "index": past.index, "time": rfc3339(past.time) });
+    if filter.is_some() {
+        let describe = |view: &HistoricalView| json!({ "index": view.index, "time": rfc3339(view.time) });
         response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
-        let Some(wanted) = wanted else { return diff.differences(limit, &may_go_on).map_err(failed) };
-        if let Some(table) = diff.missing_table(&wanted.tables, &may_go_on).map_err(failed)? {
+        let Some(filter) = filter else { return diff.differences(limit, &check_cancelled).map_err(failed) };
+        if let Some(table) = diff.missing_table(&filter.tables, &check_cancelled).map_err(failed)? {
             return Err(format!("there is no table {table} in either state of {name}").into());
         }
-        diff.paired(&wanted, limit, &may_go_on).map_err(failed)
+        diff.paired(&filter, limit, &check_cancelled).map_err(failed)
     });
     let found = compared.await??;
     response["differences"] = found.into();

@@ -67,12 +67,12 @@ impl ArchivedChanges {
     pub(super) fn read(
         &self,
         tables: Vec<String>,
-        may_go_on: CancelCheck<'_>,
+        check_cancelled: CancelCheck<'_>,
         take: TakeRecord<'_>,
     ) -> io::Result<()> {
         let mut events: Option<Events> = None;
-        let wanted = ChangeFilter { tables, ..ChangeFilter::default() };
-        let read = self.changes.read(&wanted, &self.api.staging, may_go_on, &mut |at, event| {
+        let filter = ChangeFilter { tables, ..ChangeFilter::default() };
+        let read = self.changes.read(&filter, &self.api.staging, check_cancelled, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {
                 last.end(take)?;
             }

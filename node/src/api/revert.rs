@@ -33,33 +33,33 @@ use tracing::info;
 /// Reverts a database, or makes another one from a past state.
 pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
-    let (at, timeout) = (common::moment(&params, "at")?, common::operation_timeout(&params)?);
+    let (at, timeout) = (common::point_in_time(&params, "at")?, common::operation_timeout(&params)?);
     if params.flag("preview") || params.get("tables").is_some() {
         return Err("this route reverts the entire database at once; use /db/diff for a preview, or /db/revert/tables".into());
     }
     let target = params.get("to").unwrap_or(&name).to_owned();
     crate::core::name::check(&target).map_err(|why| why.to_string())?;
     let permit = api.load_permit()?;
-    let past = Box::pin(api.past(&name, at)).await?;
-    let database = catalog::open(&api.node, &target, true, Some(past.page_size())).await?;
+    let view = Box::pin(api.historical_view(&name, at)).await?;
+    let database = catalog::open(&api.node, &target, true, Some(view.page_size())).await?;
     if target != name && database.pages() > 1 {
         return Err(Refused(StatusCode::CONFLICT, format!("{target} exists and is not empty")));
     }
-    if database.page_size != past.page_size() {
+    if database.page_size != view.page_size() {
         return Err(Refused::from(format!(
             "{name} had pages of {} bytes then, and has pages of {} bytes now: make another database of that state with to=",
-            past.page_size().get(),
+            view.page_size().get(),
             database.page_size.get()
         )));
     }
-    let source = past.clone();
+    let source = view.clone();
     let revert = move |target: &WriteTarget, stop: &_| {
         let source = source.connect().map_err(load::sqlite("opening the past state"))?;
         load::copy(&source, target.connect()?, stop).map(|()| target.last_commit())
     };
     let (commit, status) = permit.write(&database, timeout, revert).await?;
-    info!(database = target, index = status.index, of = name, at = past.index, "restored a past state");
-    Ok(body(&response(&database, &past, commit), params.flag("pretty")))
+    info!(database = target, index = status.index, of = name, at = view.index, "restored a past state");
+    Ok(body(&response(&database, &view, commit), params.flag("pretty")))
 }
 
 pub(super) async fn revert_tables(api: ApiState, params: Params) -> HttpResult {
@@ -77,12 +77,12 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
         return Err("name the tables with tables=a,b; they are reverted within their database".into());
     }
     let name = common::database_name(params)?;
-    let (at, timeout) = (common::moment(params, "at")?, common::operation_timeout(params)?);
+    let (at, timeout) = (common::point_in_time(params, "at")?, common::operation_timeout(params)?);
     let permit = api.load_permit()?;
-    let past = api.past(&name, at).await?;
+    let view = api.historical_view(&name, at).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
-    let job = RevertJob { states: vec![(PAST, past.clone())], policy, is_preview };
+    let job = RevertJob { states: vec![(PAST, view.clone())], policy, is_preview };
     let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
         revert::revert_tables(db, &tables, policy)
     });
@@ -91,16 +91,16 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
         Err(refusal) => return Ok(refusal.into_response()),
     };
     if !is_preview {
-        info!(database = name, index = database.status().index, at = past.index, "reverted tables");
+        info!(database = name, index = database.status().index, at = view.index, "reverted tables");
     }
     let table = |table: &Reverted| json!({ "table": table.name, "rows": table.rows, "before": table.before });
-    let mut response = response(&database, &past, commit);
+    let mut response = response(&database, &view, commit);
     (response["tables"], response["notes"]) =
         (report.tables.iter().map(table).collect(), json!(report.notes));
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn response(database: &Arc<Database>, past: &HistoricalView, commit: Option<u64>) -> Value {
-    let (status, at) = (database.status(), json!({ "index": past.index, "time": rfc3339(past.time) }));
+fn response(database: &Arc<Database>, view: &HistoricalView, commit: Option<u64>) -> Value {
+    let (status, at) = (database.status(), json!({ "index": view.index, "time": rfc3339(view.time) }));
     json!({ "database": database.name, "pages": status.pages, "index": commit.unwrap_or(status.index), "commit": commit, "at": at })
 }

@@ -25,10 +25,10 @@ use tracing::info;
 pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (from, to) = common::moments(&params)?;
-    let (wanted, timeout) = (common::wanted(&params), common::operation_timeout(&params)?);
+    let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
     let permit = api.load_permit()?;
-    let (from, to) = (api.past(&name, from).await?, api.past(&name, to).await?);
+    let (from, to) = (api.historical_view(&name, from).await?, api.historical_view(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());
     }
@@ -37,13 +37,13 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
-            diff.changes(&may_go_on, &mut |pair, change| Ok(visit(pair, change))).map(drop)
+            diff.changes(&check_cancelled, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };
-        let has_row = |pair: &Pair, change: &Change| wanted.has(pair, change);
-        let rows = (!wanted.key.is_empty()).then_some(&has_row as _);
-        revert::undo(db, &changes, Selection { tables: &wanted.tables, rows }, policy)
+        let has_row = |pair: &Pair, change: &Change| filter.has(pair, change);
+        let rows = (!filter.key.is_empty()).then_some(&has_row as _);
+        revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)
     });
     let (report, commit) = match Box::pin(undone).await? {
         Ok(report) => report,

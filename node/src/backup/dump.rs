@@ -37,7 +37,7 @@ pub fn missing<'a>(connection: &Connection, tables: &'a [String]) -> rusqlite::R
 /// transaction, so that all queries read the same state.
 pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) -> Result<(), DumpError> {
     let shadows = if tables.is_empty() { Vec::new() } else { shadows(connection, tables)? };
-    let wanted = |name: &str| {
+    let is_selected = |name: &str| {
         tables.is_empty() || tables.iter().chain(&shadows).any(|table| table.eq_ignore_ascii_case(name))
     };
     out.write_all(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n")?;
@@ -54,7 +54,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
     let order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
                  ORDER BY tbl_name = 'sqlite_sequence', rowid";
     for (name, sql) in pairs(connection, order)? {
-        if !wanted(&name) {
+        if !is_selected(&name) {
             continue;
         }
         let lower = name.to_ascii_lowercase();
@@ -93,7 +93,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
                 WHERE type IN ('index', 'trigger', 'view') AND sql IS NOT NULL \
                 ORDER BY CASE type WHEN 'view' THEN 0 WHEN 'index' THEN 1 ELSE 2 END, rowid";
     for (name, sql) in pairs(connection, rest)? {
-        if wanted(&name) {
+        if is_selected(&name) {
             statement(&sql, out)?;
         }
     }

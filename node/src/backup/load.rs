@@ -289,21 +289,21 @@ pub fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Resu
             (built, size, Some(written))
         }
     };
-    let wanted = page_size.unwrap_or(found);
-    if wanted == found {
+    let target_size = page_size.unwrap_or(found);
+    if target_size == found {
         return Ok(Ready { _dir: dir, path, page_size: found, written });
     }
     check_space(dir.path(), (SPACE_FACTOR + 1) * bytes)?;
     let converted = dir.path().join("converted");
     let mut from = open_staged(&path)?;
     stop.watch(&mut from).map_err(sqlite("converting it"))?;
-    convert(&from, wanted, &converted, stop)?;
-    Ok(Ready { _dir: dir, path: converted, page_size: wanted, written })
+    convert(&from, target_size, &converted, stop)?;
+    Ok(Ready { _dir: dir, path: converted, page_size: target_size, written })
 }
 
 /// Writes a database to a new file with this page size.
-pub fn convert(from: &Connection, wanted: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
-    from.pragma_update(None, "page_size", wanted.get()).map_err(sqlite("converting it"))?;
+pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
+    from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting it"))?;
     let what = "converting it to the database's page size";
     from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
     Ok(())
@@ -545,9 +545,9 @@ mod tests {
     fn files_are_checked_and_converted() {
         for size in [512, 4096, 65536] {
             let staged = upload(&[&file(size)]).unwrap();
-            let wanted = PageSize::new(1024);
+            let target_size = PageSize::new(1024);
             assert_eq!(prepare(staged, None).unwrap().page_size.get(), size);
-            let ready = prepare(upload(&[&file(size)]).unwrap(), wanted).unwrap();
+            let ready = prepare(upload(&[&file(size)]).unwrap(), target_size).unwrap();
             let connection = open_staged(&ready.path).unwrap();
             let pages = connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0));
             assert_eq!((pages, ready.page_size.get()), (Ok(1024), 1024));

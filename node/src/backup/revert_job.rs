@@ -56,9 +56,9 @@ impl RevertJob {
 
 /// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
 pub fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
-    let wanted = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
-    let may_go_on = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
-    let read = changes.read(&wanted, staging, &may_go_on, &mut |_, event| {
+    let filter = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
+    let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+    let read = changes.read(&filter, staging, &check_cancelled, &mut |_, event| {
         match event {
             Event::Schema(pair) => history.record(pair, None),
             Event::Row(pair, change) => history.record(pair, Some(change)),

@@ -215,15 +215,15 @@ impl Guard {
             return Authorization::Allow;
         }
         let (switched, pinned_foreign_keys) = (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
-        let wanted =
+        let requested =
             switched.as_ref().filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
-        *lock(&self.0.denied_foreign_keys) = wanted.map(|(_, on)| *on);
+        *lock(&self.0.denied_foreign_keys) = requested.map(|(_, on)| *on);
         // Setting a switch to its default is harmless, even on a shared connection.
         let is_no_op = || switched.as_ref().is_some_and(|(name, on)| *on == self.default_value(name));
         if mode == SqlOrigin::Shared && is_no_op() {
             return Authorization::Ignore;
         }
-        let verdict = if wanted.is_some() {
+        let verdict = if requested.is_some() {
             Err(Denial::ForeignKeysInTransaction)
         } else {
             check_action(&context.action, mode)

@@ -115,7 +115,7 @@ impl Options {
         };
         let database = params.get("db").unwrap_or("main");
         crate::core::name::check(database).map_err(|why| ParamError::DatabaseName(why.to_string()))?;
-        let moment = |key: &'static str| {
+        let parse_point = |key: &'static str| {
             params
                 .get(key)
                 .map(|text| {
@@ -124,7 +124,7 @@ impl Options {
                 })
                 .transpose()
         };
-        let (at, against) = (moment("at")?, moment("against")?);
+        let (at, against) = (parse_point("at")?, parse_point("against")?);
         if at.is_none() && against.is_some() {
             return Err(ParamError::Requires { key: "against", other: "at", example: "at=-0s for now" });
         }

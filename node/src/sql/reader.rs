@@ -83,7 +83,7 @@ struct PooledConnection {
 pub(super) enum Source {
     Database(Arc<Database>),
     /// A past state, and another one to compare with.
-    Past(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
+    Historical(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
     /// Stands in for `main` until its first write.
     Empty,
 }
@@ -93,7 +93,7 @@ impl Source {
     fn index(&self) -> u64 {
         match self {
             Source::Database(database) => database.processed_index(),
-            Source::Past(..) | Source::Empty => 0,
+            Source::Historical(..) | Source::Empty => 0,
         }
     }
 }
@@ -300,8 +300,8 @@ impl Readers {
         let checked_index = self.source.index();
         let mut connection = match &self.source {
             Source::Database(database) => open_reader(database)?,
-            Source::Past(past, None) => past.connect()?,
-            Source::Past(past, Some(other)) => past.connect_with(other)?,
+            Source::Historical(view, None) => view.connect()?,
+            Source::Historical(view, Some(other)) => view.connect_with(other)?,
             Source::Empty => Connection::open_in_memory_with_flags(OpenFlags::SQLITE_OPEN_READ_ONLY)?,
         };
         let guard = Guard::install(&mut connection, self.foreign_keys)?;

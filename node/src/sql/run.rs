@@ -497,11 +497,11 @@ fn bind(
     used: &mut usize,
     is_only: bool,
 ) -> Result<(), Failure> {
-    let wanted = statement.parameter_count();
-    if wanted == 0 && params.is_empty() {
+    let expected = statement.parameter_count();
+    if expected == 0 && params.is_empty() {
         return Ok(());
     }
-    let mut bound = vec![false; wanted];
+    let mut bound = vec![false; expected];
     let mut set = |statement: &mut rusqlite::Statement<'_>, index: usize, param: &Param| {
         if let Some(bound) = bound.get_mut(index - 1) {
             *bound = true;
@@ -509,7 +509,7 @@ fn bind(
         statement.raw_bind_parameter(index, &param.value).map_err(|error| Failure::new(error.to_string()))
     };
     let given = params.iter().filter(|p| p.name.is_none()).count();
-    for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(wanted).enumerate() {
+    for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(expected).enumerate() {
         set(statement, i + 1, param)?;
     }
     for param in params {
@@ -523,12 +523,12 @@ fn bind(
         }
     }
     let bound = bound.iter().filter(|&&bound| bound).count();
-    if bound < wanted {
-        return Err(format!("not enough args to execute query: want {wanted} got {bound}").into());
+    if bound < expected {
+        return Err(format!("not enough args to execute query: want {expected} got {bound}").into());
     }
-    *used += wanted.min(given);
-    if is_only && given > wanted {
-        return Err(format!("too many args to execute query: want {wanted} got {given}").into());
+    *used += expected.min(given);
+    if is_only && given > expected {
+        return Err(format!("too many args to execute query: want {expected} got {given}").into());
     }
     Ok(())
 }

@@ -347,8 +347,8 @@ impl Service {
         let deadline = Instant::now() + options.timeout;
         let context =
             RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
-        if let Some(moment) = options.at {
-            return self.read_historical(context, moment).await.into();
+        if let Some(point) = options.at {
+            return self.read_historical(context, point).await.into();
         }
         if is_queued {
             return self.queues.submit(self, context).await.into();
@@ -647,28 +647,28 @@ impl Service {
         run_read(&readers, context).await
     }
 
-    async fn read_historical(&self, context: RequestContext<'_>, moment: PointInTime) -> Reply {
+    async fn read_historical(&self, context: RequestContext<'_>, point: PointInTime) -> Reply {
         const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
         let RequestContext { node, request, options, .. } = context;
         if request.kind == Kind::Execute {
             return Reply::bad_request(READ_ONLY);
         }
-        let get = |moment| self.pasts.get(node, &options.database, moment, options.timeout);
+        let get = |point| self.pasts.get(node, &options.database, point, options.timeout);
         let found = async {
             let other = match options.against {
-                Some(moment) => Some(get(moment).await?),
+                Some(point) => Some(get(point).await?),
                 None => None,
             };
-            Ok::<_, ArchiveError>((get(moment).await?, other))
+            Ok::<_, ArchiveError>((get(point).await?, other))
         };
-        let (past, other) = match found.await {
+        let (view, other) = match found.await {
             Ok(found) => found,
             Err(error) if error.is_absent() => {
                 return Reply::Failed { status: 404, message: error.to_string(), retry: false };
             }
             Err(error) => return Reply::unavailable(format!("the archive: {error}")),
         };
-        run_read(&Readers::new(Source::Past(past, other), self.reader_pool.clone(), false), context)
+        run_read(&Readers::new(Source::Historical(view, other), self.reader_pool.clone(), false), context)
             .await
             .unwrap_or_else(|Writes| Reply::bad_request(READ_ONLY))
     }

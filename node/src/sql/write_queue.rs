@@ -38,7 +38,7 @@ struct State {
     bytes: usize,
     is_running: bool,
     /// How many requests the thread waits for.
-    wanted: Option<usize>,
+    wake_at: Option<usize>,
     /// The last batch that was responded to.
     last_batch: LastBatch,
     backoff: WaitBackoff,
@@ -88,7 +88,7 @@ impl WriteQueue {
     /// The number of idle threads, if nothing is waiting or running.
     pub(super) fn idle_threads(&self) -> Option<usize> {
         let state = lock(&self.state);
-        let is_idle = state.jobs.is_empty() && (state.wanted.is_some() || !state.is_running);
+        let is_idle = state.jobs.is_empty() && (state.wake_at.is_some() || !state.is_running);
         is_idle.then_some(usize::from(state.is_running))
     }
 
@@ -117,8 +117,8 @@ impl WriteQueue {
         state.bytes += size;
         state.jobs.push_back((job, size));
         // A busy thread needn't be woken, as it checks the queue by itself, which saves a system call.
-        if state.wanted.is_some_and(|wanted| state.jobs.len() >= wanted) {
-            state.wanted = None;
+        if state.wake_at.is_some_and(|wake_at| state.jobs.len() >= wake_at) {
+            state.wake_at = None;
             drop(state);
             self.arrived.notify_one();
         }
@@ -149,9 +149,9 @@ impl WriteQueue {
                 break;
             }
             let before = state.jobs.len();
-            state.wanted = Some(expected);
+            state.wake_at = Some(expected);
             state = self.arrived.wait_timeout(state, gap).unwrap_or_else(PoisonError::into_inner).0;
-            state.wanted = None;
+            state.wake_at = None;
             if state.jobs.len() == before {
                 break;
             }
@@ -170,11 +170,11 @@ impl WriteQueue {
                 state.is_running = false;
                 return None;
             }
-            state.wanted = Some(1);
+            state.wake_at = Some(1);
             let (guard, waited) =
                 self.arrived.wait_timeout(state, IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
             state = guard;
-            state.wanted = None;
+            state.wake_at = None;
             if waited.timed_out() && state.jobs.is_empty() {
                 state.is_running = false;
                 return None;
