@@ -28,7 +28,7 @@ pub(super) enum OlderError {
 }
 
 pub(super) enum Older {
-    PeerFeed(PeerFeed),
+    Member(PeerFeed),
     Archive(ArchivedChanges),
 }
 
@@ -40,7 +40,7 @@ impl Older {
         range: (u64, u64),
     ) -> Result<Older, OlderError> {
         match PeerFeed::find(&api.node, id, range).await {
-            Some(member) => Ok(Older::PeerFeed(member)),
+            Some(member) => Ok(Older::Member(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
         }
     }

@@ -479,7 +479,7 @@ mod tests {
     async fn a_gap_stays_counted_while_the_database_is_quiet() {
         let dir = tempfile::tempdir().unwrap();
         crate::db::sql::register().unwrap();
-        let keep = Keep { max_bytes: 1, idle: Duration::from_secs(60) };
+        let keep = Keep { most: 1, idle: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
         assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT).unwrap());
         let feeds = Feeds::new(dir.path(), 64 << 20);

@@ -278,11 +278,11 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let commands = match find(&name) {
         Ok(command) => vec![command],
         Err(why) => {
-            let by_prefix = by_prefix(&name);
-            if by_prefix.is_empty() {
+            let found = by_prefix(&name);
+            if found.is_empty() {
                 return Err(ShellError::Message(why));
             }
-            by_prefix.into_iter().map(|(_, command)| command).collect()
+            found.into_iter().map(|(_, command)| command).collect()
         }
     };
     for command in commands {

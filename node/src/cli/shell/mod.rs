@@ -183,7 +183,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
                 let mut shell = shell.borrow_mut();
                 shell.session.nodes.resume();
                 for item in items {
-                    match shell.item(&item, None) {
+                    match shell.run_item(&item, None) {
                         Flow::Continue => {}
                         Flow::Stop => break,
                         quit => return Ok(quit),
@@ -294,7 +294,7 @@ impl Shell {
                 }
             };
             for item in items {
-                let flow = self.item(&item, name);
+                let flow = self.run_item(&item, name);
                 if flow != Flow::Continue {
                     return flow;
                 }
@@ -304,10 +304,10 @@ impl Shell {
                 self.session.nodes.discover_once();
             }
         }
-        buffer.rest().map_or(Flow::Continue, |item| self.item(&item, name))
+        buffer.rest().map_or(Flow::Continue, |item| self.run_item(&item, name))
     }
 
-    fn item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
+    fn run_item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
         let text = &item.text;
         let done = if item.is_dot { dot::run(self, text) } else { self.statement(text).map(Flow::from) };
         let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output));

@@ -285,8 +285,8 @@ mod tests {
         for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {
             let request = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, timeout };
             assert_eq!(nodes.client().address(), format!("http://{first}"));
-            let error_message = nodes.send(request).unwrap_err().to_string();
-            assert!(error_message.contains(why) && error_message.contains(&first), "{error_message}");
+            let error = nodes.send(request).unwrap_err().to_string();
+            assert!(error.contains(why) && error.contains(&first), "{error}");
             assert_eq!(nodes.client().address(), format!("http://{second}"));
             nodes.next_node();
         }

@@ -51,17 +51,17 @@ mod tests {
     /// Who looked around for ten minutes saved what was ten minutes younger.
     #[test]
     fn it_does_not_move_while_the_shell_runs() {
-        let mut past = PinnedState::new("-10m").unwrap();
-        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("-600s".into(), true));
-        if let Some(began) = past.began.checked_sub(Duration::from_secs(90)) {
-            past.began = began;
-            assert_eq!(past.parameter("app"), "-690s");
+        let mut pinned = PinnedState::new("-10m").unwrap();
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("-600s".into(), true));
+        if let Some(began) = pinned.began.checked_sub(Duration::from_secs(90)) {
+            pinned.began = began;
+            assert_eq!(pinned.parameter("app"), "-690s");
         }
-        past.record_entry("app", "app@17.3");
-        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("17".into(), false));
-        assert!(past.is_unresolved("other") && past.parameter("other").starts_with('-'));
-        let past = PinnedState::new("2026-05-01").unwrap();
-        assert_eq!((past.parameter("app"), past.is_unresolved("app")), ("2026-05-01".into(), false));
+        pinned.record_entry("app", "app@17.3");
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("17".into(), false));
+        assert!(pinned.is_unresolved("other") && pinned.parameter("other").starts_with('-'));
+        let pinned = PinnedState::new("2026-05-01").unwrap();
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("2026-05-01".into(), false));
         assert!(PinnedState::new("yesterday").is_err());
     }
 }

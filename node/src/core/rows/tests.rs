@@ -17,16 +17,16 @@ const APART: usize = 7;
 
 /// An SQL expression.
 fn value(random: &mut Rng) -> String {
-    match random.child(9) {
+    match random.below(9) {
         0 => "NULL".into(),
-        1 => (random.child(1000) as i64 - 500).to_string(),
-        2 => (i64::MAX / (random.child(1 << 20) as i64 + 1)).to_string(),
-        3 => format!("{}.25", random.child(100)),
-        4 => format!("{}.0", random.child(100)),
-        5 => format!("'téxt {}'", random.child(1000)),
-        6 => format!("randomblob({})", random.child(100)),
-        7 => format!("hex(randomblob({}))", random.child(500)),
-        _ => format!("zeroblob({})", random.child(9000)),
+        1 => (random.below(1000) as i64 - 500).to_string(),
+        2 => (i64::MAX / (random.below(1 << 20) as i64 + 1)).to_string(),
+        3 => format!("{}.25", random.below(100)),
+        4 => format!("{}.0", random.below(100)),
+        5 => format!("'téxt {}'", random.below(1000)),
+        6 => format!("randomblob({})", random.below(100)),
+        7 => format!("hex(randomblob({}))", random.below(500)),
+        _ => format!("zeroblob({})", random.below(9000)),
     }
 }
 
@@ -187,10 +187,10 @@ fn check(found: &Differences, expected: &Differences, context: &str) {
 }
 
 fn statement(random: &mut Rng) -> String {
-    let id = random.child(400);
+    let id = random.below(400);
     let (a, b, c) = (value(random), value(random), value(random));
-    let (many, end) = (random.child(300), id + random.child(200));
-    match random.child(30) {
+    let (many, end) = (random.below(300), id + random.below(200));
+    match random.below(30) {
         0..=3 => format!("INSERT OR REPLACE INTO a VALUES({id}, {a}, {b}, {c})"),
         4 => format!(
             "INSERT OR IGNORE INTO a SELECT value, {a}, value, hex(randomblob(value % 90)) FROM seq WHERE value BETWEEN {id} AND {end}"
@@ -219,8 +219,8 @@ fn statement(random: &mut Rng) -> String {
         ),
         25 => format!("UPDATE n SET x = {a} WHERE rowid = {id} % 30"),
         26 => format!("INSERT INTO s(v) VALUES({id}), ({id}.5)"),
-        27 if random.child(4) == 0 => format!("DELETE FROM {}", random.pick(&["a", "k", "w", "n", "s"])),
-        28 if random.child(3) == 0 => {
+        27 if random.below(4) == 0 => format!("DELETE FROM {}", random.pick(&["a", "k", "w", "n", "s"])),
+        28 if random.below(3) == 0 => {
             "SAVEPOINT s; DELETE FROM a; INSERT INTO n VALUES(1, randomblob(30000)); ROLLBACK TO s; RELEASE s"
                 .into()
         }
@@ -238,7 +238,7 @@ fn statement(random: &mut Rng) -> String {
 fn alteration(random: &mut Rng, number: usize, state: &Tables) -> String {
     let table = random.pick(&["k", "n"]);
     let other = state.keys().find(|name| name.starts_with('t'));
-    match random.child(11) {
+    match random.below(11) {
         0 => format!(
             "CREATE TABLE t{number}(x, y); INSERT INTO t{number} SELECT x, y FROM n; CREATE INDEX i{number} ON t{number}(x)"
         ),
@@ -263,7 +263,7 @@ fn alteration(random: &mut Rng, number: usize, state: &Tables) -> String {
 fn create(random: &mut Rng, path: &Path) -> Watched {
     let db = Connection::open(path).unwrap();
     let page_size = random.pick(&[512, 512, 1024, 4096, 65536]);
-    let (vacuum, secure) = (random.pick(&["NONE", "FULL", "INCREMENTAL"]), random.child(2));
+    let (vacuum, secure) = (random.pick(&["NONE", "FULL", "INCREMENTAL"]), random.below(2));
     let encoding = random.pick(&["UTF-8", "UTF-8", "UTF-16le", "UTF-16be"]);
     let key = random.pick(&["q, p", "q DESC, p COLLATE NOCASE", "p COLLATE RTRIM, q"]);
     db.execute_batch(&format!(
@@ -300,7 +300,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
     let mut parents = Parents::build(&side, &tables).unwrap();
     for number in 0..transactions {
         let alteration =
-            if random.child(25) == 0 { alteration(&mut random, number, &state.0) } else { "".into() };
+            if random.below(25) == 0 { alteration(&mut random, number, &state.0) } else { "".into() };
         let run = |sql: &str| {
             watched.db.execute_batch(sql).unwrap_or_else(|error| panic!("seed {seed}: {error}: {sql}"));
         };
@@ -309,11 +309,11 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
         } else {
             run("BEGIN");
             run(&alteration);
-            for _ in 0..=random.child(4) {
+            for _ in 0..=random.below(4) {
                 // Columns that were added have no place in some statements: those fail, as an app's may.
                 let _ = watched.db.execute_batch(&statement(&mut random));
             }
-            run(if random.child(15) == 0 { "ROLLBACK" } else { "COMMIT" });
+            run(if random.below(15) == 0 { "ROLLBACK" } else { "COMMIT" });
         }
         let now = read_all(&watched.db);
         let Some(changed) = watched.commit(seed.is_multiple_of(2)) else {
@@ -439,18 +439,18 @@ fn damaged_pages_are_an_error_at_worst() {
     let mut errors = 0;
     for _ in 0..300 {
         let mut images = [old.clone(), new.clone()];
-        for _ in 0..=random.child(3) {
-            let image = &mut images[random.child(2) as usize];
+        for _ in 0..=random.below(3) {
+            let image = &mut images[random.below(2) as usize];
             let pages = image.0.len() as u64;
-            let other = image.0[random.child(pages) as usize].clone();
-            let page = &mut image.0[random.child(pages) as usize];
+            let other = image.0[random.below(pages) as usize].clone();
+            let page = &mut image.0[random.below(pages) as usize];
             let mut bytes = page.to_vec();
-            let at = random.child(bytes.len() as u64) as usize;
-            match random.child(4) {
+            let at = random.below(bytes.len() as u64) as usize;
+            match random.below(4) {
                 0 => bytes = other.to_vec(),
-                1 => bytes[at] = random.child(256) as u8,
-                2 => bytes[at % 12] = random.child(256) as u8,
-                _ => bytes[at / 4 * 4..][..4].copy_from_slice(&(random.child(pages) as u32).to_be_bytes()),
+                1 => bytes[at] = random.below(256) as u8,
+                2 => bytes[at % 12] = random.below(256) as u8,
+                _ => bytes[at / 4 * 4..][..4].copy_from_slice(&(random.below(pages) as u32).to_be_bytes()),
             }
             *page = bytes.into();
         }
