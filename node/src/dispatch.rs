@@ -2,8 +2,8 @@
 
 use crate::cluster::leases;
 use crate::cluster::{PeerResponse, serve};
-use crate::feed::store::Feeds;
 use crate::feed::member;
+use crate::feed::store::Feeds;
 use crate::node::Node;
 use crate::sql::forward::{self, Forward, ForwardResponse};
 use crate::sql::service::Service;

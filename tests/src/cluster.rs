@@ -2,7 +2,7 @@
 
 use crate::hosts::{rows, uri};
 use crate::http::request;
-use crate::{scaled_timeout, programs};
+use crate::{programs, scaled_timeout};
 use anyhow::ensure;
 use nix::libc::SIGTERM;
 use quire_node::cli::host;

@@ -11,7 +11,7 @@ use crate::breakpoint;
 use crate::chaos::net::Network;
 use crate::cluster::{NodeState as _, TestCluster, prove_same};
 use crate::hosts::{self, Program, rows};
-use crate::{scaled_timeout, programs, retry};
+use crate::{programs, retry, scaled_timeout};
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

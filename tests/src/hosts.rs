@@ -5,7 +5,7 @@
 //! the Python hosts run `host.py` and speak JSON lines. Every answer has a deadline. A host that is not on
 //! this machine makes its test print why it is skipped; with `CI=true` it is a failure.
 
-use crate::{scaled_timeout, programs};
+use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

@@ -25,7 +25,7 @@ pub mod standby;
 pub mod terminal;
 pub mod toolchains;
 
-pub use quire_node::cli::local::{MAX_SCALED_TIMEOUT, scaled_timeout, poll};
+pub use quire_node::cli::local::{MAX_SCALED_TIMEOUT, poll, scaled_timeout};
 
 use anyhow::Context as _;
 use nix::libc::SIGKILL;

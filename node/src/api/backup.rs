@@ -358,7 +358,11 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Resul
 }
 
 /// Writes a past state. If its checksum is wrong, the body ends early.
-fn write_historical(view: &HistoricalView, journal: JournalMode, out: &mut impl Write) -> Result<(), BackupError> {
+fn write_historical(
+    view: &HistoricalView,
+    journal: JournalMode,
+    out: &mut impl Write,
+) -> Result<(), BackupError> {
     let mut sum = 0;
     for page in (1..=view.pages()).map(PageNo) {
         let mut image = view.image(page).map_err(BackupError::Archive)?.to_vec();

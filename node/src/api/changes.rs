@@ -64,12 +64,12 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
         last.ok_or_else(|| format!("last={text}: give a whole number, such as 50"))
     });
     let last = last.transpose()?;
-    let moments = match last {
+    let time_range = match last {
         Some(_) if params.get("from").is_some() => return Err("give either from or last".into()),
         Some(_) => (PointInTime::Newest, common::point_in_time(params, "to")?),
-        None => common::moments(params)?,
+        None => common::time_range(params)?,
     };
-    if let PointInTime::Entry(from) = moments.0 {
+    if let PointInTime::Entry(from) = time_range.0 {
         super::position::check_epoch(&api.node, from, params.get("epoch")).await?;
     }
     let output = OutputOptions {
@@ -82,7 +82,7 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     let grace = params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE);
     let permit = api.compare_permit()?;
     let limit = last.map(|last| last.min(MAX_LAST));
-    let changes = api.sql.pasts.changes(&api.node, &name, moments, limit, ARCHIVE_TIMEOUT).await?;
+    let changes = api.sql.pasts.changes(&api.node, &name, time_range, limit, ARCHIVE_TIMEOUT).await?;
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
         if let Err(why) = send(&changes, &filter, output, &api, sink) {

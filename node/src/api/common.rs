@@ -95,7 +95,7 @@ pub(super) fn tables(params: &Params) -> Vec<String> {
 }
 
 /// The two points in time of a request: `from`, and `to`, which is now by default.
-pub(super) fn moments(params: &Params) -> Result<(PointInTime, PointInTime), Refused> {
+pub(super) fn time_range(params: &Params) -> Result<(PointInTime, PointInTime), Refused> {
     Ok((point_in_time(params, "from")?, point_in_time(params, "to")?))
 }
 

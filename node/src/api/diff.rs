@@ -25,14 +25,15 @@ const MAX_LIMIT: usize = 1_000_000;
 
 pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
-    let (from, to) = common::moments(&params)?;
+    let (from, to) = common::time_range(&params)?;
     let limit = match params.get("limit") {
         None => DEFAULT_LIMIT,
         Some(text) => text.parse().map_err(|_| format!("limit={text}: give a non-negative integer"))?,
     };
     let timeout = common::operation_timeout(&params)?;
     let permit = api.compare_permit()?;
-    let diff = Diff::new(api.historical_view(&name, from).await?, api.historical_view(&name, to).await?).await?;
+    let diff =
+        Diff::new(api.historical_view(&name, from).await?, api.historical_view(&name, to).await?).await?;
     let stop = Stop::after(timeout);
     let _cancel = stop.cancel_on_drop();
     let filter = params.flag("paired").then(|| common::change_filter(&params));

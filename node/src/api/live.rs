@@ -26,9 +26,9 @@ use super::refused::Refused;
 use crate::cluster::catalog;
 use crate::core::command::DbId;
 use crate::feed::event;
-use crate::feed::store::{Feeds, EndReason};
 use crate::feed::segment::FeedRecord;
 use crate::feed::select::{FeedFilter, SelectError};
+use crate::feed::store::{EndReason, Feeds};
 use crate::feed::tail::{Tail, TailItem};
 use crate::feed::values::ValueFormat;
 use crate::node::leader;
@@ -301,7 +301,9 @@ impl Lines {
     /// Ends the lines, as the feed has ended for this reader.
     fn end(&mut self, reason: EndReason) -> io::Result<()> {
         let (line, index) = match reason {
-            EndReason::Dropped(index) => (json!({ "index": index, "events": [], "dropped": true }), Some(index)),
+            EndReason::Dropped(index) => {
+                (json!({ "index": index, "events": [], "dropped": true }), Some(index))
+            }
             EndReason::Gap => (json!({ "error": "the feed has a gap here: ask again" }), None),
         };
         self.send(line.to_string().as_bytes(), index)

@@ -58,8 +58,8 @@ impl ArchivedChanges {
             return Err(OlderError::NoSource);
         }
         let permit = api.compare_permit()?;
-        let moments = (PointInTime::Entry(from), PointInTime::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await?;
+        let time_range = (PointInTime::Entry(from), PointInTime::Entry(to));
+        let changes = api.sql.pasts.changes(&api.node, name, time_range, None, ARCHIVE_TIMEOUT).await?;
         Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
     }
 

@@ -16,7 +16,7 @@ use crate::archive::history::paired::key_text;
 use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use crate::cluster::catalog;
-use crate::core::rows::{Change, ScanControl, Pair};
+use crate::core::rows::{Change, Pair, ScanControl};
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ use tracing::info;
 
 pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
-    let (from, to) = common::moments(&params)?;
+    let (from, to) = common::time_range(&params)?;
     let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
     let permit = api.load_permit()?;

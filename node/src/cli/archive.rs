@@ -1,8 +1,8 @@
 //! `quire restore --archive`: states of databases from an archive, to files. No node needs to run for that.
 
 use super::backup::{BackupTarget, confirm_overwrite};
-use super::client::{Client, list, text};
 use super::cleanup::CleanupGuard;
+use super::client::{Client, list, text};
 use super::run::paths::replicated;
 use super::{database, progress, time};
 use crate::archive::ArchiveError;
@@ -118,7 +118,8 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut source = ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
+    let mut source =
+        ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
     states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
     let mut problems = Vec::new();
     for &(name, last, checksum) in states {

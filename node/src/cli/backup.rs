@@ -1,8 +1,8 @@
 //! `quire backup` writes databases to files. A file has a temporary name until it is
 //! complete and synced.
 
-use super::client::{Client, text};
 use super::cleanup::CleanupGuard;
+use super::client::{Client, text};
 use super::run::paths::{AppPath, follow};
 use super::{confirm, database, progress, time};
 use crate::config::args::{BackupArgs, BackupFormat, ConfirmArgs};

@@ -183,7 +183,12 @@ impl Client {
     }
 
     /// GET of a stream, with a timeout for its first byte and one between two reads. Returns any status.
-    pub fn stream(&self, path: &str, timeout: Duration, idle_timeout: Duration) -> Result<Response, ureq::Error> {
+    pub fn stream(
+        &self,
+        path: &str,
+        timeout: Duration,
+        idle_timeout: Duration,
+    ) -> Result<Response, ureq::Error> {
         let config = self.request(Agent::get, path).config().timeout_global(None);
         let config = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_recv_response(Some(timeout));
         config.timeout_per_read(Some(idle_timeout)).build().call()

@@ -39,7 +39,8 @@ pub(super) fn serving_dir() -> anyhow::Result<PathBuf> {
 fn own_or_service(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Result<PathBuf> {
     let has_node = own.as_ref().is_ok_and(|own| own.join("identity").exists());
     // A removed service leaves a directory that belongs to root.
-    let has_service = || service.join("db").exists() && service.metadata().is_ok_and(|found| found.uid() != 0);
+    let has_service =
+        || service.join("db").exists() && service.metadata().is_ok_and(|found| found.uid() != 0);
     if !has_node && has_service() { Ok(service.to_owned()) } else { own }
 }
 

@@ -184,7 +184,10 @@ pub(super) fn describe(answer: &Value) -> String {
 fn values(row: &Value) -> String {
     let value = |value: &Value| {
         let value = value.as_str().unwrap_or("NULL");
-        value.char_indices().nth(MAX_VALUE_CHARS).map_or_else(|| line(value), |(end, _)| line(&value[..end]) + "…")
+        value
+            .char_indices()
+            .nth(MAX_VALUE_CHARS)
+            .map_or_else(|| line(value), |(end, _)| line(&value[..end]) + "…")
     };
     list(row).map(value).collect::<Vec<_>>().join(" | ")
 }

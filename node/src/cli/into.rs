@@ -5,8 +5,8 @@
 
 use super::archive::{ArchiveSource, check_all_restored, restore_each};
 use super::backup::databases;
-use super::client::Client;
 use super::cleanup::CleanupGuard;
+use super::client::Client;
 use super::restore::{StableFile, confirm_replace, load, report};
 use crate::archive::ArchiveError;
 use crate::archive::history::view::HistoricalView;

@@ -89,8 +89,12 @@ pub fn find_extension(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     let here = program.parent().unwrap_or(Path::new("."));
     let candidates = [here.join(NAME), here.join("deps").join(NAME), here.join("../lib/quire").join(NAME)];
     // The newest one, as cargo keeps those of earlier builds.
-    let built = candidates.into_iter().filter_map(|candidate| Some((candidate.metadata().ok()?.modified().ok()?, candidate)));
-    built.max().map_or_else(|| extension::unpack(None, libc::of_this_machine()), |(_, candidate)| Ok(candidate))
+    let built = candidates
+        .into_iter()
+        .filter_map(|candidate| Some((candidate.metadata().ok()?.modified().ok()?, candidate)));
+    built
+        .max()
+        .map_or_else(|| extension::unpack(None, libc::of_this_machine()), |(_, candidate)| Ok(candidate))
 }
 
 impl LocalNode {

@@ -53,8 +53,11 @@ async fn report(node: Arc<Node>) {
 async fn report_restore(node: Arc<Node>) {
     let (mut restoring, mut reported) = (node.restoring.subscribe(), None);
     loop {
-        let next =
-            restoring.wait_for(|now| now.is_some() && *now != reported).await.ok().and_then(|now| now.clone());
+        let next = restoring
+            .wait_for(|now| now.is_some() && *now != reported)
+            .await
+            .ok()
+            .and_then(|now| now.clone());
         let Some(what) = next else { return };
         info!("{what}");
         notify_supervisor(format!("{STATUS}{what}").as_bytes());

@@ -129,7 +129,9 @@ pub(super) fn load(
     let loaded = client.upload(&path, &mut body, size);
     bar.finish_and_clear();
     loaded.map_err(|why| match why.to_string() {
-        message if message.ends_with("is not empty") => anyhow::anyhow!("{message}; overwrite it with --force"),
+        message if message.ends_with("is not empty") => {
+            anyhow::anyhow!("{message}; overwrite it with --force")
+        }
         _ => why,
     })
 }

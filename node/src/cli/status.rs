@@ -160,7 +160,8 @@ fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
 /// after it was adopted.
 fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
     let own_id = text(&store["node_id"]);
-    let others = list(nodes).map(|node| (text(&node["id"]), &node["details"])).filter(|(id, _)| *id != own_id);
+    let others =
+        list(nodes).map(|node| (text(&node["id"]), &node["details"])).filter(|(id, _)| *id != own_id);
     let mut lines = Vec::new();
     for (id, report) in [(own_id, store)].into_iter().chain(others) {
         for db in list(&report["databases"]) {
@@ -196,7 +197,9 @@ fn archive_state(archive: &Value) -> Option<String> {
     let state = match delay {
         0..MAX_ARCHIVE_LAG_MS if is_failing => "not up to date".into(),
         // Earlier versions lack the key.
-        0..MAX_ARCHIVE_LAG_MS if archive.get("complete_until") == Some(&Value::Null) => "not verified yet".into(),
+        0..MAX_ARCHIVE_LAG_MS if archive.get("complete_until") == Some(&Value::Null) => {
+            "not verified yet".into()
+        }
         0..MAX_ARCHIVE_LAG_MS => "up to date".into(),
         _ => format!("{} s behind", delay / 1000),
     };
@@ -263,9 +266,9 @@ mod tests {
             "archive": { "error": "denied", "failed_on": 2 },
         });
         // It says what node 2 has told it; node 3 is of an earlier version.
-        let told = serde_json::json!({ "archive": { "error": "denied", "failed_on": 2 } });
+        let failing = serde_json::json!({ "archive": { "error": "denied", "failed_on": 2 } });
         let old = serde_json::json!({ "archive": { "error": "away" } });
-        let nodes = Value::from(vec![node("1", told), node("2", full), node("3", old)]);
+        let nodes = Value::from(vec![node("1", failing), node("2", full), node("3", old)]);
         let expected = ["node 2: the disk is full: 9 bytes are left", "node 2: app: no room"];
         assert_eq!(peer_faults(&nodes, "1"), expected);
         let found = archive_faults(&serde_json::json!({ "node_id": "1", "archive": null }), &nodes);

@@ -1,7 +1,7 @@
 //! Computes the rows that each transaction changes, from the pages before and after it.
 
 use crate::core::rows::{
-    Change, Comparison, ScanControl, Object, Pages, Pair, Parents, RowsError, Side, Table, TablesAt,
+    Change, Comparison, Object, Pages, Pair, Parents, RowsError, ScanControl, Side, Table, TablesAt,
 };
 use std::io;
 use std::sync::Arc;

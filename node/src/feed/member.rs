@@ -20,8 +20,8 @@
 //! Versions without a feed respond with `refused`, too, as they parse the request as one for a state
 //! ([`crate::transfer`]).
 
-use super::store::{Feeds, next};
 use super::segment::{self, FeedRecord};
+use super::store::{Feeds, next};
 use super::tail::{Bookmark, Tail, TailItem};
 use crate::core::command::DbId;
 use crate::core::consensus::Frames;
@@ -142,8 +142,13 @@ impl FetchRequest {
 impl PeerFeed {
     /// Asks all members for the changes of a database after an entry, up to another one. `None`: no member
     /// has them.
-    pub(crate) async fn find(node: &Arc<Node>, database: DbId, (after, upto): (u64, u64)) -> Option<PeerFeed> {
-        let request = FetchRequest { database, after, upto, bookmark: Bookmark::default(), records: segment::VERSION };
+    pub(crate) async fn find(
+        node: &Arc<Node>,
+        database: DbId,
+        (after, upto): (u64, u64),
+    ) -> Option<PeerFeed> {
+        let request =
+            FetchRequest { database, after, upto, bookmark: Bookmark::default(), records: segment::VERSION };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
         let requests: Vec<_> = others
             .map(|id| {
@@ -261,7 +266,8 @@ fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
     while records.len() < CHUNK_BYTES {
         match tail.step()? {
             TailItem::Record(record) if record.index <= request.upto => {
-                let record = if request.records < segment::VERSION { record.into_version_1()? } else { record };
+                let record =
+                    if request.records < segment::VERSION { record.into_version_1()? } else { record };
                 record.encode(&mut records)?;
             }
             TailItem::Record(_) | TailItem::Wait => return Ok(Chunk { records, more: None }),

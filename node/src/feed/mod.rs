@@ -26,14 +26,14 @@
 //! | `member` | fetches changes that this node lacks from another member |
 
 pub(crate) mod before;
-mod producer;
 pub mod event;
-pub(crate) mod store;
 pub(crate) mod member;
+mod producer;
 pub(crate) mod reader;
 pub(crate) mod records;
 pub(crate) mod segment;
 pub(crate) mod select;
+pub(crate) mod store;
 pub(crate) mod tail;
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
 //! Computes the changes of one database's transactions, in order.
 
-use super::before::{PreImages, FeedState};
-use super::store::{FeedWriter, Feeds, FeedLog};
+use super::before::{FeedState, PreImages};
 use super::records::Events;
+use super::store::{FeedLog, FeedWriter, Feeds};
 use crate::archive::history::cursor::{Cursor, Effect};
 use crate::archive::history::overlay::{NextPages, SharedPool};
 use crate::archive::uploader::log;

@@ -51,7 +51,8 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
             warn!("the change feed: {error}");
             sleep(backoff).await;
         }
-        backoff = if began.elapsed() > BACKOFF_RESET_AFTER { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
+        backoff =
+            if began.elapsed() > BACKOFF_RESET_AFTER { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
     }
 }
 
@@ -243,7 +244,9 @@ impl Reader {
             return;
         }
         let done = self.database(id, open).and_then(|database| match database {
-            Some(database) => take(self.producer(id, &database)?, &database).map_err(|error| error.to_string()),
+            Some(database) => {
+                take(self.producer(id, &database)?, &database).map_err(|error| error.to_string())
+            }
             None => Ok(()),
         });
         if let Err(why) = done {

@@ -6,7 +6,7 @@
 use super::event;
 use super::segment::{FeedRecord, RecordKind};
 use crate::archive::history::paired::name;
-use crate::core::rows::{Change, ScanControl, Pages, Pair, RowsError, Side};
+use crate::core::rows::{Change, Pages, Pair, RowsError, ScanControl, Side};
 use crate::db::changed::ChangeTracker;
 use crate::db::schema;
 use crate::sql::json::Json;

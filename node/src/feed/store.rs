@@ -5,14 +5,14 @@
 mod log;
 mod writer;
 
+pub(crate) use self::log::{EndReason, FeedEnd, FeedLog, next};
+pub(super) use self::log::{FeedLookup, Segment};
 use crate::archive::history::spill::SpillFile;
 use crate::core::command::DbId;
 use crate::core::lock::lock;
 use crate::db::registry::Registry;
 use crate::db::storage::side_file::Durable;
 use crate::node::limits;
-pub(crate) use self::log::{FeedEnd, FeedLog, EndReason, next};
-pub(super) use self::log::{FeedLookup, Segment};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{create_dir_all, read_dir, remove_dir_all};

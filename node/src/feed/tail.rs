@@ -1,8 +1,8 @@
 //! Reads the stored changes of a database after an entry, also while more are written. It delays nobody:
 //! changes that are removed before it reaches them are missing.
 
-use super::store::{FeedEnd, FeedLookup, Feeds, FeedLog, EndReason, Segment, next};
 use super::segment::{FeedRecord, HEADER};
+use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, next};
 use crate::core::command::DbId;
 use crate::node::Node;
 use std::fs::File;

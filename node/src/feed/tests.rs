@@ -5,10 +5,10 @@ mod model;
 mod random;
 
 use super::event;
-use super::store::next;
 use super::records::Events;
 use super::segment::{FeedRecord, RecordKind};
 use super::select::{FeedFilter, SelectError};
+use super::store::next;
 use super::values::ValueFormat;
 use crate::archive::history::changes::ChangeFilter;
 use crate::core::rows::{Pages, RowsError};

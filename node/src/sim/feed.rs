@@ -15,7 +15,7 @@ use crate::archive::history::spill::SpillFile;
 use crate::core::command::{Command, DbId};
 use crate::core::rows::Pages as _;
 use crate::db::database::Database;
-use crate::feed::before::{PreImages, FeedState};
+use crate::feed::before::{FeedState, PreImages};
 use crate::node::Node;
 use quire_raft::{LogPosition, Payload};
 use quire_vfs::format::transaction::Transaction;

@@ -9,7 +9,7 @@ use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
-use crate::{scaled_timeout, poll, retry};
+use crate::{poll, retry, scaled_timeout};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::{LocalCluster, LocalNode};

@@ -18,7 +18,7 @@ use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
-use crate::{scaled_timeout, poll};
+use crate::{poll, scaled_timeout};
 use anyhow::{Context as _, bail, ensure};
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;

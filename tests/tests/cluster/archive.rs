@@ -11,7 +11,7 @@ use quire_tests::crash::Scene;
 use quire_tests::hosts::{skip, stock, uri};
 use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::toolchains::litestream;
-use quire_tests::{scaled_timeout, retry, wait};
+use quire_tests::{retry, scaled_timeout, wait};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

@@ -6,7 +6,7 @@ use quire_tests::hosts::skip;
 use quire_tests::http::request;
 use quire_tests::matrix::{MatrixHost, until};
 use quire_tests::toolchains::{Sort, need};
-use quire_tests::{scaled_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
 use std::process::Command;
 use std::sync::mpsc::channel;

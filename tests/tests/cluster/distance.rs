@@ -11,7 +11,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Scene, have_app};
-use quire_tests::{MAX_SCALED_TIMEOUT, http, is_long, scaled_timeout, retry, step};
+use quire_tests::{MAX_SCALED_TIMEOUT, http, is_long, retry, scaled_timeout, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 

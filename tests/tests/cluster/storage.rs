@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{post, snapshot};
-use quire_tests::{scaled_timeout, retry};
+use quire_tests::{retry, scaled_timeout};
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::FileExt;
 use std::path::Path;

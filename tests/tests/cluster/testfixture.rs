@@ -17,7 +17,7 @@ use quire_tests::cluster::TestCluster;
 use quire_tests::fixture::{Differences, Outcomes, compare, outcomes};
 use quire_tests::hosts::skip;
 use quire_tests::toolchains::step;
-use quire_tests::{http, scaled_timeout, programs};
+use quire_tests::{http, programs, scaled_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;

@@ -2,7 +2,7 @@
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
-use quire_tests::{scaled_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::proto::{MAX_SMALL, Outcome, Request, Response, Welcome, message_length};
 use std::fs::Permissions;

@@ -112,8 +112,16 @@ impl Changes {
         let at = self.base.as_ref().map_or(0, |base| base.index);
         let replay = Replay::new(base, directory)?;
         let missing = filter.tables.clone();
-        let mut reader =
-            Reader { changes: self, filter, replay, at, time: 0, missing, changed: ChangeTracker::default(), take };
+        let mut reader = Reader {
+            changes: self,
+            filter,
+            replay,
+            at,
+            time: 0,
+            missing,
+            changed: ChangeTracker::default(),
+            take,
+        };
         let (mut attempts, mut reached) = (0, at);
         loop {
             match reader.read(check_cancelled) {

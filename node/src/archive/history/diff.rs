@@ -6,7 +6,7 @@
 use super::view::HistoricalView;
 use crate::archive::ArchiveError;
 use crate::core::rows::{
-    self, Change, Comparison, ScanControl, Object, Pages, Pair, Parents, Row, Side, Table, TablesAt,
+    self, Change, Comparison, Object, Pages, Pair, Parents, Row, ScanControl, Side, Table, TablesAt,
 };
 use crate::db::schema;
 use bytes::Bytes;
@@ -48,7 +48,8 @@ pub struct Diff {
 }
 
 /// Receives a table whose SQL differs, or one of its changed rows.
-pub type TakeDifference<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rows::RowsError>;
+pub type TakeDifference<'a> =
+    &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rows::RowsError>;
 
 /// The schemas and pages of the two states.
 struct ComparedStates<'s> {

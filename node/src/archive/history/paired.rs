@@ -2,7 +2,7 @@
 
 use super::changes::ChangeFilter;
 use super::diff::{CancelCheck, Diff, quoted};
-use crate::core::rows::{self, Change, ScanControl, Pair, Row, Table, Value};
+use crate::core::rows::{self, Change, Pair, Row, ScanControl, Table, Value};
 use crate::core::text::hex;
 use rusqlite::Connection;
 use serde_json::{Value as Json, json};
@@ -44,7 +44,9 @@ impl Diff {
             if all.last().is_none_or(|last| name(&last.pair) != name(pair)) {
                 all.push(TableDiff::new(pair, change.is_none()));
             }
-            let (Some(found), Some(change)) = (all.last_mut(), change) else { return Ok(ScanControl::Continue) };
+            let (Some(found), Some(change)) = (all.last_mut(), change) else {
+                return Ok(ScanControl::Continue);
+            };
             found.count(change);
             if found.rows.len() < limit && written < MAX_ROW_BYTES {
                 written +=

@@ -3,7 +3,7 @@
 mod model;
 
 use super::*;
-use crate::core::rows::{Change, Comparison, ScanControl, Pages, Pair, Parents, Side, Value};
+use crate::core::rows::{Change, Comparison, Pages, Pair, Parents, ScanControl, Side, Value};
 use crate::db::schema;
 use bytes::Bytes;
 use rusqlite::Connection;

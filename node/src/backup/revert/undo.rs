@@ -12,7 +12,7 @@ use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
 use super::{MAIN, PAST, Policy, RevertError, RevertReport, UNTIL, tables};
-use crate::core::rows::{Change, ScanControl, Pair, RowsError, Table};
+use crate::core::rows::{Change, Pair, RowsError, ScanControl, Table};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
@@ -21,7 +21,8 @@ use std::sync::Arc;
 
 /// Delivers the changes between the two states, in the same order each time: a table without a change if its
 /// definition differs, then its rows. [`ScanControl::Stop`] skips the rest of a table.
-pub type ChangeSource<'a> = &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl) -> Result<(), RowsError>;
+pub type ChangeSource<'a> =
+    &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl) -> Result<(), RowsError>;
 
 /// Selects some of the changes.
 #[derive(Clone, Copy, Default)]

@@ -6,7 +6,7 @@
 //! deleted come from the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
-use super::nodes::{FeedError, FeedNodes, check_response, check_exact};
+use super::nodes::{FeedError, FeedNodes, check_exact, check_response};
 use super::position::Position;
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
@@ -140,10 +140,16 @@ impl Live {
         format!("{}{}{allow_missing}", self.base_query, epoch.unwrap_or_default())
     }
 
-    fn get(&mut self, path: &str, begin: Duration, idle_timeout: Duration) -> Result<Response<Body>, FeedError> {
+    fn get(
+        &mut self,
+        path: &str,
+        begin: Duration,
+        idle_timeout: Duration,
+    ) -> Result<Response<Body>, FeedError> {
         let exact = self.exact;
-        self.nodes
-            .request(|client| check_exact(client, check_response(client, client.stream(path, begin, idle_timeout))?, exact))
+        self.nodes.request(|client| {
+            check_exact(client, check_response(client, client.stream(path, begin, idle_timeout))?, exact)
+        })
     }
 
     fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
@@ -175,7 +181,9 @@ impl Live {
         loop {
             let (head, line) = match lines.next() {
                 Ok(Some(next)) => next,
-                Ok(None) => return Ok(StreamEnd::Lost(format!("{} has ended the stream", self.nodes.address()))),
+                Ok(None) => {
+                    return Ok(StreamEnd::Lost(format!("{} has ended the stream", self.nodes.address())));
+                }
                 Err(why) => return Ok(StreamEnd::Lost(format!("{}: {why}", self.nodes.address()))),
             };
             if let Some(why) = &head.error {
@@ -197,7 +205,8 @@ impl Live {
             }
             if buffered.stream_position()? > 0 {
                 buffered.rewind()?;
-                let mut parts = Lines::new(std::mem::replace(&mut buffered, SpooledTempFile::new(MAX_BUFFERED_BYTES)));
+                let mut parts =
+                    Lines::new(std::mem::replace(&mut buffered, SpooledTempFile::new(MAX_BUFFERED_BYTES)));
                 while let Some((head, line)) = parts.next().with_context(spill_error_context)? {
                     take(&head, line)?;
                 }

@@ -3,7 +3,7 @@
 //! The command reads `/nodes` once a minute to learn of new members. It connects to them by the scheme of the
 //! first node only, so that it never sends a password for HTTPS in the clear.
 
-use crate::cli::client::{Client, check, error_message, describe_error, unauthorized_message};
+use crate::cli::client::{Client, check, describe_error, error_message, unauthorized_message};
 use crate::cli::shell::visible;
 use crate::config::args::ClientArgs;
 use serde_json::Value;
@@ -62,12 +62,23 @@ impl FeedNodes {
             known.push(client.at(address).address().to_owned());
         }
         let named = known.len();
-        Ok(FeedNodes { client, known, named, at: 0, discovered_at: None, checked_at: None, has_warned: false })
+        Ok(FeedNodes {
+            client,
+            known,
+            named,
+            at: 0,
+            discovered_at: None,
+            checked_at: None,
+            has_warned: false,
+        })
     }
 
     /// Asks one node after the other until one returns a result, or until all that answer refuse for good.
     /// Tells the user once what it waits for.
-    pub(super) fn request<T>(&mut self, send: impl Fn(&Client) -> Result<T, FeedError>) -> Result<T, FeedError> {
+    pub(super) fn request<T>(
+        &mut self,
+        send: impl Fn(&Client) -> Result<T, FeedError>,
+    ) -> Result<T, FeedError> {
         let (mut tries, mut final_error) = (0, None);
         loop {
             let refused = match send(&self.client) {
@@ -182,8 +193,10 @@ pub(super) fn check_response(
     answer: Result<Response<Body>, ureq::Error>,
 ) -> Result<Response<Body>, FeedError> {
     let at = client.address();
-    let response = answer
-        .map_err(|why| FeedError { status: None, why: format!("{at} does not answer ({})", describe_error(&why)) })?;
+    let response = answer.map_err(|why| FeedError {
+        status: None,
+        why: format!("{at} does not answer ({})", describe_error(&why)),
+    })?;
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),

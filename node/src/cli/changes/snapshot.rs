@@ -8,7 +8,7 @@ use super::nodes::{FeedError, FeedNodes, check_response};
 use crate::archive::history::point_in_time;
 use crate::cli::client::Client;
 use crate::config::args::ChangesArgs;
-use crate::core::rows::{self, Comparison, ScanControl, Pages, Pair, Parents, Side, Table};
+use crate::core::rows::{self, Comparison, Pages, Pair, Parents, ScanControl, Side, Table};
 use crate::db::schema::tables;
 use crate::feed::event;
 use crate::feed::values::ValueFormat;
@@ -108,7 +108,12 @@ impl Snapshot {
         Ok(Snapshot { file, index, page_size, pages: pages.context("the backup is no database")? })
     }
 
-    fn emit_rows(&self, name: &str, selected: &[String], lines: &mut Lines<'_>) -> Result<(), rows::RowsError> {
+    fn emit_rows(
+        &self,
+        name: &str,
+        selected: &[String],
+        lines: &mut Lines<'_>,
+    ) -> Result<(), rows::RowsError> {
         let side = Side::new(self)?;
         // All rows are compared with the empty state.
         let empty = Snapshot { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };

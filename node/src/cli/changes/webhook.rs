@@ -80,7 +80,8 @@ impl Webhook {
         // A redirect would turn the POST into a GET.
         let config = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0);
         let config = config.tls_config(tls.build()).timeout_connect(Some(REQUEST_TIMEOUT));
-        let config = config.timeout_per_write(Some(REQUEST_TIMEOUT)).timeout_recv_response(Some(REQUEST_TIMEOUT));
+        let config =
+            config.timeout_per_write(Some(REQUEST_TIMEOUT)).timeout_recv_response(Some(REQUEST_TIMEOUT));
         let agent = config.timeout_recv_body(Some(REQUEST_TIMEOUT)).build().into();
 
         let user = format!("{}:{}", decoded(url.username()), decoded(url.password().unwrap_or_default()));
@@ -112,7 +113,8 @@ impl Webhook {
                 continue;
             }
             pending.pop(&payload);
-            let is_due = |index: &u64| has_events || position.at.is_none_or(|at| *index >= at + IDLE_STORE_ENTRIES);
+            let is_due =
+                |index: &u64| has_events || position.at.is_none_or(|at| *index >= at + IDLE_STORE_ENTRIES);
             if let Some(index) = payload.complete.filter(is_due) {
                 position.store(index)?;
             }

@@ -220,7 +220,10 @@ fn level(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         return Ok(shell.output.line(&shell.session.level)?);
     };
     if !LEVELS.contains(&&*level) {
-        return Err(ShellError::message(format!("there is no level {level}; there are {}", LEVELS.join(", "))));
+        return Err(ShellError::message(format!(
+            "there is no level {level}; there are {}",
+            LEVELS.join(", ")
+        )));
     }
     shell.session.level = level;
     Ok(())

@@ -3,7 +3,7 @@
 use super::dot::usage_error;
 use super::error::ShellError;
 use super::import;
-use super::mode::{Mode, Style, DEFAULT_SEPARATOR};
+use super::mode::{DEFAULT_SEPARATOR, Mode, Style};
 use super::{Shell, visible};
 use crate::backup::import::{ImportOptions, Plan, encoding, separator};
 use crate::backup::input::Input;
@@ -21,7 +21,8 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
             "--csv" => separator = Some(",".into()),
             "--tabs" => separator = Some("\t".into()),
             "--skip" => {
-                options.skip = args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::message(""))?;
+                options.skip =
+                    args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::message(""))?;
             }
             "--header" => options.has_header = Some(true),
             "--no-header" => options.has_header = Some(false),

@@ -31,8 +31,8 @@ impl Shell {
         let columns = tables.replace(" WHERE", " LEFT JOIN pragma_table_info(m.name) AS p WHERE");
         let all = self.session.quick_query(&format!("SELECT m.name, p.name {columns} LIMIT {MAX_NAMES}"));
         // A broken view fails, and has no columns.
-        let all =
-            all.or_else(|| self.session.quick_query(&format!("SELECT name, NULL {tables} LIMIT {MAX_NAMES}")));
+        let all = all
+            .or_else(|| self.session.quick_query(&format!("SELECT name, NULL {tables} LIMIT {MAX_NAMES}")));
         let mut names: Vec<(String, Vec<String>)> = Vec::new();
         for row in all?.0 {
             let mut cells = row.into_iter();

@@ -38,7 +38,8 @@ impl Editor {
             .behavior(if stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = rustyline::Editor::with_config(config)?;
-        let help = ShellHelper { shell: shell.clone(), before: String::new(), files: FilenameCompleter::new() };
+        let help =
+            ShellHelper { shell: shell.clone(), before: String::new(), files: FilenameCompleter::new() };
         editor.set_helper(Some(help));
         let mut history = history_file();
         if let Some(path) = &history

@@ -4,6 +4,7 @@
 //! it to a node that answers (`nodes`) and hands the rows of the answer on as they come (`reply`) to what prints them
 //! (`mode`, `table`) on the `output`. At a terminal, `editor` reads the lines, with history and completion.
 
+mod aliases;
 mod cell;
 mod complete;
 mod dot;
@@ -13,7 +14,6 @@ mod dot_import;
 mod dot_schema;
 mod editor;
 mod error;
-mod aliases;
 pub(in crate::cli) mod import;
 mod input;
 mod interrupt;
@@ -37,7 +37,7 @@ use editor::Editor;
 use error::ShellError;
 use input::{InputBuffer, InputItem, read_line};
 use interrupt::Interrupt;
-use mode::{Mode, Printer, Style, DEFAULT_SEPARATOR};
+use mode::{DEFAULT_SEPARATOR, Mode, Printer, Style};
 use nodes::{Nodes, Server};
 use output::ShellOutput;
 pub(super) use output::visible;
@@ -166,10 +166,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
             Ok(line) => {
                 let command = shell.borrow().command(&line);
                 if buffer.is_open() && matches!(command.as_deref(), Some(".quit" | ".help")) {
-                    eprintln!(
-                        "quire: a statement is open: {}; ends it, Ctrl-C discards it",
-                        buffer.awaits()
-                    );
+                    eprintln!("quire: a statement is open: {}; ends it, Ctrl-C discards it", buffer.awaits());
                 }
                 let line = command.filter(|_| !buffer.is_open()).unwrap_or(line);
                 shell.borrow_mut().style.max_width = editor.width();
@@ -290,7 +287,11 @@ impl Shell {
                 Ok(None) => break,
                 Err(error) => {
                     let line = buffer.lines + 1;
-                    return self.failed(&ShellError::message(format!("reading the input: {error}")), line, name);
+                    return self.failed(
+                        &ShellError::message(format!("reading the input: {error}")),
+                        line,
+                        name,
+                    );
                 }
             };
             for item in items {

@@ -14,7 +14,14 @@ fn printed(style: &Style, answer: &str) -> String {
 }
 
 fn style(mode: Mode) -> Style {
-    Style { mode, headers: None, null: String::new(), separator: "|".into(), table: "tab".into(), max_width: None }
+    Style {
+        mode,
+        headers: None,
+        null: String::new(),
+        separator: "|".into(),
+        table: "tab".into(),
+        max_width: None,
+    }
 }
 
 const ANSWER: &str = r#"{"results":[{"columns":["id","na\"me","data"],"types":["integer","text","blob"],"values":[

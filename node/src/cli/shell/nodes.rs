@@ -9,7 +9,7 @@
 use super::error::ShellError;
 use super::interrupt::Interrupt;
 use crate::cli::client::{Client, unauthorized_message};
-pub(super) use crate::cli::client::{error_message, describe_error};
+pub(super) use crate::cli::client::{describe_error, error_message};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -69,7 +69,8 @@ impl Nodes {
 
     /// The same, for another node if the last one no longer answers.
     pub(super) fn reachable_client(&mut self) -> Result<Client, ShellError> {
-        let request = NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, timeout: PROBE_TIMEOUT };
+        let request =
+            NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, timeout: PROBE_TIMEOUT };
         match self.send(request) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
             // It answers, even if with a refusal.
@@ -134,7 +135,10 @@ impl Nodes {
                 return Err(ShellError::message(why));
             }
             if tries == 1 {
-                eprintln!("quire: {why}; looking for another node for up to {} s", FAILOVER_TIMEOUT.as_secs());
+                eprintln!(
+                    "quire: {why}; looking for another node for up to {} s",
+                    FAILOVER_TIMEOUT.as_secs()
+                );
             }
             if is_round {
                 std::thread::sleep(RETRY_DELAY);
@@ -180,9 +184,9 @@ impl Nodes {
             Err(error) if is_tls_error(&error) => {
                 Err(AttemptError::Final(ShellError::message(format!("{at}: {error}"))))
             }
-            Err(ureq::Error::Timeout(_)) if request.is_repeatable => {
-                Err(AttemptError::TimedOut(ShellError::message(format!("{at} took longer than {:?}", request.timeout))))
-            }
+            Err(ureq::Error::Timeout(_)) if request.is_repeatable => Err(AttemptError::TimedOut(
+                ShellError::message(format!("{at} took longer than {:?}", request.timeout)),
+            )),
             Err(error) if request.is_repeatable => {
                 Err(AttemptError::Retryable(format!("{at} does not answer ({})", describe_error(&error))))
             }

@@ -7,7 +7,7 @@
 
 use super::cell::Cell;
 use super::error::ShellError;
-use super::nodes::{NodeRequest, Nodes, Server, error_message, describe_error, was_not_sent};
+use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind};
@@ -90,7 +90,8 @@ impl ShellSession {
 
     /// The cluster's databases; none if the user may not list them, or the server is rqlite.
     fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
-        let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, timeout: RESPONSE_MARGIN };
+        let request =
+            NodeRequest { path: "/db/list", body: None, is_repeatable: true, timeout: RESPONSE_MARGIN };
         let mut response = match self.nodes.send(request) {
             Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Vec::new());
@@ -103,7 +104,8 @@ impl ShellSession {
         if !response.status().is_success() {
             return Err(ShellError::Message(error_message(response)));
         }
-        let list: Value = response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
+        let list: Value =
+            response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
         Ok(list["databases"].as_array().map(|all| database::names(all)).unwrap_or_default())
     }
 
@@ -156,9 +158,9 @@ impl ShellSession {
     /// Refuses commands that only Quire's nodes support.
     pub(super) fn check_quire_server(&mut self, what: &str) -> Result<(), ShellError> {
         match self.nodes.detect_server()? {
-            Server::Other(server) => {
-                Err(ShellError::message(format!("{what}: only Quire's nodes can do that, and this is {server}")))
-            }
+            Server::Other(server) => Err(ShellError::message(format!(
+                "{what}: only Quire's nodes can do that, and this is {server}"
+            ))),
             Server::Quire | Server::Unknown => Ok(()),
         }
     }
@@ -245,7 +247,9 @@ impl ShellSession {
         let answer = self.request("blob_array", &body, true)?;
         let mut collected = CollectedRows::default();
         self.read(answer, StatementKind::Read, &mut collected)?;
-        if let (Some(pinned), Some(Cell::Text(file))) = (&mut self.pinned, collected.0.iter().flatten().next()) {
+        if let (Some(pinned), Some(Cell::Text(file))) =
+            (&mut self.pinned, collected.0.iter().flatten().next())
+        {
             pinned.record_entry(&self.database, file);
         }
         Ok(())
@@ -272,7 +276,9 @@ impl ShellSession {
                 return Err(ShellError::Interrupted(""));
             }
             Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
-            Err(error) => return Err(ShellError::message(format!("{error}; the statement may have been done"))),
+            Err(error) => {
+                return Err(ShellError::message(format!("{error}; the statement may have been done")));
+            }
         };
         match summary.error {
             Some(error) => Err(ShellError::Message(adapt_advice(error))),
@@ -345,8 +351,9 @@ impl ShellSession {
             return Err(ShellError::message(error_message(response)));
         }
         let answer = response.body_mut().read_json::<Value>();
-        let answer =
-            answer.map_err(|error| ShellError::message(format!("{}: {}", client.address(), describe_error(&error))))?;
+        let answer = answer.map_err(|error| {
+            ShellError::message(format!("{}: {}", client.address(), describe_error(&error)))
+        })?;
         let results = answer["results"].as_array().into_iter().flatten();
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
@@ -362,8 +369,12 @@ impl ShellSession {
         }
         let path = format!("/tx?db={}&{TRANSACTION_LIMITS}", self.database()?);
         // An unused transaction has changed nothing.
-        let request =
-            NodeRequest { path: &path, body: Some(""), is_repeatable: true, timeout: self.timeout + RESPONSE_MARGIN };
+        let request = NodeRequest {
+            path: &path,
+            body: Some(""),
+            is_repeatable: true,
+            timeout: self.timeout + RESPONSE_MARGIN,
+        };
         let mut response = self.nodes.send(request)?;
         if !response.status().is_success() {
             return Err(ShellError::message(format!("BEGIN: {}", error_message(response))));

@@ -67,7 +67,11 @@ impl TextTable {
             }
         }
         self.buffered.push(row);
-        if self.buffered.len() >= MAX_BUFFERED_ROWS || self.bytes >= MAX_BUFFERED_BYTES { self.begin(output) } else { Ok(()) }
+        if self.buffered.len() >= MAX_BUFFERED_ROWS || self.bytes >= MAX_BUFFERED_BYTES {
+            self.begin(output)
+        } else {
+            Ok(())
+        }
     }
 
     /// Prints what is left. A result without rows is not printed, as in SQLite's shell.

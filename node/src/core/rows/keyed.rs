@@ -6,7 +6,7 @@
 
 use super::table::Key;
 use super::tree::{self, RowAddress};
-use super::{Change, Comparison, ScanControl, Pair, Parents, RowsError, Table};
+use super::{Change, Comparison, Pair, Parents, RowsError, ScanControl, Table};
 use std::collections::BTreeMap;
 use std::hash::Hash as _;
 
@@ -30,7 +30,11 @@ impl KeyJoin<'_> {
             let both = rows.entry(key).or_default();
             both.before = change.before.or(both.before.take());
             both.after = change.after.or(both.after.take());
-            Ok(if size > self.comparison.max_pairing_bytes { ScanControl::Stop } else { ScanControl::Continue })
+            Ok(if size > self.comparison.max_pairing_bytes {
+                ScanControl::Stop
+            } else {
+                ScanControl::Continue
+            })
         })?;
         if buffered == ScanControl::Stop {
             drop(rows);
@@ -117,7 +121,9 @@ impl KeyJoin<'_> {
             match (old_key, new_key) {
                 (Some(old), Some(new)) if old != new => {
                     match take(old, Change { before: change.before, after: None }, address)? {
-                        ScanControl::Continue => take(new, Change { before: None, after: change.after }, address),
+                        ScanControl::Continue => {
+                            take(new, Change { before: None, after: change.after }, address)
+                        }
                         ScanControl::Stop => Ok(ScanControl::Stop),
                     }
                 }

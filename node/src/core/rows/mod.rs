@@ -67,8 +67,8 @@ pub enum RowsError {
 /// Whether the receiver of the rows wants more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanControl {
-    On,
-    Enough,
+    Continue,
+    Stop,
 }
 
 /// A state with its tables.
@@ -148,7 +148,9 @@ impl<'s> Comparison<'s> {
         parents: &mut Parents,
         mut take: impl FnMut(Change, RowAddress) -> Result<ScanControl, RowsError>,
     ) -> Result<ScanControl, RowsError> {
-        let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else { return Ok(ScanControl::Continue) };
+        let Some(new) = pair.new.as_deref().filter(|_| !self.is_same(pair)) else {
+            return Ok(ScanControl::Continue);
+        };
         let old = pair.old.as_deref();
         if old.is_none_or(|old| old.root != new.root) {
             parents.set_root(new.root);

@@ -4,7 +4,7 @@
 //! Rows are then compared under the chosen match: an ambiguous case changes how the difference is described, never
 //! the result of applying it. The choice depends on the content alone, so all nodes make the same one.
 
-use super::{Change, Column, Comparison, ScanControl, Row, RowsError, Side, Table};
+use super::{Change, Column, Comparison, Row, RowsError, ScanControl, Side, Table};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -186,7 +186,11 @@ impl Comparison<'_> {
             let read = side.rows(table, |row| {
                 size += row.size();
                 rows.insert(table.key_of(&row), row);
-                Ok(if rows.len() < SAMPLE_ROWS && size < SAMPLE_BYTES { ScanControl::Continue } else { ScanControl::Stop })
+                Ok(if rows.len() < SAMPLE_ROWS && size < SAMPLE_BYTES {
+                    ScanControl::Continue
+                } else {
+                    ScanControl::Stop
+                })
             });
             read.map(|_| rows)
         };

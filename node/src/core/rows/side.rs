@@ -1,7 +1,7 @@
 //! Reads one state of a database from its pages, without SQL.
 
 use super::page::{self, Encoding, Item, MIN_USABLE_SIZE, Page, PageCell, Value, u32_at};
-use super::{ScanControl, Pages, Row, RowsError, Table, tree};
+use super::{Pages, Row, RowsError, ScanControl, Table, tree};
 use bytes::Bytes;
 use std::cell::Cell as Counter;
 

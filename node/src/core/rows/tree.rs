@@ -5,10 +5,10 @@
 //! changed pages and their neighbours, most of which are equal, too.
 
 use super::page::{Item, Page, PageCell, Value};
-use super::parents::{Parents, DirtyPages};
+use super::parents::{DirtyPages, Parents};
 use super::side::Side;
 use super::table::{Change, Row, Table};
-use super::{ScanControl, RowsError};
+use super::{RowsError, ScanControl};
 use std::cmp::Ordering;
 
 /// SQLite has no deeper trees.

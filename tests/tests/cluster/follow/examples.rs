@@ -6,7 +6,7 @@ use anyhow::ensure;
 use quire_tests::hosts::stock;
 use quire_tests::http::{connect, get, ok, send};
 use quire_tests::toolchains::Sort;
-use quire_tests::{Owned, scaled_timeout, programs, retry};
+use quire_tests::{Owned, programs, retry, scaled_timeout};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};

@@ -6,7 +6,7 @@ use quire_node::cli::client::Client;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::request;
-use quire_tests::{scaled_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
 use std::io::Write;
 use std::path::PathBuf;
