@@ -1,7 +1,7 @@
 //! Pages of a database, as a damaged disk or archive may give them: 512 bytes each, then what the other state has otherwise, three
 //! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
 
-use crate::core::rows::{Comparison, ScanControl, Pages, Parents, RowsError, Side, TablesAt};
+use crate::core::rows::{Comparison, Pages, Parents, RowsError, ScanControl, Side, TablesAt};
 use crate::db::schema;
 use bytes::Bytes;
 

@@ -231,7 +231,7 @@ impl Reader<'_> {
 
     fn transaction(&mut self, at: At, next: NextPages) -> Result<(), ChangesError> {
         self.compare(at, &next).map_err(|error| match error {
-            rows::RowsError::Taker(error) => ChangesError::Io(error),
+            rows::RowsError::Visitor(error) => ChangesError::Io(error),
             error => ChangesError::Rows(at.index, error),
         })?;
         self.replay.apply(next);
