@@ -8,7 +8,7 @@ use crate::archive::history::changes::{ChangeFilter, Changes, ChangesError, Even
 use crate::archive::history::diff::CancelCheck;
 use crate::archive::history::point_in_time::PointInTime;
 use crate::core::command::DbId;
-use crate::feed::member::Member;
+use crate::feed::member::PeerFeed;
 use crate::feed::records::{Events, TakeRecord};
 use std::io;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) enum OlderError {
 }
 
 pub(super) enum Older {
-    Member(Member),
+    Member(PeerFeed),
     Archive(ArchivedChanges),
 }
 
@@ -39,7 +39,7 @@ impl Older {
         (name, id): (&str, DbId),
         range: (u64, u64),
     ) -> Result<Older, OlderError> {
-        match Member::find(&api.node, id, range).await {
+        match PeerFeed::find(&api.node, id, range).await {
             Some(member) => Ok(Older::Member(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
         }
@@ -58,8 +58,8 @@ impl ArchivedChanges {
             return Err(OlderError::NoSource);
         }
         let permit = api.compare_permit()?;
-        let moments = (PointInTime::Entry(from), PointInTime::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, moments, None, ARCHIVE_TIMEOUT).await?;
+        let time_range = (PointInTime::Entry(from), PointInTime::Entry(to));
+        let changes = api.sql.pasts.changes(&api.node, name, time_range, None, ARCHIVE_TIMEOUT).await?;
         Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
     }
 
@@ -67,12 +67,12 @@ impl ArchivedChanges {
     pub(super) fn read(
         &self,
         tables: Vec<String>,
-        may_go_on: CancelCheck<'_>,
+        check_cancelled: CancelCheck<'_>,
         take: TakeRecord<'_>,
     ) -> io::Result<()> {
         let mut events: Option<Events> = None;
-        let wanted = ChangeFilter { tables, ..ChangeFilter::default() };
-        let read = self.changes.read(&wanted, &self.api.staging, may_go_on, &mut |at, event| {
+        let filter = ChangeFilter { tables, ..ChangeFilter::default() };
+        let read = self.changes.read(&filter, &self.api.staging, check_cancelled, &mut |at, event| {
             if let Some(last) = events.take_if(|events| events.index() != at.index) {
                 last.end(take)?;
             }

@@ -1,6 +1,6 @@
 //! Commands that read and write files.
 
-use super::dot::misused;
+use super::dot::usage_error;
 use super::error::ShellError;
 use super::nodes::Server;
 use super::output::ShellOutput;
@@ -28,17 +28,17 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, rest) = flag(args, "--force");
-    let [file] = rest.as_slice() else { return misused() };
+    let [file] = rest.as_slice() else { return usage_error() };
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
 fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
     let target =
-        BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::said(why.to_string()))?;
+        BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
     // Earlier output comes first.
     shell.output.flush()?;
     let state = shell.session.state()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let name = shell.session.database()?;
     let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
     let done = done.map_err(|error| interrupted(shell, error))?;
@@ -57,7 +57,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         _ => {}
     }
     let state = shell.session.state()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     let path = format!("/db/backup?{state}&{parameters}");
     let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
     let mut script = BufReader::new(response.into_body().into_reader());
@@ -76,18 +76,18 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let (is_forced, rest) = flag(args, "--force");
     let (has_former_flag, rest) = flag(&rest, "--replace");
     let does_replace = is_forced || has_former_flag;
-    let [file] = rest.as_slice() else { return misused() };
-    shell.session.present(".restore")?;
-    shell.session.outside_transaction(".restore")?;
-    if let Server::Other(server) = shell.session.nodes.meet()?
+    let [file] = rest.as_slice() else { return usage_error() };
+    shell.session.check_not_historical(".restore")?;
+    shell.session.check_no_transaction(".restore")?;
+    if let Server::Other(server) = shell.session.nodes.detect_server()?
         && !does_replace
     {
-        return Err(ShellError::said(format!(
+        return Err(ShellError::message(format!(
             "{server} replaces what the database has; say so with --force"
         )));
     }
     let name = shell.session.database()?;
-    let client = shell.session.nodes.client_that_answers()?;
+    let client = shell.session.nodes.reachable_client()?;
     if does_replace
         && shell.may_ask()
         && let Some(content) = database::content(&client, &name)
@@ -102,7 +102,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let errors =
         loaded["results"].as_array().into_iter().flatten().filter_map(|result| result["error"].as_str());
     if let Some(error) = errors.chain(loaded["error"].as_str()).next() {
-        return Err(ShellError::said(error));
+        return Err(ShellError::message(error));
     }
     let index = match &loaded["index"] {
         Value::Null => String::new(),
@@ -112,13 +112,13 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 }
 
 pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
-    let [name] = args else { return misused() };
+    let [name] = args else { return usage_error() };
     if shell.scripts.len() >= MAX_DEPTH {
-        return Err(ShellError::said(format!(
+        return Err(ShellError::message(format!(
             "{name}: files are read within each other {MAX_DEPTH} deep at most"
         )));
     }
-    let file = File::open(name).map_err(|error| ShellError::said(format!("{name}: {error}")))?;
+    let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());
     let flow = shell.input(&mut BufReader::new(file), Some(name));
     shell.scripts.pop();
@@ -130,7 +130,7 @@ pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     shell.output = match args.first().map(String::as_str) {
         None | Some("stdout" | "-") => ShellOutput::stdout(),
         Some(file) if is_input(shell, Path::new(file)) => {
-            return Err(ShellError::said(format!("{file} is being read; name another file")));
+            return Err(ShellError::message(format!("{file} is being read; name another file")));
         }
         Some(file) => ShellOutput::file(Path::new(file))?,
     };

@@ -7,23 +7,23 @@
 
 use super::cell::Cell;
 use super::error::ShellError;
-use super::nodes::{NodeRequest, Nodes, Server, said, told, was_not_sent};
-use super::past::ShellMoment;
+use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, was_not_sent};
+use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
-use crate::cli::client::{Client, wants_user};
+use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
 use serde_json::{Value, json};
 use std::time::Duration;
 use ureq::{Body, http::Response};
 
 /// Extra time for an answer, beyond a statement's own timeout.
-const GRACE: Duration = Duration::from_secs(20);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
 /// The longest duration and the longest pause of a transaction that a node allows.
-const TRANSACTION: &str = "timeout=1h&idle=60s";
+const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 /// Timeout of completion's queries.
-const GLANCE: Duration = Duration::from_secs(2);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -46,7 +46,7 @@ pub(in crate::cli) struct ShellSession {
     is_chosen: bool,
     pub(super) level: String,
     /// Which past state is read.
-    past: Option<ShellMoment>,
+    pinned: Option<PinnedState>,
     /// How long a statement may take.
     pub(super) timeout: Duration,
     /// Whether requests ask for the server's time.
@@ -59,14 +59,14 @@ impl ShellSession {
         nodes: Nodes,
         database: Option<&str>,
         level: &str,
-        past: Option<ShellMoment>,
+        pinned: Option<PinnedState>,
     ) -> ShellSession {
         ShellSession {
             nodes,
             database: database.unwrap_or(MAIN).to_owned(),
             is_chosen: database.is_some(),
             level: level.to_owned(),
-            past,
+            pinned,
             timeout: Duration::from_secs(30),
             has_timings: false,
             transaction: Transaction::None,
@@ -82,7 +82,7 @@ impl ShellSession {
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
             let chosen = database::default_of(&self.database_names()?);
-            self.database = chosen.map_err(|why| ShellError::said(format!("{why} or .db NAME")))?;
+            self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }
         Ok(self.database.clone())
@@ -90,9 +90,10 @@ impl ShellSession {
 
     /// The cluster's databases; none if the user may not list them, or the server is rqlite.
     fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
-        let request = NodeRequest { path: "/db/list", body: None, is_repeatable: true, patience: GRACE };
-        let mut response = match self.nodes.ask(request) {
-            Err(ShellError::Said(why)) if why == wants_user(self.nodes.client().address()) => {
+        let request =
+            NodeRequest { path: "/db/list", body: None, is_repeatable: true, timeout: RESPONSE_MARGIN };
+        let mut response = match self.nodes.send(request) {
+            Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Vec::new());
             }
             response => response?,
@@ -101,9 +102,10 @@ impl ShellSession {
             return Ok(Vec::new());
         }
         if !response.status().is_success() {
-            return Err(ShellError::Said(said(response)));
+            return Err(ShellError::Message(error_message(response)));
         }
-        let list: Value = response.body_mut().read_json().map_err(|error| ShellError::Said(told(&error)))?;
+        let list: Value =
+            response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
         Ok(list["databases"].as_array().map(|all| database::names(all)).unwrap_or_default())
     }
 
@@ -116,11 +118,11 @@ impl ShellSession {
         }
     }
 
-    /// Goes on with another database.
+    /// Switches to another database.
     pub(super) fn switch(&mut self, name: &str) -> Result<(), ShellError> {
-        crate::core::name::check(name).map_err(|why| ShellError::said(why.to_string()))?;
-        self.outside_transaction(".db")?;
-        self.quire(".db")?;
+        crate::core::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
+        self.check_no_transaction(".db")?;
+        self.check_quire_server(".db")?;
         (self.database, self.is_chosen) = (name.to_owned(), true);
         Ok(())
     }
@@ -131,34 +133,34 @@ impl ShellSession {
     }
 
     /// Refuses commands that would wait for the open transaction, while that waits for them.
-    pub(super) fn outside_transaction(&self, what: &str) -> Result<(), ShellError> {
+    pub(super) fn check_no_transaction(&self, what: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::said(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
+            _ => Err(ShellError::message(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
         }
     }
 
     /// As `--at` names it.
-    pub(super) fn past(&self) -> Option<&str> {
-        self.past.as_ref().map(|past| &*past.given)
+    pub(super) fn point_in_time(&self) -> Option<&str> {
+        self.pinned.as_ref().map(|pinned| &*pinned.given)
     }
 
     /// Refuses commands that need the present state.
-    pub(super) fn present(&self, what: &str) -> Result<(), ShellError> {
-        match self.past {
+    pub(super) fn check_not_historical(&self, what: &str) -> Result<(), ShellError> {
+        match self.pinned {
             None => Ok(()),
-            Some(_) => Err(ShellError::said(format!(
+            Some(_) => Err(ShellError::message(format!(
                 "{what}: this shell reads a past state, which can't be changed; start one without --at"
             ))),
         }
     }
 
     /// Refuses commands that only Quire's nodes support.
-    pub(super) fn quire(&mut self, what: &str) -> Result<(), ShellError> {
-        match self.nodes.meet()? {
-            Server::Other(server) => {
-                Err(ShellError::said(format!("{what}: only Quire's nodes can do that, and this is {server}")))
-            }
+    pub(super) fn check_quire_server(&mut self, what: &str) -> Result<(), ShellError> {
+        match self.nodes.detect_server()? {
+            Server::Other(server) => Err(ShellError::message(format!(
+                "{what}: only Quire's nodes can do that, and this is {server}"
+            ))),
             Server::Quire | Server::Unknown => Ok(()),
         }
     }
@@ -180,12 +182,12 @@ impl ShellSession {
                 return self.begin().map(|()| ReplySummary::default());
             }
             (StatementKind::Begin, Transaction::Open { .. }) => {
-                return Err(ShellError::said("cannot start a transaction within a transaction"));
+                return Err(ShellError::message("cannot start a transaction within a transaction"));
             }
             (StatementKind::Commit, _) => return self.commit().map(|()| ReplySummary::default()),
             (StatementKind::Rollback, _) => return self.rollback().map(|()| ReplySummary::default()),
             (_, Transaction::Lost(_)) => {
-                return Err(ShellError::said(
+                return Err(ShellError::message(
                     "not run: the transaction that it belongs to is lost; ROLLBACK first",
                 ));
             }
@@ -201,7 +203,7 @@ impl ShellSession {
             }
             _ => {
                 if self.database != MAIN {
-                    self.quire(&format!("database {}", self.database))?;
+                    self.check_quire_server(&format!("database {}", self.database))?;
                 }
                 let parameters = format!("{}&level={}", self.output(), self.level);
                 self.request(&parameters, &body, kind == StatementKind::Read)?
@@ -219,14 +221,14 @@ impl ShellSession {
     ) -> Result<Response<Body>, ShellError> {
         let (database, timeout) = (&self.database, self.timeout.as_millis());
         let path = format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at());
-        let patience = self.timeout + GRACE;
-        self.nodes.ask(NodeRequest { path: &path, body: Some(body), is_repeatable, patience })
+        let timeout = self.timeout + RESPONSE_MARGIN;
+        self.nodes.send(NodeRequest { path: &path, body: Some(body), is_repeatable, timeout })
     }
 
     /// The parameter for a past state.
     fn at(&self) -> String {
-        let past = self.past.as_ref();
-        past.map(|past| format!("&at={}", escape(&past.moment(&self.database)))).unwrap_or_default()
+        let pinned = self.pinned.as_ref();
+        pinned.map(|pinned| format!("&at={}", escape(&pinned.parameter(&self.database)))).unwrap_or_default()
     }
 
     /// The parameters that name the database, and its state if that is a past one.
@@ -238,15 +240,17 @@ impl ShellSession {
     /// Chooses the database, and has a node resolve a relative time to an entry. Both then stay the same.
     fn resolve(&mut self) -> Result<(), ShellError> {
         self.database()?;
-        if self.past.as_ref().is_none_or(|past| !past.is_open(&self.database)) {
+        if self.pinned.as_ref().is_none_or(|pinned| !pinned.is_unresolved(&self.database)) {
             return Ok(());
         }
         let body = json!(["SELECT file FROM pragma_database_list WHERE name = 'main'"]).to_string();
         let answer = self.request("blob_array", &body, true)?;
-        let mut kept = CollectedRows::default();
-        self.read(answer, StatementKind::Read, &mut kept)?;
-        if let (Some(past), Some(Cell::Text(file))) = (&mut self.past, kept.0.iter().flatten().next()) {
-            past.is_found(&self.database, file);
+        let mut collected = CollectedRows::default();
+        self.read(answer, StatementKind::Read, &mut collected)?;
+        if let (Some(pinned), Some(Cell::Text(file))) =
+            (&mut self.pinned, collected.0.iter().flatten().next())
+        {
+            pinned.record_entry(&self.database, file);
         }
         Ok(())
     }
@@ -263,7 +267,7 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         if !response.status().is_success() {
-            return Err(ShellError::Said(in_shell(said(response))));
+            return Err(ShellError::Message(adapt_advice(error_message(response))));
         }
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
@@ -271,24 +275,26 @@ impl ShellSession {
             Err(ReplyError::Answer(_)) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(""));
             }
-            Err(error) if kind == StatementKind::Read => return Err(ShellError::said(error.to_string())),
-            Err(error) => return Err(ShellError::said(format!("{error}; the statement may have been done"))),
+            Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
+            Err(error) => {
+                return Err(ShellError::message(format!("{error}; the statement may have been done")));
+            }
         };
         match summary.error {
-            Some(error) => Err(ShellError::Said(in_shell(error))),
+            Some(error) => Err(ShellError::Message(adapt_advice(error))),
             None => Ok(summary),
         }
     }
 
     /// Runs a query of the shell itself, at the session's consistency level and in its open transaction.
     pub(super) fn rows(&mut self, sql: &str, params: &[Value]) -> Result<CollectedRows, ShellError> {
-        let mut kept = CollectedRows::default();
-        self.run(sql, params, &mut kept)?;
-        Ok(kept)
+        let mut collected = CollectedRows::default();
+        self.run(sql, params, &mut collected)?;
+        Ok(collected)
     }
 
     /// The same for completion: with a short timeout, and without an error message.
-    pub(super) fn glance(&mut self, sql: &str) -> Option<CollectedRows> {
+    pub(super) fn quick_query(&mut self, sql: &str) -> Option<CollectedRows> {
         let (client, path) = match &self.transaction {
             Transaction::Lost(_) => return None,
             Transaction::Open { id, address } => {
@@ -299,24 +305,24 @@ impl ShellSession {
                 format!("/db/query?blob_array&level=none&db={}{}", self.database, self.at()),
             ),
         };
-        let response = client.send(&path, &json!([sql]).to_string(), GLANCE).ok()?;
-        let mut kept = CollectedRows::default();
-        self.read(response, StatementKind::Read, &mut kept).ok().map(|_| kept)
+        let response = client.send(&path, &json!([sql]).to_string(), COMPLETION_TIMEOUT).ok()?;
+        let mut collected = CollectedRows::default();
+        self.read(response, StatementKind::Read, &mut collected).ok().map(|_| collected)
     }
 
     /// Whether Ctrl-C wasn't pressed.
-    pub(in crate::cli) fn may_go_on(&self) -> bool {
+    pub(in crate::cli) fn should_continue(&self) -> bool {
         !self.nodes.was_interrupted()
     }
 
     /// Runs `work` in a transaction of its own, which is rolled back if that fails.
-    pub(super) fn all_or_nothing<T>(
+    pub(super) fn in_transaction<T>(
         &mut self,
         what: &str,
         work: impl FnOnce(&mut ShellSession) -> Result<T, ShellError>,
     ) -> Result<T, ShellError> {
-        self.outside_transaction(what)?;
-        self.quire(what)?;
+        self.check_no_transaction(what)?;
+        self.check_quire_server(what)?;
         self.begin()?;
         let done = work(self).and_then(|done| self.commit().map(|()| done));
         if !matches!(self.transaction, Transaction::None) {
@@ -336,17 +342,18 @@ impl ShellSession {
         statements: &[Value],
     ) -> Result<Option<(usize, String)>, ShellError> {
         let Transaction::Open { id, address } = &self.transaction else {
-            return Err(ShellError::said("no transaction is open"));
+            return Err(ShellError::message("no transaction is open"));
         };
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
         let mut response =
             self.within(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
         if !response.status().is_success() {
-            return Err(ShellError::said(said(response)));
+            return Err(ShellError::message(error_message(response)));
         }
         let answer = response.body_mut().read_json::<Value>();
-        let answer =
-            answer.map_err(|error| ShellError::said(format!("{}: {}", client.address(), told(&error))))?;
+        let answer = answer.map_err(|error| {
+            ShellError::message(format!("{}: {}", client.address(), describe_error(&error)))
+        })?;
         let results = answer["results"].as_array().into_iter().flatten();
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
@@ -354,24 +361,28 @@ impl ShellSession {
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
-        self.present("BEGIN")?;
-        if let Server::Other(server) = self.nodes.meet()? {
-            return Err(ShellError::said(format!(
+        self.check_not_historical("BEGIN")?;
+        if let Server::Other(server) = self.nodes.detect_server()? {
+            return Err(ShellError::message(format!(
                 "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
             )));
         }
-        let path = format!("/tx?db={}&{TRANSACTION}", self.database()?);
+        let path = format!("/tx?db={}&{TRANSACTION_LIMITS}", self.database()?);
         // An unused transaction has changed nothing.
-        let ask =
-            NodeRequest { path: &path, body: Some(""), is_repeatable: true, patience: self.timeout + GRACE };
-        let mut response = self.nodes.ask(ask)?;
+        let request = NodeRequest {
+            path: &path,
+            body: Some(""),
+            is_repeatable: true,
+            timeout: self.timeout + RESPONSE_MARGIN,
+        };
+        let mut response = self.nodes.send(request)?;
         if !response.status().is_success() {
-            return Err(ShellError::said(format!("BEGIN: {}", said(response))));
+            return Err(ShellError::message(format!("BEGIN: {}", error_message(response))));
         }
         let answer = response.body_mut().read_json::<Value>();
         let id = answer.ok().and_then(|answer| Some(answer["id"].as_str()?.to_owned()));
         let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let id = id.ok_or_else(|| ShellError::said("BEGIN: the node gave the transaction no id"))?;
+        let id = id.ok_or_else(|| ShellError::message("BEGIN: the node gave the transaction no id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         Ok(())
     }
@@ -384,11 +395,11 @@ impl ShellSession {
         body: &str,
         kind: StatementKind,
     ) -> Result<Response<Body>, ShellError> {
-        let patience = self.timeout + GRACE;
-        let why = match client.send(path, body, patience) {
+        let timeout = self.timeout + RESPONSE_MARGIN;
+        let why = match client.send(path, body, timeout) {
             Ok(response) if !matches!(response.status().as_u16(), 404 | 409) => return Ok(response),
-            Ok(response) => match said(response) {
-                why if is_at_work(&why) => return Err(ShellError::Said(why)),
+            Ok(response) => match error_message(response) {
+                why if is_busy(&why) => return Err(ShellError::Message(why)),
                 why => why,
             },
             Err(_) if self.nodes.was_interrupted() => {
@@ -400,18 +411,18 @@ impl ShellSession {
             Err(error) => format!(
                 "{} does not answer ({}), and the transaction is only there; it will be rolled back",
                 client.address(),
-                told(&error)
+                describe_error(&error)
             ),
         };
         self.transaction = Transaction::Lost(why.clone());
-        Err(ShellError::Said(format!("the transaction is lost: {why}")))
+        Err(ShellError::Message(format!("the transaction is lost: {why}")))
     }
 
     fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => return Err(ShellError::said("cannot commit - no transaction is active")),
+            Transaction::None => return Err(ShellError::message("cannot commit - no transaction is active")),
             Transaction::Lost(why) => {
-                return Err(ShellError::Said(format!(
+                return Err(ShellError::Message(format!(
                     "nothing was committed: the transaction was lost: {why}"
                 )));
             }
@@ -419,30 +430,30 @@ impl ShellSession {
         };
         match self.end(id, &address, "commit")? {
             Ok((200..300, _)) => Ok(()),
-            Ok((404, why)) => Err(ShellError::Said(format!("nothing was committed: {why}"))),
-            Ok((_, why)) => Err(ShellError::Said(why)),
-            Err(error) if was_not_sent(&error) => Err(ShellError::Said(format!(
+            Ok((404, why)) => Err(ShellError::Message(format!("nothing was committed: {why}"))),
+            Ok((_, why)) => Err(ShellError::Message(why)),
+            Err(error) if was_not_sent(&error) => Err(ShellError::Message(format!(
                 "nothing was committed: {address} does not answer ({})",
-                told(&error)
+                describe_error(&error)
             ))),
-            Err(error) => Err(ShellError::Said(format!(
+            Err(error) => Err(ShellError::Message(format!(
                 "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Look before \
                  you try again",
-                told(&error)
+                describe_error(&error)
             ))),
         }
     }
 
     fn rollback(&mut self) -> Result<(), ShellError> {
         match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => Err(ShellError::said("cannot rollback - no transaction is active")),
+            Transaction::None => Err(ShellError::message("cannot rollback - no transaction is active")),
             Transaction::Lost(_) => Ok(()),
             // If the transaction or its node is gone, it is rolled back in any case.
             Transaction::Open { id, address } => self.end(id, &address, "rollback").map(drop),
         }
     }
 
-    /// Has the node end a transaction, and returns what it says, with the status. One that is at work stays open.
+    /// Has the node end a transaction, and returns the status and message. A busy one stays open.
     fn end(
         &mut self,
         id: String,
@@ -450,13 +461,13 @@ impl ShellSession {
         how: &str,
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
-        let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + GRACE);
-        let answer = answer.map(|response| (response.status().as_u16(), said(response)));
+        let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + RESPONSE_MARGIN);
+        let answer = answer.map(|response| (response.status().as_u16(), error_message(response)));
         if let Ok((409, why)) = &answer
-            && is_at_work(why)
+            && is_busy(why)
         {
             self.transaction = Transaction::Open { id, address: address.to_owned() };
-            return Err(ShellError::said(why.as_str()));
+            return Err(ShellError::message(why.as_str()));
         }
         Ok(answer)
     }
@@ -472,7 +483,7 @@ impl ShellSession {
 }
 
 /// Replaces advice about an HTTP parameter by the shell's command.
-fn in_shell(error: String) -> String {
+fn adapt_advice(error: String) -> String {
     if error.starts_with("transactions can't be begun or ended by a statement") {
         return "savepoints work within one: BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
             .into();
@@ -489,6 +500,6 @@ fn in_shell(error: String) -> String {
 }
 
 /// Whether the transaction still runs a statement, and accepts others after that.
-fn is_at_work(why: &str) -> bool {
+fn is_busy(why: &str) -> bool {
     why == crate::sql::interactive::EndError::Busy.to_string()
 }

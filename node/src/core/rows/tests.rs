@@ -40,7 +40,7 @@ impl Pages for Image {
     }
 
     fn read(&self, page: u32) -> Result<Bytes, RowsError> {
-        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Damaged(page))
+        self.0.get(page as usize - 1).cloned().ok_or(RowsError::Corrupt(page))
     }
 }
 
@@ -164,7 +164,7 @@ fn found(
         comparison.rows(pair, parents, |change| {
             let before = change.before.map(|row| named(old, row));
             changes.push((before, change.after.map(|row| named(new, row))));
-            Ok(Go::On)
+            Ok(ScanControl::Continue)
         })?;
         changes.sort();
         if !changes.is_empty() {
@@ -297,7 +297,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
     let mut earlier = state.clone();
     let side = Side::new(&state.1).unwrap();
     let mut tables = schema::tables(&side.schema().unwrap()).unwrap();
-    let mut parents = Parents::look(&side, &tables).unwrap();
+    let mut parents = Parents::build(&side, &tables).unwrap();
     for number in 0..transactions {
         let alteration =
             if random.below(25) == 0 { alteration(&mut random, number, &state.0) } else { "".into() };
@@ -356,7 +356,7 @@ fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Diff
         Pair::new(old_tables.iter().find(|old| old.name == new.name).cloned(), Some(new.clone()))
     };
     let pairs: Vec<Pair> = new_tables.iter().map(by_name).collect();
-    let mut parents = Parents::look(&old, &old_tables)?;
+    let mut parents = Parents::build(&old, &old_tables)?;
     let comparison = match changed {
         Some(changed) => {
             let of = TablesAt { side: &old, tables: &old_tables };
@@ -414,10 +414,10 @@ fn rows_are_paired_beyond_the_memory_limit() {
         let changed = watched.commit(true).unwrap();
         let (old, new) = (Side::new(&old).unwrap(), Side::new(&watched.image).unwrap());
         let tables = schema::tables(&old.schema().unwrap()).unwrap();
-        let mut parents = Parents::look(&old, &tables).unwrap();
+        let mut parents = Parents::build(&old, &tables).unwrap();
         let of = TablesAt { side: &old, tables: &tables };
         let mut comparison = Comparison::new(of, &new, &changed, &mut parents).unwrap();
-        comparison.paired = 5000;
+        comparison.max_pairing_bytes = 5000;
         let all = found(&comparison, &comparison.pairs(&tables, &tables).unwrap(), &mut parents).unwrap();
         check(&all, &expected(&was, &read_all(&watched.db)), change);
     }

@@ -1,0 +1,67 @@
+//! The past state that a shell reads. It stays the same for the whole session: "ten minutes ago" counts from
+//! the start of the shell.
+
+use crate::archive::history::point_in_time::PointInTime;
+use std::time::Instant;
+
+#[derive(Debug)]
+pub(super) struct PinnedState {
+    pub(super) given: String,
+    /// Seconds before the start of the shell.
+    ago: Option<u64>,
+    began: Instant,
+    /// A database, and its log entry.
+    found: Option<(String, String)>,
+}
+
+impl PinnedState {
+    /// From the value of `--at`.
+    pub(super) fn new(given: &str) -> anyhow::Result<PinnedState> {
+        let point = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
+        let ago = if let PointInTime::Ago(millis) = point { Some(millis / 1000) } else { None };
+        Ok(PinnedState { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
+    }
+
+    /// The parameter for a request that is sent now.
+    pub(super) fn parameter(&self, database: &str) -> String {
+        match (&self.found, self.ago) {
+            (Some((of, entry)), _) if of == database => entry.clone(),
+            (_, Some(ago)) => format!("-{}s", ago + self.began.elapsed().as_secs()),
+            _ => self.given.clone(),
+        }
+    }
+
+    /// Whether a node has to resolve the time to an entry first.
+    pub(super) fn is_unresolved(&self, database: &str) -> bool {
+        self.ago.is_some() && self.found.as_ref().is_none_or(|(of, _)| of != database)
+    }
+
+    /// The node names the entry in the file name that SQLite reports: `NAME@ENTRY.NUMBER`.
+    pub(super) fn record_entry(&mut self, database: &str, file: &str) {
+        let entry = file.rsplit_once('@').and_then(|(_, rest)| rest.split('.').next());
+        self.found = entry.map(|entry| (database.to_owned(), entry.to_owned()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// Who looked around for ten minutes saved what was ten minutes younger.
+    #[test]
+    fn it_does_not_move_while_the_shell_runs() {
+        let mut pinned = PinnedState::new("-10m").unwrap();
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("-600s".into(), true));
+        if let Some(began) = pinned.began.checked_sub(Duration::from_secs(90)) {
+            pinned.began = began;
+            assert_eq!(pinned.parameter("app"), "-690s");
+        }
+        pinned.record_entry("app", "app@17.3");
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("17".into(), false));
+        assert!(pinned.is_unresolved("other") && pinned.parameter("other").starts_with('-'));
+        let pinned = PinnedState::new("2026-05-01").unwrap();
+        assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("2026-05-01".into(), false));
+        assert!(PinnedState::new("yesterday").is_err());
+    }
+}
