@@ -271,7 +271,7 @@ impl Drop for App {
 
 /// A cluster, its apps, and their journal.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Fixture {
     /// The cluster.
     pub test: TestCluster,
     /// Where its nodes live, if they can be cut off ([`crate::partition`]).
@@ -279,26 +279,26 @@ pub struct Scene {
     journal: Arc<Mutex<Said>>,
 }
 
-impl Scene {
+impl Fixture {
     /// Three nodes with further flags, and the tables that the apps write.
-    pub fn start(flags: &[&str]) -> Scene {
-        Scene::on(TestCluster::start(3, flags))
+    pub fn start(flags: &[&str]) -> Fixture {
+        Fixture::on(TestCluster::start(3, flags))
     }
 
     /// A running cluster, and the tables that the apps write.
-    pub fn on(test: TestCluster) -> Scene {
-        let scene = Scene::resume(test, Said::default());
-        let mut app = scene.app(scene.leader());
+    pub fn on(test: TestCluster) -> Fixture {
+        let fixture = Fixture::resume(test, Said::default());
+        let mut app = fixture.app(fixture.leader());
         for statement in SCHEMA.split(';') {
             app.rows(statement).unwrap();
         }
         app.quit();
-        scene
+        fixture
     }
 
     /// A cluster that has the tables, and what was said of the transactions in them.
-    pub fn resume(test: TestCluster, said: Said) -> Scene {
-        Scene { test, network: None, journal: Arc::new(Mutex::new(said)) }
+    pub fn resume(test: TestCluster, said: Said) -> Fixture {
+        Fixture { test, network: None, journal: Arc::new(Mutex::new(said)) }
     }
 
     /// The leader, once there is one.

@@ -11,7 +11,6 @@ pub mod chaos;
 pub mod cluster;
 pub mod crash;
 pub mod feed;
-pub mod fixture;
 pub mod hosts;
 pub mod http;
 pub mod matrix;
@@ -23,6 +22,7 @@ pub mod released;
 pub mod sqlite;
 pub mod standby;
 pub mod terminal;
+pub mod testfixture_output;
 pub mod toolchains;
 
 pub use quire_node::cli::local::{MAX_PATIENCE, patience, poll};

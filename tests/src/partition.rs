@@ -4,19 +4,19 @@
 use crate::chaos::links::Link;
 use crate::chaos::net::Network;
 use crate::cluster::TestCluster;
-use crate::crash::Scene;
+use crate::crash::Fixture;
 use crate::hosts::skip;
 use std::time::Duration;
 
-impl Scene {
-    /// As [`Scene::start`], with nodes that can be cut off where that is possible; else it says so, and `CI=true` fails. The
+impl Fixture {
+    /// As [`Fixture::start`], with nodes that can be cut off where that is possible; else it says so, and `CI=true` fails. The
     /// calling thread enters the network.
-    pub fn start_apart(flags: &[&str]) -> Scene {
-        Scene::start_far(flags, Duration::ZERO)
+    pub fn start_apart(flags: &[&str]) -> Fixture {
+        Fixture::start_far(flags, Duration::ZERO)
     }
 
     /// The same with nodes that are so far from each other that a packet takes this long.
-    pub fn start_far(flags: &[&str], delay: Duration) -> Scene {
+    pub fn start_far(flags: &[&str], delay: Duration) -> Fixture {
         let mut test = TestCluster::prepare(3, flags);
         let network = match Network::start(1) {
             Ok(mut network) => {
@@ -30,9 +30,9 @@ impl Scene {
             }
         };
         Network::start_all(network.as_ref(), &mut test.cluster).unwrap();
-        let mut scene = Scene::on(test);
-        scene.network = network;
-        scene
+        let mut fixture = Fixture::on(test);
+        fixture.network = network;
+        fixture
     }
 
     /// Whether nodes can be cut off.
@@ -45,7 +45,7 @@ impl Scene {
         self.network.as_ref().expect("Scene::can_cut").links().spread(&places(&self.test), delay);
     }
 
-    /// Nothing gets from this node to the others, nor from them to it, until [`Scene::heal`].
+    /// Nothing gets from this node to the others, nor from them to it, until [`Fixture::heal`].
     pub fn cut(&self, node: u64) {
         let mut links = self.network.as_ref().expect("Scene::can_cut").links();
         for other in places(&self.test).into_iter().filter(|other| u64::from(*other) != node) {

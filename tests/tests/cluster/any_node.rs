@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use quire_tests::admin::{quire_fails, quire_json};
-use quire_tests::crash::{App, DATABASE, Scene, have_app};
+use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::step;
 use serde_json::Value;
@@ -16,34 +16,34 @@ fn apps_write_on_any_node() {
     }
     // A leader that stays on a busy machine, but not for long when it is killed.
     let steady = ["--heartbeat-ms", "150", "--election-timeout-ms", "1500"];
-    let mut scene =
-        Scene::start(&[&steady[..], &["--lease-timeout-ms", "2000", "--part-kib", "256"]].concat());
-    step("each node", || each_node(&scene));
-    step("twelve writers", || twelve_writers(&scene));
-    step("a large transaction", || large(&scene));
-    step("stopped in a transaction", || stopped(&scene));
-    step("killed leaders", || killed_leaders(&mut scene));
-    scene.check();
+    let mut fixture =
+        Fixture::start(&[&steady[..], &["--lease-timeout-ms", "2000", "--part-kib", "256"]].concat());
+    step("each node", || each_node(&fixture));
+    step("twelve writers", || twelve_writers(&fixture));
+    step("a large transaction", || large(&fixture));
+    step("stopped in a transaction", || stopped(&fixture));
+    step("killed leaders", || killed_leaders(&mut fixture));
+    fixture.check();
 }
 
 /// Each node's apps see what the others wrote, and write on it.
-fn each_node(scene: &Scene) {
-    let mut apps: Vec<App> = (1..=3).map(|node| scene.app(node)).collect();
+fn each_node(fixture: &Fixture) {
+    let mut apps: Vec<App> = (1..=3).map(|node| fixture.app(node)).collect();
     for round in 0..4 {
         for app in &mut apps {
-            scene.must_write(app);
+            fixture.must_write(app);
             assert!(app.number("SELECT n FROM total") > round, "an app reads its own write");
         }
     }
-    assert_eq!(scene.check(), 12);
+    assert_eq!(fixture.check(), 12);
     apps.into_iter().for_each(App::quit);
 }
 
 /// All progress, and none much less than the others.
-fn twelve_writers(scene: &Scene) {
-    let mut apps: Vec<App> = (0..12).map(|n| scene.app(1 + n % 3)).collect();
-    apps.iter_mut().for_each(|app| scene.load(app));
-    scene.wait_acks(240);
+fn twelve_writers(fixture: &Fixture) {
+    let mut apps: Vec<App> = (0..12).map(|n| fixture.app(1 + n % 3)).collect();
+    apps.iter_mut().for_each(|app| fixture.load(app));
+    fixture.wait_acks(240);
     let counts: Vec<usize> = apps.iter().map(|app| app.verdicts("ack")).collect();
     println!("commits of each writer: {counts:?}");
     let all: usize = counts.iter().sum();
@@ -59,96 +59,96 @@ fn twelve_writers(scene: &Scene) {
 }
 
 /// Several parts, from an app of a follower; and one that is given up.
-fn large(scene: &Scene) {
-    let follower = scene.followers()[0];
-    let mut app = scene.app(follower);
+fn large(fixture: &Fixture) {
+    let follower = fixture.followers()[0];
+    let mut app = fixture.app(follower);
     app.rows("CREATE TABLE big(body BLOB)").unwrap();
     app.rows("INSERT INTO big VALUES (randomblob(2000000))").unwrap();
     app.rows("BEGIN IMMEDIATE").unwrap();
     app.rows("INSERT INTO big VALUES (randomblob(2000000))").unwrap();
     app.rows("ROLLBACK").unwrap();
-    scene.must_write(&mut app);
+    fixture.must_write(&mut app);
     app.quit();
-    scene.check();
-    for node in &scene.test.cluster.nodes {
+    fixture.check();
+    for node in &fixture.test.cluster.nodes {
         let found = rows(&node.database(DATABASE), "SELECT count(*), sum(length(body)) FROM big");
         assert_eq!(found, ["1|2000000"], "node {}", node.id);
     }
 }
 
 /// An app that is stopped in a transaction gives way, wherever it is; its COMMIT then fails, definitely.
-fn stopped(scene: &Scene) {
-    let leader = scene.leader();
-    for node in [scene.followers()[0], leader] {
+fn stopped(fixture: &Fixture) {
+    let leader = fixture.leader();
+    for node in [fixture.followers()[0], leader] {
         let elsewhere = (1..=3).find(|&other| other != node && other != leader).unwrap();
-        let mut asleep = scene.app(node);
-        let mut beside = scene.app_with(node, &[], 0);
-        let mut other = scene.app(elsewhere);
-        let n = scene.number();
+        let mut asleep = fixture.app(node);
+        let mut beside = fixture.app_with(node, &[], 0);
+        let mut other = fixture.app(elsewhere);
+        let n = fixture.number();
         asleep.ask(&format!("hold {n}"), &["held"]);
         asleep.signal(Signal::SIGSTOP);
-        scene.must_write(&mut other);
-        scene.must_write(&mut other);
+        fixture.must_write(&mut other);
+        fixture.must_write(&mut other);
         // Its neighbour on the same node has to wait for the WAL, and keeps nobody else from writing.
-        let verdict = scene.write(&mut beside);
+        let verdict = fixture.write(&mut beside);
         assert!(verdict.starts_with("busy "), "{verdict}");
-        scene.must_write(&mut other);
+        fixture.must_write(&mut other);
         asleep.signal(Signal::SIGCONT);
         let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
         assert!(verdict.contains("lease"), "it says why: {verdict}");
-        scene.must_write(&mut asleep);
-        scene.must_write(&mut beside);
+        fixture.must_write(&mut asleep);
+        fixture.must_write(&mut beside);
         [asleep, beside, other].into_iter().for_each(App::quit);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// Nodes are killed and paused while apps on all nodes commit: every outcome is what the log says, and an id that an
 /// app was left with can be looked up.
-fn killed_leaders(scene: &mut Scene) {
-    let before = scene.said().acked.len();
-    let mut apps: Vec<(u64, App)> = (1..=3).map(|node| (node, scene.app(node))).collect();
+fn killed_leaders(fixture: &mut Fixture) {
+    let before = fixture.said().acked.len();
+    let mut apps: Vec<(u64, App)> = (1..=3).map(|node| (node, fixture.app(node))).collect();
     for (_, app) in &mut apps {
-        scene.load(app);
+        fixture.load(app);
     }
     let mut told = BTreeMap::new();
     for round in 0..4 {
-        scene.wait_acks(20);
-        let leader = scene.leader();
+        fixture.wait_acks(20);
+        let leader = fixture.leader();
         if round == 1 {
             // To the others as good as cut off; when it goes on, it doesn't know that it was deposed.
-            scene.test.node(leader).signal(Signal::SIGSTOP).unwrap();
-            scene.wait_acks(10);
-            scene.test.node(leader).signal(Signal::SIGCONT).unwrap();
+            fixture.test.node(leader).signal(Signal::SIGSTOP).unwrap();
+            fixture.wait_acks(10);
+            fixture.test.node(leader).signal(Signal::SIGCONT).unwrap();
         } else {
             // Also one that doesn't lead: its apps reconnect, and ask.
-            let node = if round == 3 { scene.followers()[0] } else { leader };
-            scene.test.kill(node);
-            scene.wait_acks(10);
-            scene.restart(node);
+            let node = if round == 3 { fixture.followers()[0] } else { leader };
+            fixture.test.kill(node);
+            fixture.wait_acks(10);
+            fixture.restart(node);
         }
-        look_up(scene, &apps, &mut told);
+        look_up(fixture, &apps, &mut told);
     }
-    scene.wait_acks(20);
+    fixture.wait_acks(20);
     for (_, app) in &mut apps {
         app.ask("sql SELECT 1", &["loaded"]);
         app.until(&["done"]);
         println!("slowest verdict: {:.1} s", app.slowest());
     }
-    look_up(scene, &apps, &mut told);
-    scene.check();
-    let found = scene.check_file(&scene.test.node(1).database(DATABASE));
+    look_up(fixture, &apps, &mut told);
+    fixture.check();
+    let found = fixture.check_file(&fixture.test.node(1).database(DATABASE));
     for (n, outcome) in &told {
         assert_eq!(outcome["outcome"] == "committed", found.contains(n), "{n}: {outcome}");
     }
     let (acked, refused, unknown) = {
-        let said = scene.said();
+        let said = fixture.said();
         (said.acked.len() - before, said.refused.len(), said.unknown.len())
     };
     println!("{acked} acknowledged, {refused} refused, {unknown} unknown, {} looked up", told.len());
 
-    let http = scene.test.node(1).http.clone();
+    let http = fixture.test.node(1).http.clone();
     let never = "00000000000000000000000000000007";
     let outcome = quire_json(&["tx", never, "--db", DATABASE, "--http-addr", &http]);
     assert_eq!(outcome["outcome"], "not in the log", "{outcome}");
@@ -163,8 +163,8 @@ fn killed_leaders(scene: &mut Scene) {
 }
 
 /// Looks up the transactions whose ids the apps were told of since the last time.
-fn look_up(scene: &Scene, apps: &[(u64, App)], told: &mut BTreeMap<u64, Value>) {
-    let http = scene.test.node(scene.leader()).http.clone();
+fn look_up(fixture: &Fixture, apps: &[(u64, App)], told: &mut BTreeMap<u64, Value>) {
+    let http = fixture.test.node(fixture.leader()).http.clone();
     for line in apps.iter().flat_map(|(_, app)| app.lines()) {
         let id = line.split("transaction ").nth(1).and_then(|rest| rest.split(' ').next());
         let n = line.split(' ').nth(1).and_then(|n| n.parse().ok());

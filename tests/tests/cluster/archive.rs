@@ -7,7 +7,7 @@ use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::Scene;
+use quire_tests::crash::Fixture;
 use quire_tests::hosts::{skip, stock, uri};
 use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::toolchains::litestream;
@@ -21,7 +21,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Three nodes that share an archive in a directory.
 struct Archived {
-    scene: Scene,
+    fixture: Fixture,
     _dir: tempfile::TempDir,
     url: String,
     out: PathBuf,
@@ -31,12 +31,12 @@ impl Archived {
     fn start(flags: &[&str]) -> Archived {
         let dir = tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap();
         let url = format!("file://{}/archive", dir.path().display());
-        let scene = Scene::start(&[&["--archive", &url], flags].concat());
-        Archived { scene, out: dir.path().join("restored.db"), _dir: dir, url }
+        let fixture = Fixture::start(&[&["--archive", &url], flags].concat());
+        Archived { fixture, out: dir.path().join("restored.db"), _dir: dir, url }
     }
 
     fn address(&self, node: u64) -> &str {
-        &self.scene.test.node(node).http
+        &self.fixture.test.node(node).http
     }
 
     /// Runs statements that write, on any node that does, and returns the entry.
@@ -47,7 +47,7 @@ impl Archived {
     fn write_to(&self, database: &str, sql: &str) -> u64 {
         let path = format!("/db/execute?db={database}&transaction&raft_index&timeout=5s");
         let written = retry(|| {
-            let answer = post(self.address(self.scene.leader()), &path, &json!([sql]).to_string());
+            let answer = post(self.address(self.fixture.leader()), &path, &json!([sql]).to_string());
             ensure!(answer.is_done(), "{sql}: {answer:?}");
             Ok(answer.json()["raft_index"].as_u64().unwrap())
         });
@@ -56,8 +56,8 @@ impl Archived {
 
     /// Waits until an entry is archived.
     fn await_entry(&self, index: u64) {
-        self.scene.test.wait(&format!("entry {index} to be archived"), || {
-            let archive = self.status(self.scene.leader());
+        self.fixture.test.wait(&format!("entry {index} to be archived"), || {
+            let archive = self.status(self.fixture.leader());
             archive["uploads"] == true && archive["index"].as_u64() >= Some(index)
         });
     }
@@ -70,13 +70,13 @@ impl Archived {
     }
 
     fn checkpoint_all(&self) {
-        self.scene.test.wait_applied("main");
+        self.fixture.test.wait_applied("main");
         (1..=3).for_each(|node| self.checkpoint(node));
     }
 
     /// What a node says of the archive.
     fn status(&self, node: u64) -> Value {
-        self.scene.test.node(node).store()["archive"].take()
+        self.fixture.test.node(node).store()["archive"].take()
     }
 
     fn restore(&self, arguments: &[&str]) -> Value {
@@ -108,10 +108,10 @@ fn each_transaction_is_restored_though_uploaders_die() {
     for n in 1..=90 {
         counts.push((archived.write("INSERT INTO t(body) VALUES (randomblob(3000))"), n));
         if n % 30 == 0 {
-            let leader = archived.scene.leader();
-            archived.scene.test.kill(leader);
-            archived.scene.leader();
-            archived.scene.restart(leader);
+            let leader = archived.fixture.leader();
+            archived.fixture.test.kill(leader);
+            archived.fixture.leader();
+            archived.fixture.restart(leader);
         }
     }
     // One that travels in parts.
@@ -141,7 +141,7 @@ fn a_database_goes_back_forks_and_is_compared() {
     archived.write(&format!("CREATE TABLE ballast AS {}", rows(3000)));
     let good = archived.write("INSERT INTO t VALUES (1, 'one'), (2, 'it''s two')");
     let bad = archived.write("DELETE FROM t WHERE n = 2");
-    let (node, at) = (archived.scene.followers()[0], good.to_string());
+    let (node, at) = (archived.fixture.followers()[0], good.to_string());
     let address = ["--http-addr", archived.address(node)];
     let run = |arguments: &[&str]| {
         let output = quire(&[arguments, &address].concat());
@@ -159,7 +159,7 @@ fn a_database_goes_back_forks_and_is_compared() {
 
     // Each node has the pages already, in the other database.
     let counter = || {
-        let leader = archived.address(archived.scene.leader());
+        let leader = archived.address(archived.fixture.leader());
         let vars = get(leader, "/debug/vars?key=quire_raft_sent_bytes_total").json();
         vars["quire_raft_sent_bytes_total"].as_f64().unwrap()
     };
@@ -174,7 +174,7 @@ fn a_database_goes_back_forks_and_is_compared() {
     assert!(code == Some(1) && said.contains("copy exists and is not empty"), "{said}");
 
     archived.checkpoint_all();
-    let logged = || archived.scene.test.node(node).store()["log_bytes"].as_u64().unwrap();
+    let logged = || archived.fixture.test.node(node).store()["log_bytes"].as_u64().unwrap();
     let before = logged();
     let (code, said) = run(&["db", "revert", "main", "--at", &at]);
     assert_eq!(code, Some(0), "{said}");
@@ -219,7 +219,7 @@ fn a_comparison_says_what_differs_and_nothing_else() {
     archived.write("INSERT INTO long VALUES (1, hex(zeroblob(9000)) || 'end'), (2, 2)");
     let before = archived.write("INSERT INTO k VALUES ('one', 1), ('two', 2.5)").to_string();
     let differences = |from: &str, to: &str| {
-        let address = archived.address(archived.scene.followers()[0]);
+        let address = archived.address(archived.fixture.followers()[0]);
         let all = ["db", "diff", "main", "--from", from, "--to", to, "--http-addr", address];
         let output = quire(&all);
         assert!(output.status.code().is_some_and(|code| code < 2), "{output:?}");
@@ -263,7 +263,7 @@ fn each_transaction_says_which_rows_it_has_changed() {
         .write(&format!("INSERT INTO orders {}", rows(7000).replace("SELECT i AS n", "SELECT i + 100, 1")));
     let paid = archived.write("UPDATE orders SET paid = 1.5 WHERE id = 42");
     let gone = archived.write("DELETE FROM orders WHERE id < 100");
-    let node = archived.scene.followers()[0];
+    let node = archived.fixture.followers()[0];
     let changes = |arguments: &[&str]| {
         let address = ["--http-addr", archived.address(node)];
         let output = quire(&[&["changes", "main"], arguments, &address].concat());
@@ -315,8 +315,8 @@ fn whoever_needs_the_newest_state_has_it_archived_at_once() {
         assert_eq!(archived.query(node, &at, "SELECT count(*) FROM t"), 1, "node {node}");
     }
     let last = archived.write("INSERT INTO t VALUES (2)");
-    assert!(archived.status(archived.scene.leader())["index"].as_u64() < Some(last));
-    let restored = archived.restore(&["--http-addr", archived.address(archived.scene.followers()[0])]);
+    assert!(archived.status(archived.fixture.leader())["index"].as_u64() < Some(last));
+    let restored = archived.restore(&["--http-addr", archived.address(archived.fixture.followers()[0])]);
     assert_eq!((restored["index"].as_u64(), archived.count("t")), (Some(last), 2), "{restored}");
 }
 
@@ -329,11 +329,11 @@ fn a_recent_state_is_read_from_the_nodes_own_copy() {
     // With a file of its own, whose pages are read one by one.
     archived.await_entry(created);
     let last = "SELECT hex(body) FROM t WHERE rowid = 300";
-    let before = archived.query(archived.scene.leader(), "db=main", last);
+    let before = archived.query(archived.fixture.leader(), "db=main", last);
     // Changes the pages of these rows, and no others.
     archived.await_entry(archived.write("UPDATE t SET body = randomblob(3000) WHERE rowid > 298"));
-    archived.scene.test.wait_applied("main");
-    let node = archived.scene.followers()[0];
+    archived.fixture.test.wait_applied("main");
+    let node = archived.fixture.followers()[0];
     assert_eq!(archived.query(node, &at, "SELECT 1"), 1);
     let folder = Path::new(archived.url.strip_prefix("file://").unwrap());
     let away = folder.with_extension("away");
@@ -356,9 +356,9 @@ fn an_app_reads_the_past_beside_the_present() {
     let mut archived = Archived::start(&[]);
     let full = archived.write(&format!("CREATE TABLE t AS {}", rows(300)));
     archived.write("DELETE FROM t WHERE n > 3");
-    let node = archived.scene.followers()[0];
-    let uri = uri(&archived.scene.test.node(node).database("main"));
-    let mut app = archived.scene.app(node);
+    let node = archived.fixture.followers()[0];
+    let uri = uri(&archived.fixture.test.node(node).database("main"));
+    let mut app = archived.fixture.app(node);
     app.rows(&format!("ATTACH '{uri}' AS now")).unwrap();
     app.rows("PRAGMA now.quire_barrier").unwrap();
     app.rows(&format!("ATTACH '{uri}&at={full}' AS was")).unwrap();
@@ -366,8 +366,8 @@ fn an_app_reads_the_past_beside_the_present() {
     assert_eq!(app.number("SELECT count(*) FROM was.t LEFT JOIN now.t USING (n) WHERE now.t.n IS NULL"), 297);
     assert_eq!(app.number("PRAGMA was.quire_index"), full);
     // The state stays open while the node is restarted.
-    archived.scene.test.kill(node);
-    archived.scene.restart(node);
+    archived.fixture.test.kill(node);
+    archived.fixture.restart(node);
     assert_eq!(app.number("SELECT sum(length(body)) FROM was.t"), 900_000);
     let why = app.rows("DELETE FROM was.t").unwrap_err();
     assert!(why.contains("readonly"), "{why}");
@@ -392,23 +392,23 @@ fn an_archive_that_is_away_gets_what_it_missed() {
         std::fs::write(folder, "").unwrap();
         let entries: Vec<u64> = (0..rows).map(|_| archived.write(insert)).collect();
         // A node starts without its archive.
-        let node = archived.scene.followers()[0];
-        archived.scene.test.kill(node);
-        archived.scene.restart(node);
-        let leader = archived.scene.leader();
+        let node = archived.fixture.followers()[0];
+        archived.fixture.test.kill(node);
+        archived.fixture.restart(node);
+        let leader = archived.fixture.leader();
         archived.checkpoint(leader);
         if gaps > 0 {
             // The leader keeps what it is about to send to the node that was away.
-            archived.scene.test.wait("the log to be purged", || {
+            archived.fixture.test.wait("the log to be purged", || {
                 archived.checkpoint(leader);
-                archived.scene.test.node(leader).raft()["purged_index"].as_u64() >= Some(entries[0])
+                archived.fixture.test.node(leader).raft()["purged_index"].as_u64() >= Some(entries[0])
             });
         }
         std::fs::remove_file(folder).unwrap();
         std::fs::rename(&away, folder).unwrap();
         archived.await_entry(*entries.last().unwrap());
         let status = archived.status(leader);
-        assert_eq!(status["gaps"], gaps, "{status} {}", archived.scene.test.node(leader).log());
+        assert_eq!(status["gaps"], gaps, "{status} {}", archived.fixture.test.node(leader).log());
         archived.restore(&[]);
         assert_eq!(archived.count("t"), if gaps == 0 { 20 } else { 220 });
         if gaps == 0 {
@@ -435,9 +435,9 @@ fn what_is_gone_from_an_archive_is_missed_and_archived_anew() {
     let away = folder.with_extension("away");
     std::fs::rename(&folder, &away).unwrap();
     let while_away: Vec<u64> = (0..3).map(|_| archived.write("INSERT INTO t DEFAULT VALUES")).collect();
-    let leader = archived.scene.leader();
+    let leader = archived.fixture.leader();
     let is_missed = || archived.status(leader)["error"].is_string();
-    archived.scene.test.wait("the archive to be missed", is_missed);
+    archived.fixture.test.wait("the archive to be missed", is_missed);
     assert!(!folder.exists());
     std::fs::rename(&away, &folder).unwrap();
     archived.await_entry(while_away[2]);
@@ -445,7 +445,7 @@ fn what_is_gone_from_an_archive_is_missed_and_archived_anew() {
         archived.restore(&["--at", &at.to_string()]);
         assert_eq!(archived.count("t"), count);
     }
-    assert_eq!(archived.status(archived.scene.leader())["gaps"], 0);
+    assert_eq!(archived.status(archived.fixture.leader())["gaps"], 0);
 
     for kind in ["ltx/0", "journal"] {
         for file in std::fs::read_dir(folder.join("main").join(kind)).unwrap() {
@@ -459,8 +459,8 @@ fn what_is_gone_from_an_archive_is_missed_and_archived_anew() {
         |at: &str| quire_fails(&["restore", "--from", &archived.url, "--at", at, "--force", "no.db"]);
     let why = restore(&entries[2].to_string());
     assert!(why.contains(&format!("lacks files after entry {}", entries[0])), "{why}");
-    let is_noticed = || archived.status(archived.scene.leader())["gaps"] == 1;
-    archived.scene.test.wait("the gap to be counted", is_noticed);
+    let is_noticed = || archived.status(archived.fixture.leader())["gaps"] == 1;
+    archived.fixture.test.wait("the gap to be counted", is_noticed);
     let last = write(&archived);
     archived.restore(&[]);
     assert_eq!(archived.count("t"), 8);
@@ -532,15 +532,15 @@ fn transactions_keep_their_times_over_restarts() {
             .unwrap();
     }
     for node in 1..=3 {
-        archived.scene.test.kill(node);
+        archived.fixture.test.kill(node);
     }
     std::fs::remove_file(&folder).unwrap();
     std::fs::rename(&away, &folder).unwrap();
     for node in 1..=3 {
-        archived.scene.restart(node);
+        archived.fixture.restart(node);
     }
     archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));
-    let node = archived.scene.followers()[0];
+    let node = archived.fixture.followers()[0];
     for (time, entry, count) in seen {
         let restored = archived.restore(&["--at", &time]);
         assert_eq!((restored["index"].as_u64(), archived.count("t")), (Some(entry), count), "{time}");
@@ -553,7 +553,7 @@ fn transactions_keep_their_times_over_restarts() {
 fn time_goes_on_with_one_clock_behind_and_one_node_down() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
-    let test = &mut archived.scene.test;
+    let test = &mut archived.fixture.test;
     test.wait_applied("main");
     (1..=3).for_each(|node| test.stop(node));
     let later = rfc3339(now() + 1000);
@@ -564,7 +564,7 @@ fn time_goes_on_with_one_clock_behind_and_one_node_down() {
     test.node_mut(1).env = control.environment(&disk::build(dir.path()).unwrap(), &test.node(1).dir);
     (1..=2).for_each(|node| test.start_node(node));
     test.make_leader(1);
-    archived.scene.test.wait("a transaction with a later time", || {
+    archived.fixture.test.wait("a transaction with a later time", || {
         archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));
         archived.restore(&[])["time"].as_str().unwrap() > later.as_str()
     });
@@ -582,12 +582,12 @@ fn a_file_that_was_lost_with_the_power_is_archived_again() {
         serde_json::from_str::<Value>(&text).ok()?["index"].as_u64()
     };
     let is_there = || is_recorded() >= Some(first);
-    archived.scene.test.wait("a record of the table", is_there);
+    archived.fixture.test.wait("a record of the table", is_there);
     let before = std::fs::read(&record).unwrap();
     let last = archived.write("INSERT INTO t VALUES (1), (2), (3)");
     archived.await_entry(last);
     for node in 1..=3 {
-        archived.scene.test.kill(node);
+        archived.fixture.test.kill(node);
     }
     // As if the power had gone before the next record.
     std::fs::write(&record, before).unwrap();
@@ -603,7 +603,7 @@ fn a_file_that_was_lost_with_the_power_is_archived_again() {
     }
     assert_eq!(lost, 2);
     for node in 1..=3 {
-        archived.scene.restart(node);
+        archived.fixture.restart(node);
     }
     archived.await_entry(archived.write("INSERT INTO t VALUES (4)"));
     archived.restore(&["--at", &last.to_string()]);
@@ -616,12 +616,12 @@ fn a_file_that_was_lost_with_the_power_is_archived_again() {
 #[test]
 fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_transaction() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
-    let leader = archived.scene.leader();
+    let leader = archived.fixture.leader();
     ok(archived.address(leader), "/db/create?db=late", "");
     let record = Path::new(archived.url.strip_prefix("file://").unwrap()).join("quire.json");
     let is_known = || std::fs::read_to_string(&record).is_ok_and(|text| text.contains("late"));
-    archived.scene.test.wait("a record of it", is_known);
-    archived.scene.test.kill(leader);
+    archived.fixture.test.wait("a record of it", is_known);
+    archived.fixture.test.kill(leader);
     let first = archived.write_to("late", "CREATE TABLE t AS SELECT 1");
     archived.await_entry(archived.write_to("late", "INSERT INTO t VALUES (2)"));
     archived.restore(&["--db", "late", "--at", &first.to_string()]);
@@ -643,9 +643,9 @@ fn a_file_that_could_not_be_written_comes_later() {
         let mut files = std::fs::read_dir(folder.join("journal")).unwrap();
         files.any(|file| file.unwrap().file_name().to_str().unwrap().ends_with(&journal))
     };
-    archived.scene.test.wait("the first file", has_journal);
-    let is_missed = || archived.status(archived.scene.leader())["error"].is_string();
-    archived.scene.test.wait("an error", is_missed);
+    archived.fixture.test.wait("the first file", has_journal);
+    let is_missed = || archived.status(archived.fixture.leader())["error"].is_string();
+    archived.fixture.test.wait("an error", is_missed);
     std::fs::remove_file(&pages).unwrap();
     std::fs::rename(&away, &pages).unwrap();
     archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));
@@ -669,7 +669,7 @@ fn a_file_that_could_not_be_written_comes_later() {
 fn an_archive_belongs_to_one_cluster_and_a_wrong_url_is_refused() {
     let archived = Archived::start(&[]);
     archived.await_entry(archived.write("CREATE TABLE t(n)"));
-    let other = Scene::start(&[]);
+    let other = Fixture::start(&[]);
     quire_json(&["config", "set", "archive", &archived.url, "--http-addr", &other.test.node(1).http]);
     other.test.wait("the archive to be refused", || {
         let why = other.test.node(other.leader()).store()["archive"]["error"].take();

@@ -9,7 +9,7 @@ use quire_node::cli::local::LocalNode;
 use quire_node::dump;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::memory::Peak;
@@ -92,9 +92,9 @@ fn text(path: &Path) -> &str {
 }
 
 /// The HTTP addresses of the leader and a follower.
-fn addresses(scene: &Scene) -> (String, String) {
-    let (leader, followers) = scene.test.roles();
-    (scene.test.node(leader).http.clone(), scene.test.node(followers[0]).http.clone())
+fn addresses(fixture: &Fixture) -> (String, String) {
+    let (leader, followers) = fixture.test.roles();
+    (fixture.test.node(leader).http.clone(), fixture.test.node(followers[0]).http.clone())
 }
 
 /// Makes a file with [`make`], and imports it as the database `name`.
@@ -138,8 +138,8 @@ fn every_page_size_and_format_is_imported_and_exported() {
     if !have_app() {
         return;
     }
-    let scene = Scene::on(TestCluster::start(2, &[]));
-    let (leader, follower) = addresses(&scene);
+    let fixture = Fixture::on(TestCluster::start(2, &[]));
+    let (leader, follower) = addresses(&fixture);
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
 
@@ -152,14 +152,14 @@ fn every_page_size_and_format_is_imported_and_exported() {
             let expected = contents(&source);
             quire_json(&["db", "import", text(&path), "--db", &name, "--http-addr", &follower]);
             assert_eq!(contents(&source), expected);
-            scene.test.wait_applied(&name);
+            fixture.test.wait_applied(&name);
             for (node, form) in [(&leader, "delete"), (&follower, "binary")] {
                 let out = file(&format!("{name}.{form}"));
                 quire_json(&["db", "export", text(&out), "--db", &name, "--fmt", form, "--http-addr", node]);
                 assert_eq!(std::fs::read(&out).unwrap()[18], if form == "binary" { 2 } else { 1 });
                 assert!(of_file(&out) == expected, "{name} {form}");
             }
-            scene.test.assert_identical(&name, &[".dump"]);
+            fixture.test.assert_identical(&name, &[".dump"]);
         }
     });
 
@@ -200,31 +200,31 @@ fn an_import_replaces_a_database_only_on_request() {
     if !have_app() {
         return;
     }
-    let scene = Scene::on(TestCluster::start(2, &[]));
-    let (leader, _) = addresses(&scene);
+    let fixture = Fixture::on(TestCluster::start(2, &[]));
+    let (leader, _) = addresses(&fixture);
     let dir = tempfile::tempdir().unwrap();
     let source = import_sample(&leader, dir.path(), "pages-512", 512);
     import_sample(&leader, dir.path(), "pages-65536", 65536);
-    scene.test.wait_applied("pages-65536");
+    fixture.test.wait_applied("pages-65536");
     let into = ["db", "import", text(&source), "--db", "pages-65536", "--http-addr", &leader];
-    let mut reader = scene.idle_app();
-    let path = scene.test.node(scene.followers()[0]).database("pages-65536");
-    scene.open_file(&mut reader, &path, 15);
+    let mut reader = fixture.idle_app();
+    let path = fixture.test.node(fixture.followers()[0]).database("pages-65536");
+    fixture.open_file(&mut reader, &path, 15);
     assert_eq!(reader.number("SELECT count(*) FROM t"), 240);
     let why = quire_fails(&into);
     assert!(why.contains("not empty") && why.contains("--force"), "{why}");
     quire_json(&[into.as_slice(), &["--replace"]].concat());
-    scene.test.wait_applied("pages-65536");
+    fixture.test.wait_applied("pages-65536");
     // The schema is as large, and another: a statement that was prepared must notice.
     assert_eq!(
         reader.number("SELECT count(*) + (SELECT page_size FROM pragma_page_size) FROM t"),
         240 + 65536
     );
     ok(&leader, "/db/load?db=pages-65536", "DELETE FROM t; CREATE TABLE u(a)");
-    scene.test.wait_applied("pages-65536");
+    fixture.test.wait_applied("pages-65536");
     assert_eq!(reader.number("SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM u)"), 0);
     ok(&leader, "/db/load?db=pages-65536&replace", "CREATE TABLE only(a)");
-    scene.test.wait_applied("pages-65536");
+    fixture.test.wait_applied("pages-65536");
     assert_eq!(reader.number("SELECT count(*) FROM sqlite_schema"), 1);
     let why = quire_fails(&["backup", text(&source), "--db", "pages-512", "--http-addr", &leader]);
     assert!(why.contains("exists") && why.contains("--force"), "{why}");
@@ -236,11 +236,11 @@ fn backups_under_load_are_consistent_and_have_all_acknowledged_commits() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[]);
-    let (leader, follower) = addresses(&scene);
+    let fixture = Fixture::start(&[]);
+    let (leader, follower) = addresses(&fixture);
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
-    let mut app = scene.app(scene.leader());
+    let mut app = fixture.app(fixture.leader());
     app.rows("CREATE TABLE account(id INTEGER PRIMARY KEY, amount, filler)").unwrap();
     app.rows("INSERT INTO account VALUES (1, 1000, ''), (2, 0, '')").unwrap();
     let (ended, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -290,17 +290,17 @@ fn a_large_file_is_imported_and_backed_up() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&[]);
-    let (leader, follower) = addresses(&scene);
+    let fixture = Fixture::start(&[]);
+    let (leader, follower) = addresses(&fixture);
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
 
     step("a large file takes no memory", || {
         let large = make_large(&file("large.db"));
         let begin = |node: &LocalNode| Peak::begin(node.pid().unwrap().as_raw());
-        let peaks: Vec<_> = scene.test.cluster.nodes.iter().map(begin).collect();
+        let peaks: Vec<_> = fixture.test.cluster.nodes.iter().map(begin).collect();
         quire_json(&["db", "import", text(&large), "--db", "large", "--http-addr", &leader]);
-        scene.test.wait_applied("large");
+        fixture.test.wait_applied("large");
         let out = file("large.out");
         quire_json(&["backup", text(&out), "--db", "large", "--http-addr", &follower]);
         assert_eq!(hash_of(&out), hash_of(&large));
@@ -318,13 +318,13 @@ fn a_large_file_is_imported_and_backed_up() {
                 |address: &str| get(address, &format!("/verify?index={index}")).json()["complete"].take();
             let is_beside = complete(&leader) == false;
             // A later verification of the files waits only ten seconds for this one.
-            let nodes = &scene.test.cluster.nodes;
-            scene
+            let nodes = &fixture.test.cluster.nodes;
+            fixture
                 .test
                 .wait("all files to be hashed", || nodes.iter().all(|node| complete(&node.http) == true));
             is_beside
         };
-        scene.test.wait("a write that ends before the hashing does", is_beside);
+        fixture.test.wait("a write that ends before the hashing does", is_beside);
     });
 
     step("a client that doesn't read is left alone", || {
@@ -334,9 +334,9 @@ fn a_large_file_is_imported_and_backed_up() {
         write!(gone, "GET /db/backup?db=large HTTP/1.1\r\nHost: q\r\n\r\n").unwrap();
         std::io::Read::read_exact(&mut gone, &mut [0; 1000]).unwrap();
         drop(gone);
-        let node = scene.test.node(scene.followers()[0]);
+        let node = fixture.test.node(fixture.followers()[0]);
         let said = || node.log().contains("reads too slowly") && node.log().contains("the client is gone");
-        scene.test.wait("the backups to be given up", said);
+        fixture.test.wait("the backups to be given up", said);
         drop(stalled);
     });
 
@@ -349,13 +349,13 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     if !have_app() {
         return;
     }
-    let scene = Scene::on(TestCluster::start(2, &[]));
-    let follower = &scene.test.node(scene.followers()[0]).http;
-    let leader = scene.leader();
-    let path = scene.test.node(leader).database("short-lived");
+    let fixture = Fixture::on(TestCluster::start(2, &[]));
+    let follower = &fixture.test.node(fixture.followers()[0]).http;
+    let leader = fixture.leader();
+    let path = fixture.test.node(leader).database("short-lived");
     let open = || {
-        let mut app = scene.idle_app();
-        scene.open_file(&mut app, &path, 5);
+        let mut app = fixture.idle_app();
+        fixture.open_file(&mut app, &path, 5);
         app
     };
     let mut app = open();
@@ -363,7 +363,7 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     app.rows("INSERT INTO first VALUES (1)").unwrap();
     // One that has opened the database, and not written yet.
     let mut idle = open();
-    scene.test.wait_applied("short-lived");
+    fixture.test.wait_applied("short-lived");
     let why = quire_fails(&["db", "drop", "short-lived", "--http-addr", follower]);
     assert!(why.contains("not empty") && why.contains("--force"), "{why}");
     quire_json(&["db", "drop", "short-lived", "--force", "--http-addr", follower]);
@@ -381,7 +381,7 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     assert!(app.rows("INSERT INTO first VALUES (2)").is_err());
     assert!(idle.rows("SELECT count(*) FROM second").is_err());
     assert!(idle.rows("CREATE TABLE third(a)").is_err());
-    scene.test.assert_identical("short-lived", &[".dump"]);
+    fixture.test.assert_identical("short-lived", &[".dump"]);
     for app in [app, idle, second] {
         app.quit();
     }
@@ -394,7 +394,7 @@ fn a_dropped_database_stays_dropped() {
         return;
     }
     let flags = "--heartbeat-ms 200 --election-timeout-ms 1500 --log-retain-mib 1 --checkpoint-mib 1";
-    let mut scene = Scene::start(&[flags]);
+    let mut fixture = Fixture::start(&[flags]);
     let dir = tempfile::tempdir().unwrap();
     let script = |name: &str, sql: &str| {
         let path = dir.path().join(name);
@@ -408,61 +408,61 @@ fn a_dropped_database_stays_dropped() {
         "large.sql",
         &format!("CREATE TABLE t(a); INSERT INTO t {rows} SELECT randomblob(1000000) FROM n;"),
     );
-    let (leader, followers) = (scene.leader(), scene.followers());
-    let address = scene.test.node(leader).http.clone();
+    let (leader, followers) = (fixture.leader(), fixture.followers());
+    let address = fixture.test.node(leader).http.clone();
     let import = |path: &Path, name: &str| {
         quire_json(&["db", "import", text(path), "--db", name, "--replace", "--http-addr", &address]);
     };
     for name in ["again", "gone"] {
         import(&old, name);
-        scene.test.wait_applied(name);
+        fixture.test.wait_applied(name);
     }
-    scene.test.stop(followers[1]);
+    fixture.test.stop(followers[1]);
     for name in ["again", "gone"] {
         quire_json(&["db", "drop", name, "--force", "--http-addr", &address]);
     }
     import(&new, "again");
     // The log up to here is purged.
-    let missed = scene.test.node(leader).raft()["last_log_index"].as_u64();
+    let missed = fixture.test.node(leader).raft()["last_log_index"].as_u64();
     import(&large, "large");
-    scene.test.wait("the log to be purged", || {
+    fixture.test.wait("the log to be purged", || {
         quire_tests::http::snapshot(&address, "");
-        scene.test.node(leader).raft()["purged_index"].as_u64() >= missed
+        fixture.test.node(leader).raft()["purged_index"].as_u64() >= missed
     });
-    scene.test.kill(followers[0]);
-    scene.restart(followers[0]);
-    scene.restart(followers[1]);
-    scene.test.wait_applied("again");
-    scene.test.wait_applied("large");
-    for node in &scene.test.cluster.nodes {
+    fixture.test.kill(followers[0]);
+    fixture.restart(followers[0]);
+    fixture.restart(followers[1]);
+    fixture.test.wait_applied("again");
+    fixture.test.wait_applied("large");
+    for node in &fixture.test.cluster.nodes {
         let list = quire_json(&["db", "list", "--http-addr", &node.http]);
         let list = list["databases"].as_array().unwrap().clone();
         let names: Vec<_> = list.iter().map(|db| db["name"].as_str().unwrap().to_owned()).collect();
         assert_eq!(names, ["again", "large", "main"], "node {}", node.id);
     }
-    scene.test.assert_identical("again", &["SELECT a FROM new"]);
+    fixture.test.assert_identical("again", &["SELECT a FROM new"]);
     let left = || {
-        let nodes = scene.test.cluster.nodes.iter();
+        let nodes = fixture.test.cluster.nodes.iter();
         let mut files = nodes.flat_map(|node| node.dir.join("db").read_dir().unwrap());
         !files.any(|file| {
             let name = file.unwrap().file_name().into_string().unwrap();
             name.contains("gone") || name.contains("-dropped-") || name.contains(".aside-")
         })
     };
-    scene.test.wait("nothing to be left of the dropped databases", left);
+    fixture.test.wait("nothing to be left of the dropped databases", left);
 
     // A reader of an old state makes the WAL of its node grow, which that node says.
-    let mut reader = scene.idle_app();
-    scene.open_file(&mut reader, &scene.test.node(leader).database("large"), 15);
+    let mut reader = fixture.idle_app();
+    fixture.open_file(&mut reader, &fixture.test.node(leader).database("large"), 15);
     reader.rows("BEGIN").unwrap();
     assert_eq!(reader.number("SELECT count(*) FROM t"), 10);
-    let kept = || scene.test.node(leader).database_status("large")["wal_kept_by_reader"].as_bool();
+    let kept = || fixture.test.node(leader).database_status("large")["wal_kept_by_reader"].as_bool();
     import(&large, "large");
-    scene.test.wait("the WAL to be kept", || kept() == Some(true));
-    let said = || scene.test.node(leader).log().contains("its WAL grows: a reader");
-    scene.test.wait("the node to say so", said);
+    fixture.test.wait("the WAL to be kept", || kept() == Some(true));
+    let said = || fixture.test.node(leader).log().contains("its WAL grows: a reader");
+    fixture.test.wait("the node to say so", said);
     reader.rows("COMMIT").unwrap();
-    scene.test.wait("the WAL to be free", || kept() == Some(false));
+    fixture.test.wait("the WAL to be free", || kept() == Some(false));
 }
 
 /// A script that takes longer than it may, or that nobody waits for, keeps neither the database nor a place.
@@ -607,38 +607,38 @@ fn an_import_that_is_cut_short_leaves_nothing() {
     if !have_app() {
         return;
     }
-    let mut scene =
-        Scene::start(&["--heartbeat-ms", "200", "--election-timeout-ms", "1500", "--part-kib", "256"]);
+    let mut fixture =
+        Fixture::start(&["--heartbeat-ms", "200", "--election-timeout-ms", "1500", "--part-kib", "256"]);
     let dir = tempfile::tempdir().unwrap();
     let large = make_large(&dir.path().join("large.db"));
     let small = dir.path().join("small.sql");
     std::fs::write(&small, "CREATE TABLE old(a); INSERT INTO old VALUES (1), (2);").unwrap();
-    let (leader, follower) = (scene.leader(), scene.followers()[0]);
-    let address = |node: u64| scene.test.node(node).http.clone();
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
+    let address = |node: u64| fixture.test.node(node).http.clone();
     quire_json(&["db", "import", text(&small), "--db", "goods", "--http-addr", &address(leader)]);
-    scene.test.wait_applied("goods");
+    fixture.test.wait_applied("goods");
 
     let mut import = Command::new(&programs().quire)
         .args(["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", &address(follower)])
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let goods = || scene.test.node(follower).database_status("goods");
+    let goods = || fixture.test.node(follower).database_status("goods");
     let parts = || goods()["unfinished_parts"].as_u64() >= Some(3);
-    scene.test.wait("some parts of the import", parts);
-    scene.test.node(leader).signal(Signal::SIGKILL).unwrap();
+    fixture.test.wait("some parts of the import", parts);
+    fixture.test.node(leader).signal(Signal::SIGKILL).unwrap();
     assert!(!import.wait().unwrap().success());
-    scene.test.kill(leader);
+    fixture.test.kill(leader);
 
-    let rest = scene.test.leader();
+    let rest = fixture.test.leader();
     let out = dir.path().join("out.db");
-    let http = scene.test.node(rest).http.clone();
+    let http = fixture.test.node(rest).http.clone();
     quire_json(&["backup", text(&out), "--db", "goods", "--http-addr", &http]);
     assert!(of_file(&out).contains("INSERT INTO \"old\" VALUES(2);") && !of_file(&out).contains("big"));
-    scene.test.start_node(leader);
-    scene.wait_ready(leader);
-    scene.test.assert_identical("goods", &[".dump"]);
-    let left: Vec<_> = scene
+    fixture.test.start_node(leader);
+    fixture.wait_ready(leader);
+    fixture.test.assert_identical("goods", &[".dump"]);
+    let left: Vec<_> = fixture
         .test
         .cluster
         .nodes
@@ -648,5 +648,5 @@ fn an_import_that_is_cut_short_leaves_nothing() {
     assert!(left.is_empty(), "{left:?}");
     // And now all of it, where the old leader was.
     quire_json(&["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", &http]);
-    scene.test.assert_identical("goods", &["SELECT count(*), sum(length(body)) FROM big"]);
+    fixture.test.assert_identical("goods", &["SELECT count(*), sum(length(body)) FROM big"]);
 }

@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, Scene, have_app};
+use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::feed::{Lines, Replica};
 use quire_tests::http::{ok, post};
 use quire_tests::{is_long, retry, wait};
@@ -41,9 +41,9 @@ fn a_client_has_every_row_whichever_nodes_die() {
     if !have_app() {
         return;
     }
-    let mut scene =
-        Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
-    let addresses: Vec<String> = (1..=3).map(|id| scene.test.node(id).http.clone()).collect();
+    let mut fixture =
+        Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
+    let addresses: Vec<String> = (1..=3).map(|id| fixture.test.node(id).http.clone()).collect();
     let dir = tempfile::tempdir().unwrap();
     let (end, mut replica) = (OnceLock::new(), Replica::new(&dir.path().join("copy.db"), 0));
     scope(|scope| {
@@ -63,39 +63,39 @@ fn a_client_has_every_row_whichever_nodes_die() {
         });
         let _ended = Ended(&end);
         let mut rng = Rng::new(seed());
-        let start = |scene: &Scene, id| {
-            let mut app = scene.app_with(id, &[], 1);
-            scene.load(&mut app);
+        let start = |fixture: &Fixture, id| {
+            let mut app = fixture.app_with(id, &[], 1);
+            fixture.load(&mut app);
             Some(app)
         };
-        let mut apps: Vec<Option<App>> = (1..=3).map(|id| start(&scene, id)).collect();
+        let mut apps: Vec<Option<App>> = (1..=3).map(|id| start(&fixture, id)).collect();
         for round in 0..if is_long("QUIRE_STORAGE") { 200 } else { 12 } {
             let id = rng.below(3) + 1;
-            scene.test.kill(id);
+            fixture.test.kill(id);
             let app = &mut apps[id as usize - 1];
             if rng.below(3) == 0 {
                 // Nobody is attached when the node comes back.
                 app.take().into_iter().for_each(App::kill);
             }
-            scene.test.start_node(id);
+            fixture.test.start_node(id);
             if app.is_none() {
-                *app = start(&scene, id);
+                *app = start(&fixture, id);
             }
             if round % 3 == 2 {
-                scene.wait_acks(5);
+                fixture.wait_acks(5);
             }
         }
         apps.into_iter().flatten().for_each(App::kill);
-        let transactions = scene.check();
-        let leader = scene.test.node(scene.leader());
+        let transactions = fixture.check();
+        let leader = fixture.test.node(fixture.leader());
         end.set(leader.database_status("main")["index"].as_u64().unwrap()).unwrap();
         let failures = following.join().unwrap();
         println!("{transactions} transactions; the client asked anew {} times", failures.len());
     });
-    let address = &addresses[scene.leader() as usize - 1];
+    let address = &addresses[fixture.leader() as usize - 1];
     assert!(replica.prove(address, "log", "n, part").unwrap() > 0);
     assert_eq!(replica.prove(address, "total", "n").unwrap(), 1);
-    for node in &scene.test.cluster.nodes {
+    for node in &fixture.test.cluster.nodes {
         assert_eq!(node.feed()["gaps"], 0, "{}", node.feed());
     }
 }

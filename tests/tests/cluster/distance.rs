@@ -10,7 +10,7 @@ use quire_raft::rng::{Rng, seed};
 use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
-use quire_tests::crash::{App, Scene, have_app};
+use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::{MAX_PATIENCE, http, is_long, patience, retry, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -18,20 +18,20 @@ use std::time::{Duration, Instant};
 /// Of a packet between two nodes; a round trip takes twice that.
 const FAR: Duration = Duration::from_millis(150);
 
-fn term(scene: &Scene) -> u64 {
-    scene.test.node(scene.leader()).raft()["term"].as_u64().unwrap()
+fn term(fixture: &Fixture) -> u64 {
+    fixture.test.node(fixture.leader()).raft()["term"].as_u64().unwrap()
 }
 
 /// A commit through the extension, in seconds.
-fn commit(scene: &Scene, app: &mut App) -> f64 {
-    let verdict = scene.write(app);
-    assert!(verdict.starts_with("ack "), "{verdict}\n{}", scene.test.cluster.logs(15));
+fn commit(fixture: &Fixture, app: &mut App) -> f64 {
+    let verdict = fixture.write(app);
+    assert!(verdict.starts_with("ack "), "{verdict}\n{}", fixture.test.cluster.logs(15));
     verdict.split(' ').nth(2).unwrap().parse().unwrap()
 }
 
 /// A read over HTTP, in seconds.
-fn read(scene: &Scene, node: u64, level: &str) -> f64 {
-    let address = &scene.test.node(node).http;
+fn read(fixture: &Fixture, node: u64, level: &str) -> f64 {
+    let address = &fixture.test.node(node).http;
     let path = format!("/db/query?level={level}&q=SELECT+count(*)+FROM+log");
     let began = Instant::now();
     let answer = http::request(address, "GET", &path, &[], b"").unwrap();
@@ -41,9 +41,9 @@ fn read(scene: &Scene, node: u64, level: &str) -> f64 {
 
 /// Has a leader insert rows of 100 bytes until it sends each follower no more than `most` bytes for one, beside what it sends
 /// anyway: a new connection probes for some seconds how large its packets may be.
-fn await_bytes_for_a_row(scene: &Scene, leader: u64, app: &mut App, most: f64) {
+fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f64) {
     const COMMITS: u32 = 8;
-    let address = &scene.test.node(leader).http;
+    let address = &fixture.test.node(leader).http;
     let sent = || {
         let answer = http::request(address, "GET", "/debug/vars?key=quire_raft_sent_bytes_total", &[], b"");
         let vars: Value = serde_json::from_str(&answer.unwrap().body).unwrap();
@@ -86,20 +86,20 @@ fn commits_and_reads_take_few_round_trips() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start_far(&[], FAR);
-    if !scene.can_cut() {
+    let fixture = Fixture::start_far(&[], FAR);
+    if !fixture.can_cut() {
         return;
     }
-    let leader = scene.leader();
-    let follower = scene.followers()[0];
-    let mut app = scene.app(leader);
-    let trips = await_round_trips("a commit on the leader", 1.9, || commit(&scene, &mut app));
+    let leader = fixture.leader();
+    let follower = fixture.followers()[0];
+    let mut app = fixture.app(leader);
+    let trips = await_round_trips("a commit on the leader", 1.9, || commit(&fixture, &mut app));
     assert!(trips >= 1.0, "a commit on the leader takes {trips:.2} round trips");
     for (level, most) in [("none", 0.9), ("weak", 1.9), ("linearizable", 2.9), ("strong", 3.9)] {
         let what = format!("a read at level {level} on a follower");
-        await_round_trips(&what, most, || read(&scene, follower, level));
+        await_round_trips(&what, most, || read(&fixture, follower, level));
     }
-    await_bytes_for_a_row(&scene, leader, &mut app, 400.0);
+    await_bytes_for_a_row(&fixture, leader, &mut app, 400.0);
     app.quit();
 }
 
@@ -109,36 +109,36 @@ fn default_flags_serve_nodes_that_are_far_apart() {
         return;
     }
     // That all three vote in the end is the first half of it.
-    let mut scene = Scene::start_far(&[QUICK_ELECTIONS], FAR);
-    if !scene.can_cut() {
+    let mut fixture = Fixture::start_far(&[QUICK_ELECTIONS], FAR);
+    if !fixture.can_cut() {
         return;
     }
-    let (leader, follower) = (scene.leader(), scene.followers()[0]);
-    let mut app = scene.app(leader);
-    let mut commits = |scene: &Scene| scene.write(&mut app).starts_with("ack ");
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
+    let mut app = fixture.app(leader);
+    let mut commits = |fixture: &Fixture| fixture.write(&mut app).starts_with("ack ");
     // A busy machine only adds elections, so one such period proves that the distance causes none.
-    scene.test.wait("ten commits in one term", || {
-        let before = term(&scene);
-        (0..10).all(|_| commits(&scene)) && term(&scene) == before
+    fixture.test.wait("ten commits in one term", || {
+        let before = term(&fixture);
+        (0..10).all(|_| commits(&fixture)) && term(&fixture) == before
     });
-    let far = |id: u64| scene.test.node(leader).store()["round_trips_ms"][id.to_string()].as_f64();
-    assert!(far(follower).is_some_and(|ms| ms >= 300.0), "{}", scene.test.node(leader).store());
-    assert_eq!(scene.test.node(leader).store()["too_far"], Value::Null);
+    let far = |id: u64| fixture.test.node(leader).store()["round_trips_ms"][id.to_string()].as_f64();
+    assert!(far(follower).is_some_and(|ms| ms >= 300.0), "{}", fixture.test.node(leader).store());
+    assert_eq!(fixture.test.node(leader).store()["too_far"], Value::Null);
 
-    scene.test.make_leader(follower);
-    scene.test.wait("a commit through the new leader", || commits(&scene));
-    scene.test.kill(follower);
-    assert_ne!(scene.leader(), follower);
-    scene.test.wait("a commit after the failover", || commits(&scene));
-    scene.restart(follower);
-    scene.check();
+    fixture.test.make_leader(follower);
+    fixture.test.wait("a commit through the new leader", || commits(&fixture));
+    fixture.test.kill(follower);
+    assert_ne!(fixture.leader(), follower);
+    fixture.test.wait("a commit after the failover", || commits(&fixture));
+    fixture.restart(follower);
+    fixture.check();
 
     // Too far for heartbeats, and not yet for a connection, without which nothing could be measured.
-    scene.spread(FAR * 7 / 3);
+    fixture.spread(FAR * 7 / 3);
     let says_so = || {
-        scene.test.node(leader).store()["too_far"].as_str().is_some_and(|why| why.contains("a round trip to"))
+        fixture.test.node(leader).store()["too_far"].as_str().is_some_and(|why| why.contains("a round trip to"))
     };
-    scene.test.wait("the node to say that the others are too far away", says_so);
+    fixture.test.wait("the node to say that the others are too far away", says_so);
     app.quit();
 }
 
@@ -150,18 +150,18 @@ fn a_killed_leader_is_replaced_before_its_time_is_over() {
         return;
     }
     let silence = (2 * MAX_PATIENCE).as_millis().to_string();
-    let mut scene = Scene::start(&["--election-timeout-ms", &silence]);
+    let mut fixture = Fixture::start(&["--election-timeout-ms", &silence]);
     for _ in 0..2 {
-        let leader = scene.leader();
-        scene.test.kill(leader);
-        let next = scene.leader();
+        let leader = fixture.leader();
+        fixture.test.kill(leader);
+        let next = fixture.leader();
         assert_ne!(next, leader);
-        let mut app = scene.app(next);
-        scene.must_write(&mut app);
+        let mut app = fixture.app(next);
+        fixture.must_write(&mut app);
         app.quit();
-        scene.restart(leader);
+        fixture.restart(leader);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// Whether the tests below run, which take minutes and print figures.
@@ -185,25 +185,25 @@ fn show(what: &str, mut seconds: Vec<f64>) {
 /// How long commits and reads take over a distance.
 fn times(delay: Duration) {
     const COUNT: usize = 50;
-    let scene = Scene::start_far(&[QUICK_ELECTIONS], delay);
-    assert!(scene.can_cut(), "needs root and /dev/net/tun");
-    let (leader, follower) = (scene.leader(), scene.followers()[0]);
+    let fixture = Fixture::start_far(&[QUICK_ELECTIONS], delay);
+    assert!(fixture.can_cut(), "needs root and /dev/net/tun");
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
     let many = |one: &mut dyn FnMut() -> f64| (0..COUNT).map(|_| one()).collect();
     for (place, node) in [("the leader", leader), ("a follower", follower)] {
-        let mut app = scene.app(node);
-        commit(&scene, &mut app);
-        show(&format!("commit on {place}"), many(&mut || commit(&scene, &mut app)));
+        let mut app = fixture.app(node);
+        commit(&fixture, &mut app);
+        show(&format!("commit on {place}"), many(&mut || commit(&fixture, &mut app)));
         app.quit();
     }
     // A large transaction has to fill the line.
-    let mut app = scene.app(leader);
+    let mut app = fixture.app(leader);
     app.rows("CREATE TABLE large(body)").unwrap();
     let began = Instant::now();
     app.rows("INSERT INTO large VALUES (randomblob(40000000))").unwrap();
     println!("  a commit of 40 MB on the leader: {:.1} s", began.elapsed().as_secs_f64());
     app.quit();
     for level in ["weak", "linearizable"] {
-        show(&format!("{level} read on a follower"), many(&mut || read(&scene, follower, level)));
+        show(&format!("{level} read on a follower"), many(&mut || read(&fixture, follower, level)));
     }
 }
 
@@ -215,15 +215,15 @@ fn times_of_failovers() {
         return;
     }
     const TRIALS: usize = 50;
-    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
     let mut seconds = Vec::new();
     for _ in 0..TRIALS {
-        let leader = scene.leader();
-        let mut app = scene.app(scene.followers()[0]);
-        scene.load(&mut app);
+        let leader = fixture.leader();
+        let mut app = fixture.app(fixture.followers()[0]);
+        fixture.load(&mut app);
         app.until(&["ack"]);
         let killed = Instant::now();
-        scene.test.kill(leader);
+        fixture.test.kill(leader);
         // One that was on its way back when the leader died doesn't count.
         let back = loop {
             let (at, line) = app.hear(&["ack"]).unwrap();
@@ -236,11 +236,11 @@ fn times_of_failovers() {
         };
         seconds.push((back - killed).as_secs_f64());
         app.kill();
-        scene.restart(leader);
-        scene.test.wait("all nodes", || scene.test.cluster.nodes.iter().all(LocalNode::answers));
+        fixture.restart(leader);
+        fixture.test.wait("all nodes", || fixture.test.cluster.nodes.iter().all(LocalNode::answers));
     }
     show("from kill -9 to the next acknowledged commit", seconds);
-    scene.check();
+    fixture.check();
 }
 
 /// For ten minutes, twelve apps write all they can on disks that take up to 400 ms to sync. That is no reason to replace the
@@ -252,22 +252,22 @@ fn a_leader_stays_under_load_on_slow_disks() {
     }
     const LASTS: Duration = Duration::from_secs(600);
     const CHANGE: Duration = Duration::from_secs(5);
-    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
-    let dir = scene.test.dir.path().to_owned();
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
+    let dir = fixture.test.dir.path().to_owned();
     let library = disk::build(&dir).unwrap();
     let mut disks = Vec::new();
     for id in 1..=3 {
         let disk = Disk::create(dir.join(format!("control{id}"))).unwrap();
-        scene.test.stop(id);
-        let node = scene.test.node_mut(id);
+        fixture.test.stop(id);
+        let node = fixture.test.node_mut(id);
         node.env = disk.environment(&library, &node.dir);
-        scene.restart(id);
+        fixture.restart(id);
         disks.push(disk);
     }
-    let mut apps: Vec<App> = (0..12).map(|n| scene.app(1 + n % 3)).collect();
-    apps.iter_mut().for_each(|app| scene.load(app));
-    scene.wait_acks(100);
-    let (leader, before) = (scene.leader(), term(&scene));
+    let mut apps: Vec<App> = (0..12).map(|n| fixture.app(1 + n % 3)).collect();
+    apps.iter_mut().for_each(|app| fixture.load(app));
+    fixture.wait_acks(100);
+    let (leader, before) = (fixture.leader(), term(&fixture));
     let (began, mut rng) = (Instant::now(), Rng::new(seed()));
     while began.elapsed() < LASTS {
         for disk in &disks {
@@ -275,13 +275,13 @@ fn a_leader_stays_under_load_on_slow_disks() {
             disk.slow(Duration::from_millis(sync), Duration::from_micros(100)).unwrap();
         }
         std::thread::sleep(CHANGE);
-        assert_eq!((scene.leader(), term(&scene)), (leader, before), "after {:?}", began.elapsed());
+        assert_eq!((fixture.leader(), term(&fixture)), (leader, before), "after {:?}", began.elapsed());
     }
     disks.iter().for_each(|disk| disk.heal().unwrap());
-    println!("  {} commits in term {before}", scene.said().acked.len());
+    println!("  {} commits in term {before}", fixture.said().acked.len());
     for app in &mut apps {
         app.ask("sql SELECT 1", &["loaded"]);
         app.until(&["done"]);
     }
-    scene.check();
+    fixture.check();
 }

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use quire_tests::admin::quire_json;
 use quire_tests::breakpoint::is_stopped;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::crash::{App, DATABASE, Scene, have_app};
+use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{ok, post, snapshot};
 use quire_tests::retry;
@@ -26,29 +26,29 @@ pub(crate) const ROWS: u64 = 12;
 /// Parts that it has in the log when its app stops.
 const PARTS: u64 = 3;
 
-fn start(flags: &[&str]) -> Scene {
-    let scene = Scene::start(&[FLAGS, flags].concat());
-    create_table(&scene);
-    scene
+fn start(flags: &[&str]) -> Fixture {
+    let fixture = Fixture::start(&[FLAGS, flags].concat());
+    create_table(&fixture);
+    fixture
 }
 
-pub(crate) fn create_table(scene: &Scene) {
-    execute(scene, DATABASE, "CREATE TABLE big(body BLOB)");
-    scene.test.wait_applied(DATABASE);
+pub(crate) fn create_table(fixture: &Fixture) {
+    execute(fixture, DATABASE, "CREATE TABLE big(body BLOB)");
+    fixture.test.wait_applied(DATABASE);
 }
 
-fn execute(scene: &Scene, database: &str, sql: &str) {
+fn execute(fixture: &Fixture, database: &str, sql: &str) {
     let path = format!("/db/execute?db={database}");
-    let answer = post(&scene.test.node(scene.leader()).http, &path, &json!([sql]).to_string());
-    assert!(answer.is_done(), "{sql}: {answer:?}\n{}", scene.test.cluster.logs(15));
+    let answer = post(&fixture.test.node(fixture.leader()).http, &path, &json!([sql]).to_string());
+    assert!(answer.is_done(), "{sql}: {answer:?}\n{}", fixture.test.cluster.logs(15));
 }
 
-fn status(scene: &Scene, node: u64) -> Value {
-    scene.test.node(node).database_status(DATABASE)
+fn status(fixture: &Fixture, node: u64) -> Value {
+    fixture.test.node(node).database_status(DATABASE)
 }
 
-fn running(scene: &Scene) -> Vec<u64> {
-    scene.test.cluster.nodes.iter().filter(|node| node.is_running()).map(|node| node.id).collect()
+fn running(fixture: &Fixture) -> Vec<u64> {
+    fixture.test.cluster.nodes.iter().filter(|node| node.is_running()).map(|node| node.id).collect()
 }
 
 /// A large transaction whose app is stopped between two parts.
@@ -56,17 +56,17 @@ pub(crate) struct LargeCommit(App);
 
 impl LargeCommit {
     /// Returns when each node whose copy isn't fenced has the first parts.
-    pub(crate) fn begin(scene: &Scene, node: u64) -> LargeCommit {
+    pub(crate) fn begin(fixture: &Fixture, node: u64) -> LargeCommit {
         let insert = format!(
             "INSERT INTO big WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS}) \
              SELECT randomblob(40000) FROM n"
         );
-        let app = scene.app_stopped_at(node, &format!("part.taken:{PARTS}"), &insert);
-        let last = scene.test.node(node).raft()["applied_index"].as_u64();
-        for node in running(scene) {
-            scene.test.wait(&format!("node {node} to have the first parts"), || {
-                let has_entries = scene.test.node(node).raft()["applied_index"].as_u64() >= last;
-                let status = status(scene, node);
+        let app = fixture.app_stopped_at(node, &format!("part.taken:{PARTS}"), &insert);
+        let last = fixture.test.node(node).raft()["applied_index"].as_u64();
+        for node in running(fixture) {
+            fixture.test.wait(&format!("node {node} to have the first parts"), || {
+                let has_entries = fixture.test.node(node).raft()["applied_index"].as_u64() >= last;
+                let status = status(fixture, node);
                 has_entries && (status["unfinished_parts"] == PARTS || status["fenced"].is_string())
             });
         }
@@ -82,50 +82,50 @@ impl LargeCommit {
 }
 
 /// Rows of the large transaction, by the first linearizable read that a node doesn't refuse.
-pub(crate) fn large_rows(scene: &Scene, node: u64) -> u64 {
+pub(crate) fn large_rows(fixture: &Fixture, node: u64) -> u64 {
     let count = retry(|| {
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
-        let answer = post(&scene.test.node(node).http, &path, r#"["SELECT count(*) FROM big"]"#);
+        let answer = post(&fixture.test.node(node).http, &path, r#"["SELECT count(*) FROM big"]"#);
         let results: Value = serde_json::from_str(&answer.body).unwrap_or_default();
         results["results"][0]["values"][0][0].as_u64().with_context(|| format!("{answer:?}"))
     });
-    count.unwrap_or_else(|why| panic!("node {node}: {why}\n{}", scene.test.cluster.logs(15)))
+    count.unwrap_or_else(|why| panic!("node {node}: {why}\n{}", fixture.test.cluster.logs(15)))
 }
 
 /// Every node has the large transaction, and all copies are identical. Writes nothing to the database.
-pub(crate) fn assert_everywhere(scene: &Scene) {
-    for node in running(scene) {
-        assert_eq!(large_rows(scene, node), ROWS, "node {node}\n{}", scene.test.cluster.logs(15));
+pub(crate) fn assert_everywhere(fixture: &Fixture) {
+    for node in running(fixture) {
+        assert_eq!(large_rows(fixture, node), ROWS, "node {node}\n{}", fixture.test.cluster.logs(15));
     }
-    scene.check();
+    fixture.check();
 }
 
 /// Removes the wal-index of a running node, and waits until the database is open with new files.
-pub(crate) fn remove_wal_index(scene: &Scene, node: u64) {
-    let index = scene.test.node(node).database(DATABASE).with_extension("db-shm");
+pub(crate) fn remove_wal_index(fixture: &Fixture, node: u64) {
+    let index = fixture.test.node(node).database(DATABASE).with_extension("db-shm");
     std::fs::remove_file(&index).unwrap();
-    scene.test.wait("new files", || index.exists() && status(scene, node)["index"].is_u64());
+    fixture.test.wait("new files", || index.exists() && status(fixture, node)["index"].is_u64());
 }
 
 /// Has a node lead, and commit twice through its own copy.
-pub(crate) fn lead_and_write(scene: &Scene, node: u64) {
-    scene.test.make_leader(node);
-    let mut app = scene.app(node);
+pub(crate) fn lead_and_write(fixture: &Fixture, node: u64) {
+    fixture.test.make_leader(node);
+    let mut app = fixture.app(node);
     for _ in 0..2 {
-        scene.must_write_soon(&mut app);
+        fixture.must_write_soon(&mut app);
     }
     app.quit();
 }
 
 /// Writes to another database until no running node has this entry in its log any more.
-pub(crate) fn purge_log(scene: &Scene, entry: u64) {
+pub(crate) fn purge_log(fixture: &Fixture, entry: u64) {
     let name = format!("ballast-{entry}");
-    ok(&scene.test.node(scene.leader()).http, &format!("/db/create?db={name}"), "");
-    execute(scene, &name, "CREATE TABLE t(id INTEGER PRIMARY KEY, body BLOB)");
-    for node in running(scene) {
-        let node = scene.test.node(node);
-        scene.test.wait(&format!("node {} to purge entry {entry}", node.id), || {
-            execute(scene, &name, "REPLACE INTO t VALUES (1, randomblob(400000))");
+    ok(&fixture.test.node(fixture.leader()).http, &format!("/db/create?db={name}"), "");
+    execute(fixture, &name, "CREATE TABLE t(id INTEGER PRIMARY KEY, body BLOB)");
+    for node in running(fixture) {
+        let node = fixture.test.node(node);
+        fixture.test.wait(&format!("node {} to purge entry {entry}", node.id), || {
+            execute(fixture, &name, "REPLACE INTO t VALUES (1, randomblob(400000))");
             post(&node.http, "/snapshot", "");
             node.raft()["purged_index"].as_u64() >= Some(entry)
         });
@@ -138,29 +138,29 @@ fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     if !have_app() {
         return;
     }
-    let scene = start(&["--queue-mib 1"]);
-    let (leader, follower) = (scene.leader(), scene.followers()[0]);
+    let fixture = start(&["--queue-mib 1"]);
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
     // It has given up its turn, but keeps its node from applying entries.
     let stalled =
-        scene.app_stopped_at(follower, "commit.decided", "CREATE TABLE ballast AS SELECT 0 AS body");
-    scene.test.wait("the follower to lag", || {
-        execute(&scene, DATABASE, "UPDATE ballast SET body = randomblob(10)");
-        status(&scene, follower)["lagging"].is_string()
+        fixture.app_stopped_at(follower, "commit.decided", "CREATE TABLE ballast AS SELECT 0 AS body");
+    fixture.test.wait("the follower to lag", || {
+        execute(&fixture, DATABASE, "UPDATE ballast SET body = randomblob(10)");
+        status(&fixture, follower)["lagging"].is_string()
     });
-    scene.test.wait("the follower to discard entries", || {
-        execute(&scene, DATABASE, "UPDATE ballast SET body = randomblob(50000)");
-        status(&scene, follower)["fenced"].is_string()
+    fixture.test.wait("the follower to discard entries", || {
+        execute(&fixture, DATABASE, "UPDATE ballast SET body = randomblob(50000)");
+        status(&fixture, follower)["fenced"].is_string()
     });
-    let base = status(&scene, leader)["index"].take();
+    let base = status(&fixture, leader)["index"].take();
 
-    let large = LargeCommit::begin(&scene, leader);
+    let large = LargeCommit::begin(&fixture, leader);
     stalled.kill();
-    scene.test.wait("the repair", || {
-        let status = status(&scene, follower);
+    fixture.test.wait("the repair", || {
+        let status = status(&fixture, follower);
         status["index"] == base && status["fenced"].is_null()
     });
     large.finish();
-    assert_everywhere(&scene);
+    assert_everywhere(&fixture);
 }
 
 /// The new files began without the parts that the old ones had.
@@ -169,11 +169,11 @@ fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit()
     if !have_app() {
         return;
     }
-    let scene = start(&[]);
-    let large = LargeCommit::begin(&scene, scene.leader());
-    remove_wal_index(&scene, scene.followers()[0]);
+    let fixture = start(&[]);
+    let large = LargeCommit::begin(&fixture, fixture.leader());
+    remove_wal_index(&fixture, fixture.followers()[0]);
     large.finish();
-    assert_everywhere(&scene);
+    assert_everywhere(&fixture);
 }
 
 /// The others took its commits for a gap of their own, and were repaired from its stale copy.
@@ -182,19 +182,19 @@ fn a_replica_that_lost_parts_rolls_nobody_back_when_it_leads() {
     if !have_app() {
         return;
     }
-    let mut scene = start(&[]);
-    let follower = scene.followers()[0];
-    let large = LargeCommit::begin(&scene, scene.leader());
-    remove_wal_index(&scene, follower);
+    let mut fixture = start(&[]);
+    let follower = fixture.followers()[0];
+    let large = LargeCommit::begin(&fixture, fixture.leader());
+    remove_wal_index(&fixture, follower);
     large.finish();
-    let last = status(&scene, scene.leader())["index"].as_u64();
-    let has_last = || scene.test.node(follower).raft()["applied_index"].as_u64() >= last;
-    scene.test.wait("the follower to get the last part", has_last);
-    scene.test.stop(follower);
-    scene.restart(follower);
-    lead_and_write(&scene, follower);
-    scene.test.wait_applied(DATABASE);
-    assert_everywhere(&scene);
+    let last = status(&fixture, fixture.leader())["index"].as_u64();
+    let has_last = || fixture.test.node(follower).raft()["applied_index"].as_u64() >= last;
+    fixture.test.wait("the follower to get the last part", has_last);
+    fixture.test.stop(follower);
+    fixture.restart(follower);
+    lead_and_write(&fixture, follower);
+    fixture.test.wait_applied(DATABASE);
+    assert_everywhere(&fixture);
 }
 
 /// The fenced copy skipped the entry, and took the next term for proof that it would never commit.
@@ -203,32 +203,32 @@ fn a_commit_whose_node_is_fenced_meanwhile_is_not_called_refused() {
     if !have_app() {
         return;
     }
-    let scene = start(&[]);
-    scene.test.make_leader(1);
-    execute(&scene, DATABASE, "INSERT INTO big VALUES (zeroblob(100000))");
-    let (leader, followers) = (scene.test.node(1), [2, 3].map(|id| scene.test.node(id)));
+    let fixture = start(&[]);
+    fixture.test.make_leader(1);
+    execute(&fixture, DATABASE, "INSERT INTO big VALUES (zeroblob(100000))");
+    let (leader, followers) = (fixture.test.node(1), [2, 3].map(|id| fixture.test.node(id)));
     snapshot(&leader.http, "");
-    let (mut app, number) = (scene.app(1), scene.number());
+    let (mut app, number) = (fixture.app(1), fixture.number());
     app.ask(&format!("hold {number}"), &["held"]);
 
     // Without a quorum the commit stays pending.
     for follower in followers {
         follower.signal(Signal::SIGSTOP).unwrap();
-        scene.test.wait("a follower to stop", || is_stopped(follower.pid().unwrap()));
+        fixture.test.wait("a follower to stop", || is_stopped(follower.pid().unwrap()));
     }
     let before = leader.raft()["last_log_index"].as_u64();
     app.tell("commit");
-    scene.test.wait("the entry", || leader.raft()["last_log_index"].as_u64() > before);
+    fixture.test.wait("the entry", || leader.raft()["last_log_index"].as_u64() > before);
     // No repair begins while it can't create this file, as if a large database were still being read.
     let obstacle = leader.database(DATABASE).with_extension("db-incoming");
     std::fs::create_dir(&obstacle).unwrap();
     let file = File::options().write(true).open(leader.database(DATABASE)).unwrap();
     file.write_all_at(b"corrupt", file.metadata().unwrap().len() - 1000).unwrap();
-    scene.test.wait("the copy to be fenced", || status(&scene, 1)["fenced"].is_string());
+    fixture.test.wait("the copy to be fenced", || status(&fixture, 1)["fenced"].is_string());
 
     // Nodes 1 and 3 elect nobody who lacks the entry, so it commits.
     followers[1].signal(Signal::SIGCONT).unwrap();
-    scene.test.wait("node 3 to lead", || {
+    fixture.test.wait("node 3 to lead", || {
         post(&leader.http, "/leader?wait", r#"{"id":"3"}"#);
         followers[1].leads()
     });
@@ -237,8 +237,8 @@ fn a_commit_whose_node_is_fenced_meanwhile_is_not_called_refused() {
     assert!(!verdict.starts_with("refused"), "{verdict}");
     app.quit();
     std::fs::remove_dir(&obstacle).unwrap();
-    scene.test.wait("the repair", || status(&scene, 1)["fenced"].is_null());
-    assert_eq!(scene.check(), 1, "{verdict}");
+    fixture.test.wait("the repair", || status(&fixture, 1)["fenced"].is_null());
+    assert_eq!(fixture.check(), 1, "{verdict}");
 }
 
 /// The machine of an app dies amid its large transaction, and nobody writes to that database afterwards.
@@ -247,28 +247,28 @@ fn abandon_large_transaction(on_leader: bool, restarts: bool) {
         return;
     }
     // A node that has died can't say that its app has, so the usual timeouts apply.
-    let mut scene = Scene::start(&["--part-kib 64 --commit-timeout-ms 60000", SHORT_LOG]);
-    create_table(&scene);
-    let node = if on_leader { scene.leader() } else { scene.followers()[0] };
-    let LargeCommit(app) = LargeCommit::begin(&scene, node);
-    let last_part = scene.test.node(node).raft()["last_log_index"].as_u64().unwrap();
-    scene.test.kill(node);
+    let mut fixture = Fixture::start(&["--part-kib 64 --commit-timeout-ms 60000", SHORT_LOG]);
+    create_table(&fixture);
+    let node = if on_leader { fixture.leader() } else { fixture.followers()[0] };
+    let LargeCommit(app) = LargeCommit::begin(&fixture, node);
+    let last_part = fixture.test.node(node).raft()["last_log_index"].as_u64().unwrap();
+    fixture.test.kill(node);
     app.kill();
     if restarts {
-        scene.restart(node);
+        fixture.restart(node);
     }
-    for node in running(&scene) {
-        let is_void = || status(&scene, node)["unfinished_parts"] == 0;
-        scene.test.wait(&format!("node {node} to drop the parts"), is_void);
+    for node in running(&fixture) {
+        let is_void = || status(&fixture, node)["unfinished_parts"] == 0;
+        fixture.test.wait(&format!("node {node} to drop the parts"), is_void);
     }
-    purge_log(&scene, last_part);
+    purge_log(&fixture, last_part);
     if !restarts {
-        scene.restart(node);
+        fixture.restart(node);
     }
-    scene.check();
-    for node in running(&scene) {
-        assert_eq!(large_rows(&scene, node), 0, "node {node}");
-        assert_eq!(status(&scene, node)["unfinished_parts"], 0, "node {node}");
+    fixture.check();
+    for node in running(&fixture) {
+        assert_eq!(large_rows(&fixture, node), 0, "node {node}");
+        assert_eq!(status(&fixture, node)["unfinished_parts"], 0, "node {node}");
     }
 }
 
@@ -295,19 +295,19 @@ fn an_archive_that_begins_amid_a_large_transaction_has_the_commit() {
     }
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file://{}/archive", dir.path().display());
-    let scene = Scene::on(TestCluster::start(1, &[FLAGS, &["--archive", &url]].concat()));
-    create_table(&scene);
-    let archive = || scene.test.node(1).store()["archive"].take();
+    let fixture = Fixture::on(TestCluster::start(1, &[FLAGS, &["--archive", &url]].concat()));
+    create_table(&fixture);
+    let archive = || fixture.test.node(1).store()["archive"].take();
     let wait_archived = || {
-        let last = status(&scene, 1)["index"].as_u64();
-        scene.test.wait("the archive to catch up", || archive()["index"].as_u64() >= last);
+        let last = status(&fixture, 1)["index"].as_u64();
+        fixture.test.wait("the archive to catch up", || archive()["index"].as_u64() >= last);
     };
     wait_archived();
 
-    let large = LargeCommit::begin(&scene, 1);
+    let large = LargeCommit::begin(&fixture, 1);
     let files = dir.path().join("archive").join(DATABASE);
     std::fs::rename(&files, dir.path().join("lost")).unwrap();
-    scene.test.wait("the archive to begin again", || archive()["gaps"].as_u64() > Some(0) && files.exists());
+    fixture.test.wait("the archive to begin again", || archive()["gaps"].as_u64() > Some(0) && files.exists());
     large.finish();
     wait_archived();
 

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, DATABASE, Scene, have_app};
+use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::{Host, Program};
 use quire_tests::memory::Peak;
 use quire_tests::{programs, step, was_killed};
@@ -30,22 +30,22 @@ fn count(app: &mut App, batch: u64) -> u64 {
 }
 
 /// What a node says of the parts of an unfinished transaction; `None` if it doesn't answer.
-fn unfinished(scene: &Scene, node: u64) -> Option<u64> {
-    scene.test.node(node).database_status(DATABASE)["unfinished_parts"].as_u64()
+fn unfinished(fixture: &Fixture, node: u64) -> Option<u64> {
+    fixture.test.node(node).database_status(DATABASE)["unfinished_parts"].as_u64()
 }
 
 /// Waits until no running node has anything of an unfinished transaction.
-fn nothing_remains(scene: &Scene) {
-    let running: Vec<_> = scene.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
-    let done = || running.iter().all(|&node| unfinished(scene, node) == Some(0));
-    scene.test.wait("unfinished transactions to be gone", done);
+fn nothing_remains(fixture: &Fixture) {
+    let running: Vec<_> = fixture.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
+    let done = || running.iter().all(|&node| unfinished(fixture, node) == Some(0));
+    fixture.test.wait("unfinished transactions to be gone", done);
 }
 
 /// Begins a large transaction, and waits until a node has some parts of it.
-fn halfway(scene: &Scene, app: &mut App, batch: u64, on: u64) {
+fn halfway(fixture: &Fixture, app: &mut App, batch: u64, on: u64) {
     app.tell(&format!("sql {}", insert(batch, 300, 40_000)));
-    let has_some = || unfinished(scene, on).is_some_and(|parts| parts >= 3);
-    scene.test.wait("some parts", has_some);
+    let has_some = || unfinished(fixture, on).is_some_and(|parts| parts >= 3);
+    fixture.test.wait("some parts", has_some);
 }
 
 /// How a statement ended.
@@ -63,23 +63,23 @@ fn a_large_transaction_is_one_for_everybody() {
         return;
     }
     // The log is kept, to be looked at in the end.
-    let scene = Scene::start(&["--log-retain-mib 4096"]);
-    let leader = scene.leader();
-    let mut app = scene.app(leader);
+    let fixture = Fixture::start(&["--log-retain-mib 4096"]);
+    let leader = fixture.leader();
+    let mut app = fixture.app(leader);
     app.rows(TABLE).unwrap();
     app.rows(&insert(0, 2, 1000)).unwrap();
-    let mut reader = scene.app(scene.followers()[0]);
-    let other = scene.test.node(leader).database("other");
-    let mut neighbour = scene.idle_app();
-    scene.open_file(&mut neighbour, &other, 15);
+    let mut reader = fixture.app(fixture.followers()[0]);
+    let other = fixture.test.node(leader).database("other");
+    let mut neighbour = fixture.idle_app();
+    fixture.open_file(&mut neighbour, &other, 15);
     neighbour.rows("CREATE TABLE t(a)").unwrap();
-    scene.test.wait_applied(DATABASE);
+    fixture.test.wait_applied(DATABASE);
 
     // Twice: a node that still publishes the one takes the parts of the other.
     let usual = if quire_tests::is_long("QUIRE_LARGE") { 1024 } else { 120 };
     let rows_each = std::env::var("LARGE_MB").ok().and_then(|mb| mb.parse().ok()).unwrap_or(usual);
     let mut peaks: Vec<_> =
-        scene.test.cluster.nodes.iter().map(|node| Peak::begin(node.pid().unwrap().as_raw())).collect();
+        fixture.test.cluster.nodes.iter().map(|node| Peak::begin(node.pid().unwrap().as_raw())).collect();
     peaks.push(Peak::begin(app.pid().as_raw()));
     let ended = AtomicBool::new(false);
     let began = Instant::now();
@@ -107,7 +107,7 @@ fn a_large_transaction_is_one_for_everybody() {
             verdict(&mut app).unwrap();
             println!("committed after {:.1} s", began.elapsed().as_secs_f64());
         }
-        scene.test.wait_applied(DATABASE);
+        fixture.test.wait_applied(DATABASE);
         ended.store(true, Ordering::Relaxed);
         let commits = neighbour.join().unwrap();
         println!("{commits} commits of another database meanwhile");
@@ -122,13 +122,13 @@ fn a_large_transaction_is_one_for_everybody() {
         println!("{who}{}: {} MiB more", if n as u64 + 1 == leader { ", leader" } else { "" }, growth >> 10);
         assert!(growth < GROWTH, "{who} grew by {growth} KiB");
     }
-    nothing_remains(&scene);
-    scene
+    nothing_remains(&fixture);
+    fixture
         .test
         .assert_identical(DATABASE, &["SELECT batch, count(*), sum(length(body)) FROM big GROUP BY batch"]);
-    scene.test.assert_identical("other", &["SELECT count(*) FROM t"]);
+    fixture.test.assert_identical("other", &["SELECT count(*) FROM t"]);
 
-    let log = scene.test.node(leader).dir.join("raft");
+    let log = fixture.test.node(leader).dir.join("raft");
     let output = Command::new(&programs().quire).args(["inspect", "log"]).arg(log).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     for said in ["part 0 of transaction", "part 12 of transaction", "last part of transaction"] {
@@ -195,45 +195,45 @@ fn whoever_dies_halfway_leaves_nothing() {
         return;
     }
     let flags = [QUICK_ELECTIONS, "--part-kib", "64", "--checkpoint-mib", "4", "--commit-timeout-ms", "5000"];
-    let mut scene = Scene::start(&flags);
-    let mut app = scene.app(scene.leader());
+    let mut fixture = Fixture::start(&flags);
+    let mut app = fixture.app(fixture.leader());
     app.rows(TABLE).unwrap();
     app.quit();
     let mut batch = 0;
-    step("fault points of the app", || app_points(&scene, &mut batch));
-    step("the app is killed halfway", || app_killed(&scene, &mut batch));
-    step("the leader is killed halfway", || leader_killed(&mut scene, &mut batch));
-    step("a follower is killed halfway", || follower_killed(&mut scene, &mut batch));
-    step("fault points of a follower", || follower_points(&mut scene, &mut batch));
-    step("fault points of a leader", || leader_points(&mut scene, &mut batch));
-    scene.check();
+    step("fault points of the app", || app_points(&fixture, &mut batch));
+    step("the app is killed halfway", || app_killed(&fixture, &mut batch));
+    step("the leader is killed halfway", || leader_killed(&mut fixture, &mut batch));
+    step("a follower is killed halfway", || follower_killed(&mut fixture, &mut batch));
+    step("fault points of a follower", || follower_points(&mut fixture, &mut batch));
+    step("fault points of a leader", || leader_points(&mut fixture, &mut batch));
+    fixture.check();
 }
 
 /// A large transaction that must succeed, from an app of its own, and is on all nodes as a whole.
-fn next_works(scene: &Scene, batch: &mut u64) {
+fn next_works(fixture: &Fixture, batch: &mut u64) {
     *batch += 1;
-    let mut app = scene.app(scene.leader());
+    let mut app = fixture.app(fixture.leader());
     app.rows(&insert(*batch, 30, 40_000))
-        .unwrap_or_else(|why| panic!("{why}\n{}", scene.test.cluster.logs(15)));
-    scene.must_write(&mut app);
+        .unwrap_or_else(|why| panic!("{why}\n{}", fixture.test.cluster.logs(15)));
+    fixture.must_write(&mut app);
     app.quit();
-    nothing_remains(scene);
-    scene.check();
+    nothing_remains(fixture);
+    fixture.check();
     for node in 1..=3 {
-        assert_eq!(on_node(scene, node, *batch), 30, "node {node}");
+        assert_eq!(on_node(fixture, node, *batch), 30, "node {node}");
     }
 }
 
 /// Rows of a batch in a node's files.
-fn on_node(scene: &Scene, node: u64, batch: u64) -> u64 {
-    let file = scene.test.node(node).database(DATABASE);
+fn on_node(fixture: &Fixture, node: u64, batch: u64) -> u64 {
+    let file = fixture.test.node(node).database(DATABASE);
     let rows = quire_tests::hosts::rows(&file, &format!("SELECT count(*) FROM big WHERE batch = {batch}"));
     rows[0].parse().unwrap()
 }
 
 /// The app's fault points, and whether the transaction has committed by then.
-fn app_points(scene: &Scene, batch: &mut u64) {
-    let mut watcher = scene.app(scene.leader());
+fn app_points(fixture: &Fixture, batch: &mut u64) {
+    let mut watcher = fixture.app(fixture.leader());
     for (point, committed) in [
         ("part.sent:1", Some(false)),
         ("part.taken:1", Some(false)),
@@ -245,93 +245,93 @@ fn app_points(scene: &Scene, batch: &mut u64) {
         ("release.published", Some(true)),
     ] {
         *batch += 1;
-        let mut app = scene.app_with(scene.leader(), &[("QUIRE_FAULT", point)], 15);
+        let mut app = fixture.app_with(fixture.leader(), &[("QUIRE_FAULT", point)], 15);
         app.tell(&format!("sql {}", insert(*batch, 30, 40_000)));
         assert!(was_killed(app.wait_exit()), "{point}");
         // In one statement: the node may complete what the dead app has left at any moment.
         let rows = count(&mut watcher, *batch);
         assert!(rows == 0 || rows == 30, "{point}: {rows} rows are visible");
-        scene.must_write(&mut watcher);
+        fixture.must_write(&mut watcher);
         let rows = count(&mut watcher, *batch);
         match committed {
             Some(committed) => assert_eq!(rows, if committed { 30 } else { 0 }, "{point}"),
             None => assert!(rows == 0 || rows == 30, "{point}: {rows}"),
         }
-        nothing_remains(scene);
-        scene.test.wait_applied(DATABASE);
+        nothing_remains(fixture);
+        fixture.test.wait_applied(DATABASE);
         for node in 1..=3 {
-            assert_eq!(on_node(scene, node, *batch), rows, "{point}: node {node}");
+            assert_eq!(on_node(fixture, node, *batch), rows, "{point}: node {node}");
         }
     }
     watcher.quit();
-    next_works(scene, batch);
+    next_works(fixture, batch);
 }
 
-fn app_killed(scene: &Scene, batch: &mut u64) {
+fn app_killed(fixture: &Fixture, batch: &mut u64) {
     *batch += 1;
-    let leader = scene.leader();
-    let mut app = scene.app(leader);
-    halfway(scene, &mut app, *batch, leader);
+    let leader = fixture.leader();
+    let mut app = fixture.app(leader);
+    halfway(fixture, &mut app, *batch, leader);
     app.kill();
     // By itself, without a writer after it.
-    nothing_remains(scene);
-    assert_eq!(on_node(scene, leader, *batch), 0);
-    next_works(scene, batch);
+    nothing_remains(fixture);
+    assert_eq!(on_node(fixture, leader, *batch), 0);
+    next_works(fixture, batch);
 }
 
-fn leader_killed(scene: &mut Scene, batch: &mut u64) {
+fn leader_killed(fixture: &mut Fixture, batch: &mut u64) {
     for attached in [true, false] {
         *batch += 1;
-        let leader = scene.leader();
-        let mut app = scene.app(leader);
-        halfway(scene, &mut app, *batch, leader);
-        scene.test.kill(leader);
+        let leader = fixture.leader();
+        let mut app = fixture.app(leader);
+        halfway(fixture, &mut app, *batch, leader);
+        fixture.test.kill(leader);
         let why = verdict(&mut app).unwrap_err();
         assert!(why.contains("refused at part"), "{why}");
         // On the app's side nothing is left of it either.
         assert_eq!(count(&mut app, *batch), 0);
         if !attached {
             app.kill();
-            scene.leader();
-            next_works_without(scene, leader, batch);
-            scene.restart(leader);
+            fixture.leader();
+            next_works_without(fixture, leader, batch);
+            fixture.restart(leader);
         } else {
-            scene.restart(leader);
+            fixture.restart(leader);
             assert_eq!(count(&mut app, *batch), 0);
             app.quit();
         }
-        next_works(scene, batch);
+        next_works(fixture, batch);
     }
 }
 
 /// The next transaction works while a node is away.
-fn next_works_without(scene: &Scene, away: u64, batch: &mut u64) {
+fn next_works_without(fixture: &Fixture, away: u64, batch: &mut u64) {
     *batch += 1;
-    let leader = scene.leader();
+    let leader = fixture.leader();
     assert_ne!(leader, away);
-    let mut app = scene.app(leader);
+    let mut app = fixture.app(leader);
     app.rows(&insert(*batch, 30, 40_000)).unwrap();
     assert_eq!(count(&mut app, *batch), 30);
     app.quit();
 }
 
-fn follower_killed(scene: &mut Scene, batch: &mut u64) {
+fn follower_killed(fixture: &mut Fixture, batch: &mut u64) {
     *batch += 1;
-    let (leader, follower) = (scene.leader(), scene.followers()[0]);
-    let mut app = scene.app(leader);
-    halfway(scene, &mut app, *batch, follower);
-    scene.test.kill(follower);
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
+    let mut app = fixture.app(leader);
+    halfway(fixture, &mut app, *batch, follower);
+    fixture.test.kill(follower);
     // The others are a majority.
     verdict(&mut app).unwrap();
     assert_eq!(count(&mut app, *batch), 300);
-    scene.restart(follower);
-    scene.test.wait_applied(DATABASE);
-    assert_eq!(on_node(scene, follower, *batch), 300);
+    fixture.restart(follower);
+    fixture.test.wait_applied(DATABASE);
+    assert_eq!(on_node(fixture, follower, *batch), 300);
     app.quit();
-    next_works(scene, batch);
+    next_works(fixture, batch);
 }
 
-fn follower_points(scene: &mut Scene, batch: &mut u64) {
+fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
     let points = [
         "part.hashed:1",
         "part.judged:5",
@@ -341,32 +341,32 @@ fn follower_points(scene: &mut Scene, batch: &mut u64) {
         "apply.published",
     ];
     for (n, fault) in points.into_iter().enumerate() {
-        let node = scene.followers()[0];
-        scene.restart_with(node, fault);
+        let node = fixture.followers()[0];
+        fixture.restart_with(node, fault);
         // Sometimes nobody is attached to the node that dies, sometimes a reader is.
-        let mut reader = (n % 2 == 1).then(|| scene.app(node));
+        let mut reader = (n % 2 == 1).then(|| fixture.app(node));
         if let Some(reader) = &mut reader {
             reader.rows("BEGIN").unwrap();
             assert_eq!(count(reader, *batch + 1), 0);
         }
         *batch += 1;
-        let mut app = scene.app(scene.leader());
+        let mut app = fixture.app(fixture.leader());
         app.rows(&insert(*batch, 30, 40_000)).unwrap();
-        scene.test.dies(node);
-        scene.must_write(&mut app);
+        fixture.test.dies(node);
+        fixture.must_write(&mut app);
         app.quit();
-        scene.restart(node);
+        fixture.restart(node);
         if let Some(reader) = &mut reader {
             assert_eq!(count(reader, *batch), 0, "{fault}: its snapshot");
             reader.rows("COMMIT").unwrap();
         }
-        scene.check();
-        assert_eq!(on_node(scene, node, *batch), 30, "{fault}");
-        nothing_remains(scene);
+        fixture.check();
+        assert_eq!(on_node(fixture, node, *batch), 30, "{fault}");
+        nothing_remains(fixture);
     }
 }
 
-fn leader_points(scene: &mut Scene, batch: &mut u64) {
+fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
     // Whether the transaction has committed when the leader dies, and whether its app dies, too, so that the
     // leader itself has to publish it.
     for (fault, committed, app_fault) in [
@@ -377,15 +377,15 @@ fn leader_points(scene: &mut Scene, batch: &mut u64) {
         ("apply.framed", true, Some("commit.decided")),
         ("apply.published", true, Some("commit.decided")),
     ] {
-        let node = scene.followers()[0];
-        scene.restart_with(node, fault);
-        scene.test.make_leader(node);
+        let node = fixture.followers()[0];
+        fixture.restart_with(node, fault);
+        fixture.test.make_leader(node);
         *batch += 1;
         let env: Vec<_> = app_fault.map(|fault| ("QUIRE_FAULT", fault)).into_iter().collect();
-        let mut app = scene.app_with(node, &env, 15);
+        let mut app = fixture.app_with(node, &env, 15);
         app.tell(&format!("sql {}", insert(*batch, 30, 40_000)));
-        scene.test.dies(node);
-        scene.test.start_node(node);
+        fixture.test.dies(node);
+        fixture.test.start_node(node);
         if app_fault.is_some() {
             assert!(was_killed(app.wait_exit()), "{fault}");
         } else {
@@ -397,12 +397,12 @@ fn leader_points(scene: &mut Scene, batch: &mut u64) {
             }
             app.quit();
         }
-        scene.wait_ready(node);
-        nothing_remains(scene);
-        scene.check();
+        fixture.wait_ready(node);
+        nothing_remains(fixture);
+        fixture.check();
         for node in 1..=3 {
-            assert_eq!(on_node(scene, node, *batch), if committed { 30 } else { 0 }, "{fault}: node {node}");
+            assert_eq!(on_node(fixture, node, *batch), if committed { 30 } else { 0 }, "{fault}: node {node}");
         }
     }
-    next_works(scene, batch);
+    next_works(fixture, batch);
 }

@@ -4,49 +4,49 @@
 
 use quire_node::cli::local::LocalNode;
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use quire_tests::{step, was_killed};
 use std::time::{Duration, Instant};
 
 const FAULT: &str = "admission.stored";
 
-fn node(scene: &Scene, id: u64) -> &LocalNode {
-    scene.test.node(id)
+fn node(fixture: &Fixture, id: u64) -> &LocalNode {
+    fixture.test.node(id)
 }
 
-fn lose_disk(scene: &mut Scene, id: u64) {
-    if node(scene, id).is_running() {
-        scene.test.kill(id);
+fn lose_disk(fixture: &mut Fixture, id: u64) {
+    if node(fixture, id).is_running() {
+        fixture.test.kill(id);
     }
-    std::fs::remove_dir_all(&node(scene, id).dir).unwrap();
+    std::fs::remove_dir_all(&node(fixture, id).dir).unwrap();
 }
 
-fn write_some(scene: &Scene) {
-    let mut app = scene.app(scene.leader());
+fn write_some(fixture: &Fixture) {
+    let mut app = fixture.app(fixture.leader());
     for _ in 0..3 {
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
     }
     app.quit();
 }
 
 /// A node that has been started ends by itself, with the reason and the way out.
-fn assert_refused(scene: &mut Scene, id: u64, before: usize, what: &str) {
-    let status = scene.test.wait_exit(id);
-    let log = node(scene, id).log();
+fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
+    let status = fixture.test.wait_exit(id);
+    let log = node(fixture, id).log();
     assert!(!status.success() && !was_killed(status), "{status}\n{log}");
     let said = log.get(before..).unwrap();
     for part in [what, "comes with an empty data directory", &format!("quire remove {id}"), "never used"] {
         assert!(said.contains(part), "{part:?} is not in\n{said}");
     }
-    assert!(!node(scene, id).dir.join("raft/log/admitted").exists());
+    assert!(!node(fixture, id).dir.join("raft/log/admitted").exists());
 }
 
 /// Starts a node whose disk was lost. Twice: had it taken a vote or an entry, it would know itself for a member.
-fn is_refused(scene: &mut Scene, id: u64, what: &str) {
+fn is_refused(fixture: &mut Fixture, id: u64, what: &str) {
     for _ in 0..2 {
-        let before = node(scene, id).log().len();
-        scene.test.start_node(id);
-        assert_refused(scene, id, before, what);
+        let before = node(fixture, id).log().len();
+        fixture.test.start_node(id);
+        assert_refused(fixture, id, before, what);
     }
 }
 
@@ -55,58 +55,58 @@ fn a_voter_that_lost_its_disk_does_not_come_back() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "5000"]);
-    step("a read replica that lost its disk", || lost_replica(&mut scene));
-    step("a follower with --join", || lost_follower(&mut scene));
-    step("a quorum only with it", || no_quorum(&mut scene));
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "5000"]);
+    step("a read replica that lost its disk", || lost_replica(&mut fixture));
+    step("a follower with --join", || lost_follower(&mut fixture));
+    step("a quorum only with it", || no_quorum(&mut fixture));
 }
 
-fn lost_replica(scene: &mut Scene) {
-    let id = scene.test.cluster.add().unwrap();
-    scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--non-voter"]);
-    scene.test.start_node(id);
-    scene.wait_ready(id);
-    write_some(scene);
-    scene.check();
-    lose_disk(scene, id);
-    is_refused(scene, id, "belongs to a member that has entries of the log");
-    write_some(scene);
-    scene.test.cluster.forget(id).unwrap();
+fn lost_replica(fixture: &mut Fixture) {
+    let id = fixture.test.cluster.add().unwrap();
+    fixture.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--non-voter"]);
+    fixture.test.start_node(id);
+    fixture.wait_ready(id);
+    write_some(fixture);
+    fixture.check();
+    lose_disk(fixture, id);
+    is_refused(fixture, id, "belongs to a member that has entries of the log");
+    write_some(fixture);
+    fixture.test.cluster.forget(id).unwrap();
 }
 
-fn lost_follower(scene: &mut Scene) {
-    scene.test.make_leader(1);
-    lose_disk(scene, 3);
-    is_refused(scene, 3, "node id 3 is a voter");
+fn lost_follower(fixture: &mut Fixture) {
+    fixture.test.make_leader(1);
+    lose_disk(fixture, 3);
+    is_refused(fixture, 3, "node id 3 is a voter");
     // Also where only one is left that could say so.
-    scene.test.kill(2);
-    is_refused(scene, 3, "node id 3 is a voter");
-    scene.restart(2);
-    write_some(scene);
+    fixture.test.kill(2);
+    is_refused(fixture, 3, "node id 3 is a voter");
+    fixture.restart(2);
+    write_some(fixture);
 }
 
 /// Node 3's disk is lost, node 2 is down, and nobody who could say no is where node 3 asks.
-fn no_quorum(scene: &mut Scene) {
-    scene.test.make_leader(2);
-    let asks = node(scene, 3).raft.clone();
-    scene.test.kill(1);
-    scene.test.node_mut(3).set_flags(&[QUICK_ELECTIONS, "--join", &asks]);
-    scene.test.start_node(3);
-    scene.wait_ready(3);
-    let mut app = scene.app_with(2, &[], 1);
+fn no_quorum(fixture: &mut Fixture) {
+    fixture.test.make_leader(2);
+    let asks = node(fixture, 3).raft.clone();
+    fixture.test.kill(1);
+    fixture.test.node_mut(3).set_flags(&[QUICK_ELECTIONS, "--join", &asks]);
+    fixture.test.start_node(3);
+    fixture.wait_ready(3);
+    let mut app = fixture.app_with(2, &[], 1);
     let until = Instant::now() + Duration::from_secs(8);
     while Instant::now() < until {
-        let verdict = scene.write(&mut app);
-        assert!(!verdict.starts_with("ack "), "{verdict}\n{}", scene.test.cluster.logs(20));
-        let lost = node(scene, 3).raft();
+        let verdict = fixture.write(&mut app);
+        assert!(!verdict.starts_with("ack "), "{verdict}\n{}", fixture.test.cluster.logs(20));
+        let lost = node(fixture, 3).raft();
         assert!(lost["term"] == 0 && lost["last_log_index"].is_null(), "{lost}");
         assert_eq!(lost["voter"], false, "{lost}");
     }
     app.quit();
-    let before = node(scene, 3).log().len();
-    scene.restart(1);
-    assert_refused(scene, 3, before, "node id 3 is a voter");
-    write_some(scene);
+    let before = node(fixture, 3).log().len();
+    fixture.restart(1);
+    assert_refused(fixture, 3, before, "node id 3 is a voter");
+    write_some(fixture);
 }
 
 /// It was started without --join, so it asks nobody, and begins a cluster of its own. The old one has nothing to do with it.
@@ -115,32 +115,32 @@ fn a_first_node_that_lost_its_disk_stays_by_itself() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
-    scene.test.make_leader(2);
-    write_some(&scene);
-    let join = node(&scene, 2).raft.clone();
-    lose_disk(&mut scene, 1);
-    scene.test.start_node(1);
-    scene.test.wait("node 1 to lead its own cluster", || scene.test.node(1).leads());
-    let own = scene.test.node(1).raft();
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
+    fixture.test.make_leader(2);
+    write_some(&fixture);
+    let join = node(&fixture, 2).raft.clone();
+    lose_disk(&mut fixture, 1);
+    fixture.test.start_node(1);
+    fixture.test.wait("node 1 to lead its own cluster", || fixture.test.node(1).leads());
+    let own = fixture.test.node(1).raft();
     // Node 2 sends to it all the time, and so does who stands for election.
-    let mut app = scene.app(2);
-    (0..20).for_each(|_| scene.must_write(&mut app));
+    let mut app = fixture.app(2);
+    (0..20).for_each(|_| fixture.must_write(&mut app));
     app.quit();
-    scene.test.kill(2);
-    scene.restart(2);
-    let mut app = scene.app(2);
-    scene.must_write(&mut app);
+    fixture.test.kill(2);
+    fixture.restart(2);
+    let mut app = fixture.app(2);
+    fixture.must_write(&mut app);
     app.quit();
-    let now = scene.test.node(1).raft();
+    let now = fixture.test.node(1).raft();
     for what in ["state", "term", "leader", "voters"] {
         assert_eq!(now[what], own[what], "{what}: {now}");
     }
-    assert_eq!(node(&scene, 1).voters(), Some(vec![1]));
+    assert_eq!(node(&fixture, 1).voters(), Some(vec![1]));
     // With --join it asks.
-    lose_disk(&mut scene, 1);
-    scene.test.node_mut(1).set_flags(&[QUICK_ELECTIONS, "--join", &join]);
-    is_refused(&mut scene, 1, "node id 1 is a voter");
+    lose_disk(&mut fixture, 1);
+    fixture.test.node_mut(1).set_flags(&[QUICK_ELECTIONS, "--join", &join]);
+    is_refused(&mut fixture, 1, "node id 1 is a voter");
 }
 
 /// Three nodes with the same flags.
@@ -163,31 +163,31 @@ fn a_disk_lost_among_nodes_that_started_together() {
         test.start_node(id);
     }
     test.wait_voters(&[1, 2, 3]);
-    let mut scene = Scene::on(test);
-    write_some(&scene);
+    let mut fixture = Fixture::on(test);
+    write_some(&fixture);
     for id in [1, 3] {
-        lose_disk(&mut scene, id);
+        lose_disk(&mut fixture, id);
         // All others are down: nobody says that there is a cluster, or that there is none.
         let others: Vec<u64> = (1..=3).filter(|other| *other != id).collect();
-        let before = node(&scene, id).log().len();
+        let before = node(&fixture, id).log().len();
         for &other in &others {
-            if node(&scene, other).is_running() {
-                scene.test.kill(other);
+            if node(&fixture, other).is_running() {
+                fixture.test.kill(other);
             }
         }
-        scene.test.start_node(id);
+        fixture.test.start_node(id);
         let waits =
-            || scene.test.node(id).log()[before..].contains("waiting for the nodes that are to start");
-        scene.test.wait("the node to wait", waits);
+            || fixture.test.node(id).log()[before..].contains("waiting for the nodes that are to start");
+        fixture.test.wait("the node to wait", waits);
         let back: Vec<u64> = others.into_iter().filter(|other| !(id == 3 && *other == 1)).collect();
         for &other in &back {
-            scene.test.start_node(other);
+            fixture.test.start_node(other);
         }
-        assert_refused(&mut scene, id, before, &format!("node id {id} is a voter"));
-        is_refused(&mut scene, id, &format!("node id {id} is a voter"));
+        assert_refused(&mut fixture, id, before, &format!("node id {id} is a voter"));
+        is_refused(&mut fixture, id, &format!("node id {id} is a voter"));
         if back.len() == 2 {
-            back.iter().for_each(|&other| scene.wait_ready(other));
-            write_some(&scene);
+            back.iter().for_each(|&other| fixture.wait_ready(other));
+            write_some(&fixture);
         }
     }
 }
@@ -207,17 +207,17 @@ fn new_nodes_are_killed_once_they_are_admitted() {
         assert!(test.node(victim).dir.join("raft/log/admitted").exists());
         test.start_with(victim, None);
         test.wait_voters(&[1, 2, 3]);
-        let mut scene = Scene::on(test);
-        write_some(&scene);
-        scene.check();
+        let mut fixture = Fixture::on(test);
+        write_some(&fixture);
+        fixture.check();
         // The same for one that joins.
-        let id = scene.test.cluster.add().unwrap();
-        scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--log-segment-mib", "1"]);
-        scene.test.start_with(id, Some(FAULT));
-        scene.test.dies(id);
-        scene.test.start_with(id, None);
-        scene.test.wait_voters(&(1..=id).collect::<Vec<_>>());
-        write_some(&scene);
-        scene.check();
+        let id = fixture.test.cluster.add().unwrap();
+        fixture.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--log-segment-mib", "1"]);
+        fixture.test.start_with(id, Some(FAULT));
+        fixture.test.dies(id);
+        fixture.test.start_with(id, None);
+        fixture.test.wait_voters(&(1..=id).collect::<Vec<_>>());
+        write_some(&fixture);
+        fixture.check();
     }
 }

@@ -5,7 +5,7 @@
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, own_address};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::toolchains::needs;
@@ -15,22 +15,22 @@ use std::os::unix::fs::PermissionsExt;
 /// At least as long as any wait of a test.
 const MAX_COMMIT_TIMEOUT: &str = "--commit-timeout-ms 600000";
 
-fn node(scene: &Scene, id: u64) -> &LocalNode {
-    scene.test.node(id)
+fn node(fixture: &Fixture, id: u64) -> &LocalNode {
+    fixture.test.node(id)
 }
 
 /// Writes some transactions on the leader.
-fn write_some(scene: &Scene) {
-    let mut app = scene.app(scene.leader());
+fn write_some(fixture: &Fixture) {
+    let mut app = fixture.app(fixture.leader());
     for _ in 0..5 {
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
     }
     app.quit();
 }
 
 /// Adds a node and starts it.
-fn add(scene: &mut Scene, flags: &[&str]) -> u64 {
-    let cluster = &mut scene.test.cluster;
+fn add(fixture: &mut Fixture, flags: &[&str]) -> u64 {
+    let cluster = &mut fixture.test.cluster;
     let id = cluster.add().unwrap();
     let flags = [&["--catch-up-ms", "1"], flags].concat();
     cluster.node_mut(id).unwrap().set_flags(&flags);
@@ -61,9 +61,9 @@ fn a_follower_is_removed_and_replaced() {
         return;
     }
     // A node has rarely caught up when an attempt to join gives up waiting for it.
-    let mut scene = Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
-    follower_removed(&mut scene);
-    joined(&mut scene);
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
+    follower_removed(&mut fixture);
+    joined(&mut fixture);
 }
 
 /// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
@@ -123,23 +123,23 @@ fn addresses_change() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::start(1, &[QUICK_ELECTIONS]));
-    step("of a cluster of one", || moves(&mut scene, &[1]));
+    let mut fixture = Fixture::on(TestCluster::start(1, &[QUICK_ELECTIONS]));
+    step("of a cluster of one", || moves(&mut fixture, &[1]));
     // The only one that could commit the change doesn't know where the other is.
-    add(&mut scene, &[QUICK_ELECTIONS]);
-    scene.test.wait_voters(&[1, 2]);
-    step("of one of two", || moves(&mut scene, &[2]));
-    step("of the other one", || moves(&mut scene, &[1]));
-    step("of both", || moves(&mut scene, &[1, 2]));
-    add(&mut scene, &[QUICK_ELECTIONS]);
-    scene.test.wait_voters(&[1, 2, 3]);
-    let follower = scene.followers()[0];
-    step("of a follower", || moves(&mut scene, &[follower]));
-    let leader = scene.leader();
-    step("of the leader", || moves(&mut scene, &[leader]));
-    let followers = scene.followers();
-    step("of two followers", || moves(&mut scene, &followers));
-    println!("{} transactions", scene.check());
+    add(&mut fixture, &[QUICK_ELECTIONS]);
+    fixture.test.wait_voters(&[1, 2]);
+    step("of one of two", || moves(&mut fixture, &[2]));
+    step("of the other one", || moves(&mut fixture, &[1]));
+    step("of both", || moves(&mut fixture, &[1, 2]));
+    add(&mut fixture, &[QUICK_ELECTIONS]);
+    fixture.test.wait_voters(&[1, 2, 3]);
+    let follower = fixture.followers()[0];
+    step("of a follower", || moves(&mut fixture, &[follower]));
+    let leader = fixture.leader();
+    step("of the leader", || moves(&mut fixture, &[leader]));
+    let followers = fixture.followers();
+    step("of two followers", || moves(&mut fixture, &followers));
+    println!("{} transactions", fixture.check());
 }
 
 /// It warned that it couldn't update its membership, as it had nobody to ask until it led.
@@ -161,9 +161,9 @@ fn invalid_membership_requests_change_nothing() {
     if !have_app() {
         return;
     }
-    let scene = &Scene::on(TestCluster::start(2, &[]));
-    let address = &node(scene, scene.followers()[0]).http;
-    let before = node(scene, scene.leader()).raft();
+    let fixture = &Fixture::on(TestCluster::start(2, &[]));
+    let address = &node(fixture, fixture.followers()[0]).http;
+    let before = node(fixture, fixture.leader()).raft();
     for (method, path, body, reason) in [
         ("DELETE", "/remove", "", "must name a node"),
         ("DELETE", "/remove", "{}", "must name a node"),
@@ -193,20 +193,20 @@ fn invalid_membership_requests_change_nothing() {
         assert!(help.status.success() && help.stdout.len() > 200);
     }
     let leader = get(address, "/leader?pretty").json();
-    assert_eq!(leader["id"], scene.leader().to_string());
+    assert_eq!(leader["id"], fixture.leader().to_string());
     assert_eq!(
         (&leader["leader"], &leader["reachable"], &leader["voter"]),
         (&true.into(), &true.into(), &true.into())
     );
-    let after = node(scene, scene.leader()).raft();
+    let after = node(fixture, fixture.leader()).raft();
     assert_eq!((&after["term"], &after["state"]), (&before["term"], &before["state"]), "nothing came of it");
 }
 
 /// A removed node says so, and what an app gets that writes on it says so as well.
-fn assert_removed(scene: &Scene, id: u64) {
-    let node = node(scene, id);
+fn assert_removed(fixture: &Fixture, id: u64) {
+    let node = node(fixture, id);
     let notices = || node.store()["removed"].is_string();
-    scene.test.wait("the node to notice that it was removed", notices);
+    fixture.test.wait("the node to notice that it was removed", notices);
     let said = node.store()["removed"].as_str().unwrap().to_owned();
     assert!(said.contains(&format!("node {id} was removed")), "{said}");
     assert!(node.log().contains(&said), "in its log as well");
@@ -215,81 +215,81 @@ fn assert_removed(scene: &Scene, id: u64) {
     let answer = request(&node.http, "DELETE", "/remove", &[], br#"{"id":"3"}"#).unwrap();
     assert!(answer.status == 400 && answer.body.contains("was removed"), "{answer:?}");
     assert_eq!(get(&node.http, "/leader").status, 503);
-    let mut app = scene.app_with(id, &[], 1);
+    let mut app = fixture.app_with(id, &[], 1);
     assert!(app.number("SELECT count(*) FROM log") > 0, "what it has can be read");
     // A write that waited for the commit timeout would outlast the test's deadline.
-    let verdict = scene.write(&mut app);
+    let verdict = fixture.write(&mut app);
     assert!(verdict.starts_with("busy ") && verdict.contains("was removed"), "{verdict}");
     app.quit();
 }
 
-fn follower_removed(scene: &mut Scene) {
-    let (leader, followers) = (scene.leader(), scene.followers());
+fn follower_removed(fixture: &mut Fixture) {
+    let (leader, followers) = (fixture.leader(), fixture.followers());
     let (gone, other) = (followers[0], followers[1]);
-    let mut app = scene.app(leader);
-    scene.load(&mut app);
-    scene.wait_acks(5);
+    let mut app = fixture.app(leader);
+    fixture.load(&mut app);
+    fixture.wait_acks(5);
     // Asked of a node that doesn't lead.
-    let said = quire_json(&["remove", &gone.to_string(), "--http-addr", &node(scene, other).http]);
+    let said = quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, other).http]);
     assert_eq!(said["removed"], gone.to_string());
     let mut left = vec![leader, other];
     left.sort();
-    let voters = || [leader, other].iter().all(|&id| node(scene, id).voters().as_ref() == Some(&left));
-    scene.test.wait("two voters", voters);
-    scene.wait_acks(5);
-    assert_removed(scene, gone);
+    let voters = || [leader, other].iter().all(|&id| node(fixture, id).voters().as_ref() == Some(&left));
+    fixture.test.wait("two voters", voters);
+    fixture.wait_acks(5);
+    assert_removed(fixture, gone);
     let (term, noticed) =
-        (node(scene, leader).raft()["term"].clone(), node(scene, gone).raft()["term"].clone());
-    scene.wait_acks(5);
+        (node(fixture, leader).raft()["term"].clone(), node(fixture, gone).raft()["term"].clone());
+    fixture.wait_acks(5);
     app.ask("stop", &["loaded"]);
     app.quit();
-    assert_eq!(node(scene, gone).raft()["term"], noticed, "it doesn't stand for election");
-    assert_eq!(node(scene, leader).raft()["term"], term, "and disturbs nobody");
+    assert_eq!(node(fixture, gone).raft()["term"], noticed, "it doesn't stand for election");
+    assert_eq!(node(fixture, leader).raft()["term"], term, "and disturbs nobody");
     // Again, when it is started again.
-    scene.test.kill(gone);
-    scene.test.start_node(gone);
-    scene.wait_ready(gone);
-    assert_removed(scene, gone);
-    come_back_empty(scene, gone);
-    scene.test.cluster.forget(gone).unwrap();
-    write_some(scene);
-    scene.check();
+    fixture.test.kill(gone);
+    fixture.test.start_node(gone);
+    fixture.wait_ready(gone);
+    assert_removed(fixture, gone);
+    come_back_empty(fixture, gone);
+    fixture.test.cluster.forget(gone).unwrap();
+    write_some(fixture);
+    fixture.check();
 }
 
 /// A removed member that comes back with an empty directory is refused by any leader, whenever it was started.
-fn come_back_empty(scene: &mut Scene, gone: u64) {
-    scene.test.kill(gone);
-    let dir = node(scene, gone).dir.clone();
+fn come_back_empty(fixture: &mut Fixture, gone: u64) {
+    fixture.test.kill(gone);
+    let dir = node(fixture, gone).dir.clone();
     if gone == 1 {
-        let join = ["--join".to_owned(), node(scene, scene.leader()).raft.clone()];
-        scene.test.node_mut(gone).flags.extend(join);
+        let join = ["--join".to_owned(), node(fixture, fixture.leader()).raft.clone()];
+        fixture.test.node_mut(gone).flags.extend(join);
     }
     for round in 0..2 {
         if round == 1 {
-            let leader = scene.leader();
-            scene.test.stop(leader);
-            scene.restart(leader);
+            let leader = fixture.leader();
+            fixture.test.stop(leader);
+            fixture.restart(leader);
         }
         std::fs::remove_dir_all(&dir).unwrap();
         let said =
             |log: &str| log.matches("was removed from this cluster, and ids are not used again").count();
-        let before = said(&node(scene, gone).log());
-        scene.test.start_node(gone);
-        let status = scene.test.wait_exit(gone);
+        let before = said(&node(fixture, gone).log());
+        fixture.test.start_node(gone);
+        let status = fixture.test.wait_exit(gone);
         assert!(!status.success() && !was_killed(status), "{round}: {status}");
-        let log = node(scene, gone).log();
+        let log = node(fixture, gone).log();
         assert!(said(&log) > before, "{round}\n{log}");
     }
 }
 
-fn joined(scene: &mut Scene) {
-    let id = add(scene, &[QUICK_ELECTIONS]);
-    let mut voters: Vec<u64> = scene.test.cluster.nodes.iter().map(|node| node.id).collect();
+fn joined(fixture: &mut Fixture) {
+    let id = add(fixture, &[QUICK_ELECTIONS]);
+    let mut voters: Vec<u64> = fixture.test.cluster.nodes.iter().map(|node| node.id).collect();
     voters.sort();
     assert_eq!(voters.last(), Some(&id));
-    scene.test.wait_voters(&voters);
-    write_some(scene);
-    scene.check();
+    fixture.test.wait_voters(&voters);
+    write_some(fixture);
+    fixture.check();
 }
 
 #[test]
@@ -297,42 +297,42 @@ fn a_read_replica_joins_and_is_promoted() {
     if !have_app() {
         return;
     }
-    let scene = &mut Scene::on(TestCluster::start(2, &["--catch-up-ms", "1"]));
-    let before = node(scene, scene.leader()).voters().unwrap();
-    let id = add(scene, &["--non-voter"]);
+    let fixture = &mut Fixture::on(TestCluster::start(2, &["--catch-up-ms", "1"]));
+    let before = node(fixture, fixture.leader()).voters().unwrap();
+    let id = add(fixture, &["--non-voter"]);
     let member = || {
-        let nodes = node(scene, id).store()["nodes"].clone();
+        let nodes = node(fixture, id).store()["nodes"].clone();
         nodes.as_array().is_some_and(|all| all.iter().any(|n| n["id"] == id.to_string().as_str()))
     };
-    scene.test.wait("the replica to be a member", member);
+    fixture.test.wait("the replica to be a member", member);
     for round in 0..2 {
-        write_some(scene);
-        scene.check();
-        let mut reader = scene.app(id);
+        write_some(fixture);
+        fixture.check();
+        let mut reader = fixture.app(id);
         assert!(reader.number("SELECT count(*) FROM log") > 0);
         reader.quit();
-        assert_eq!(node(scene, id).voters().unwrap(), before, "round {round}");
-        let address = node(scene, id).http.clone();
+        assert_eq!(node(fixture, id).voters().unwrap(), before, "round {round}");
+        let address = node(fixture, id).http.clone();
         let why = quire_fails(&["leader", "--to", &id.to_string(), "--http-addr", &address]);
         assert!(why.contains("does not vote"), "{why}");
         if round == 0 {
-            scene.test.kill(id);
-            scene.restart(id);
+            fixture.test.kill(id);
+            fixture.restart(id);
         }
     }
     // It may be given a vote, by being started without the flag.
-    scene.test.stop(id);
-    scene.test.node_mut(id).flags.retain(|flag| flag != "--non-voter");
-    scene.restart(id);
-    scene.test.wait_voters(&[before, vec![id]].concat());
+    fixture.test.stop(id);
+    fixture.test.node_mut(id).flags.retain(|flag| flag != "--non-voter");
+    fixture.restart(id);
+    fixture.test.wait_voters(&[before, vec![id]].concat());
     // A leader that has a majority without it removes one that is down.
-    scene.test.kill(id);
-    scene.leader();
-    let leader = scene.leader();
-    quire_json(&["remove", &id.to_string(), "--http-addr", &node(scene, leader).http]);
-    scene.test.cluster.forget(id).unwrap();
-    write_some(scene);
-    scene.check();
+    fixture.test.kill(id);
+    fixture.leader();
+    let leader = fixture.leader();
+    quire_json(&["remove", &id.to_string(), "--http-addr", &node(fixture, leader).http]);
+    fixture.test.cluster.forget(id).unwrap();
+    write_some(fixture);
+    fixture.check();
 }
 
 #[test]
@@ -340,26 +340,26 @@ fn a_read_replica_is_removed() {
     if !have_app() {
         return;
     }
-    let scene = &mut Scene::on(TestCluster::start(1, &["--catch-up-ms", "1"]));
-    write_some(scene);
-    let voters = node(scene, scene.leader()).voters().unwrap();
+    let fixture = &mut Fixture::on(TestCluster::start(1, &["--catch-up-ms", "1"]));
+    write_some(fixture);
+    let voters = node(fixture, fixture.leader()).voters().unwrap();
     // It notices its removal once it misses the leader.
-    let id = add(scene, &[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--non-voter"]);
+    let id = add(fixture, &[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--non-voter"]);
     let nodes = |node: &LocalNode| node.store()["nodes"].clone();
     let is_member = |node: &LocalNode| {
         nodes(node).as_array().is_some_and(|all| all.iter().any(|n| n["id"] == id.to_string().as_str()))
     };
-    let member = || scene.test.cluster.nodes.iter().all(is_member);
-    scene.test.wait("the replica to be a member", member);
-    scene.wait_ready(id);
-    scene.test.wait_applied("main");
-    quire_json(&["remove", &id.to_string(), "--http-addr", &node(scene, id).http]);
-    assert_removed(scene, id);
-    scene.test.cluster.forget(id).unwrap();
-    assert!(!is_member(node(scene, scene.leader())));
-    assert_eq!(node(scene, scene.leader()).voters().unwrap(), voters);
-    write_some(scene);
-    scene.check();
+    let member = || fixture.test.cluster.nodes.iter().all(is_member);
+    fixture.test.wait("the replica to be a member", member);
+    fixture.wait_ready(id);
+    fixture.test.wait_applied("main");
+    quire_json(&["remove", &id.to_string(), "--http-addr", &node(fixture, id).http]);
+    assert_removed(fixture, id);
+    fixture.test.cluster.forget(id).unwrap();
+    assert!(!is_member(node(fixture, fixture.leader())));
+    assert_eq!(node(fixture, fixture.leader()).voters().unwrap(), voters);
+    write_some(fixture);
+    fixture.check();
 }
 
 #[test]
@@ -367,15 +367,15 @@ fn leadership_is_transferred_under_load() {
     if !have_app() {
         return;
     }
-    let scene = &Scene::start(&[]);
+    let fixture = &Fixture::start(&[]);
     for round in 0..3 {
-        let leader = scene.leader();
-        let term = node(scene, leader).raft()["term"].as_u64().unwrap();
-        let (to, asked) = (scene.followers()[0], scene.followers()[1]);
-        let asked = node(scene, if round == 0 { leader } else { asked }).http.clone();
-        let mut app = scene.app_with(leader, &[], 1);
-        scene.load(&mut app);
-        scene.wait_acks(3);
+        let leader = fixture.leader();
+        let term = node(fixture, leader).raft()["term"].as_u64().unwrap();
+        let (to, asked) = (fixture.followers()[0], fixture.followers()[1]);
+        let asked = node(fixture, if round == 0 { leader } else { asked }).http.clone();
+        let mut app = fixture.app_with(leader, &[], 1);
+        fixture.load(&mut app);
+        fixture.wait_acks(3);
         let new = match round {
             0 => quire_json(&["leader", "--to", &to.to_string(), "--http-addr", &asked])["id"].clone(),
             1 => {
@@ -388,14 +388,14 @@ fn leadership_is_transferred_under_load() {
             assert_eq!(new, to.to_string());
         }
         assert_ne!(new, leader.to_string());
-        assert_eq!(scene.leader().to_string(), new.as_str().unwrap());
-        let now = node(scene, scene.leader()).raft()["term"].as_u64().unwrap();
+        assert_eq!(fixture.leader().to_string(), new.as_str().unwrap());
+        let now = node(fixture, fixture.leader()).raft()["term"].as_u64().unwrap();
         assert!(now > term, "{term} {now}");
         app.ask("stop", &["loaded"]);
         app.quit();
-        write_some(scene);
+        write_some(fixture);
     }
-    scene.check();
+    fixture.check();
 }
 
 #[test]
@@ -403,42 +403,42 @@ fn the_leader_and_all_voters_but_one_are_removed() {
     if !have_app() {
         return;
     }
-    let scene = &mut Scene::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT]);
-    write_some(scene);
-    let leader = scene.leader();
-    let mut left = node(scene, leader).voters().unwrap();
+    let fixture = &mut Fixture::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT]);
+    write_some(fixture);
+    let leader = fixture.leader();
+    let mut left = node(fixture, leader).voters().unwrap();
     left.retain(|id| *id != leader);
     // Asked of itself: it goes on to have the request served when it leads no more.
-    quire_json(&["remove", &leader.to_string(), "--http-addr", &node(scene, leader).http]);
-    let seen = || left.iter().all(|&id| node(scene, id).voters().as_ref() == Some(&left));
-    scene.test.wait("the others to vote alone", seen);
-    assert_removed(scene, leader);
-    scene.test.cluster.forget(leader).unwrap();
-    write_some(scene);
-    scene.check();
+    quire_json(&["remove", &leader.to_string(), "--http-addr", &node(fixture, leader).http]);
+    let seen = || left.iter().all(|&id| node(fixture, id).voters().as_ref() == Some(&left));
+    fixture.test.wait("the others to vote alone", seen);
+    assert_removed(fixture, leader);
+    fixture.test.cluster.forget(leader).unwrap();
+    write_some(fixture);
+    fixture.check();
     // Down to two, and to one, which can't be removed.
     while left.len() > 1 {
-        let leader = scene.leader();
+        let leader = fixture.leader();
         let gone = *left.iter().find(|id| **id != leader).unwrap();
-        quire_json(&["remove", &gone.to_string(), "--http-addr", &node(scene, leader).http]);
-        scene.test.cluster.forget(gone).unwrap();
+        quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, leader).http]);
+        fixture.test.cluster.forget(gone).unwrap();
         left.retain(|id| *id != gone);
-        write_some(scene);
+        write_some(fixture);
     }
     let last = left[0].to_string();
-    let why = quire_fails(&["remove", &last, "--http-addr", &node(scene, left[0]).http]);
+    let why = quire_fails(&["remove", &last, "--http-addr", &node(fixture, left[0]).http]);
     assert!(why.contains("only voter"), "{why}");
-    let why = quire_fails(&["leader", "--step-down", "--http-addr", &node(scene, left[0]).http]);
+    let why = quire_fails(&["leader", "--step-down", "--http-addr", &node(fixture, left[0]).http]);
     assert!(why.contains("no other voter"), "{why}");
-    write_some(scene);
-    scene.check();
+    write_some(fixture);
+    fixture.check();
 }
 
 /// Waits until the membership has the addresses that a node listens on, as all running nodes see it.
-pub(crate) fn wait_addresses(scene: &Scene, id: u64) {
-    let (http, raft) = (node(scene, id).http.clone(), node(scene, id).raft.clone());
+pub(crate) fn wait_addresses(fixture: &Fixture, id: u64) {
+    let (http, raft) = (node(fixture, id).http.clone(), node(fixture, id).raft.clone());
     let right = || {
-        scene.test.cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
+        fixture.test.cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
             let nodes = node.client().get("/nodes?nonvoters&ver=2").unwrap_or_default();
             nodes["nodes"].as_array().is_some_and(|all| {
                 all.iter().any(|n| {
@@ -449,27 +449,27 @@ pub(crate) fn wait_addresses(scene: &Scene, id: u64) {
             })
         })
     };
-    scene.test.wait(&format!("node {id} to be known at {raft}, {http}"), right);
+    fixture.test.wait(&format!("node {id} to be known at {raft}, {http}"), right);
 }
 
 /// Moves nodes and checks that the cluster follows.
-fn moves(scene: &mut Scene, ids: &[u64]) {
-    let voters = node(scene, scene.leader()).voters().unwrap();
+fn moves(fixture: &mut Fixture, ids: &[u64]) {
+    let voters = node(fixture, fixture.leader()).voters().unwrap();
     for &id in ids {
-        scene.test.stop(id);
+        fixture.test.stop(id);
     }
     for &id in ids {
-        scene.test.cluster.readdress(id).unwrap();
-        scene.test.start_node(id);
+        fixture.test.cluster.readdress(id).unwrap();
+        fixture.test.start_node(id);
     }
     for &id in ids {
-        scene.wait_ready(id);
-        wait_addresses(scene, id);
+        fixture.wait_ready(id);
+        wait_addresses(fixture, id);
     }
     // Of two nodes, one that was stopped gets its vote back.
-    scene.test.wait_voters(&voters);
-    write_some(scene);
-    scene.check();
+    fixture.test.wait_voters(&voters);
+    write_some(fixture);
+    fixture.check();
 }
 
 #[test]
@@ -477,12 +477,12 @@ fn a_restart_at_the_same_address_appends_nothing() {
     if !have_app() {
         return;
     }
-    let scene = &mut Scene::start(&[]);
-    let before = node(scene, scene.leader()).raft();
-    let same = scene.followers()[0];
-    scene.test.kill(same);
-    scene.restart(same);
-    let after = node(scene, scene.leader()).raft();
+    let fixture = &mut Fixture::start(&[]);
+    let before = node(fixture, fixture.leader()).raft();
+    let same = fixture.followers()[0];
+    fixture.test.kill(same);
+    fixture.restart(same);
+    let after = node(fixture, fixture.leader()).raft();
     assert_eq!((&after["term"], &after["last_log_index"]), (&before["term"], &before["last_log_index"]));
 }
 
@@ -493,21 +493,21 @@ fn a_leader_that_is_stopped_hands_over() {
         return;
     }
     let ms = (2 * MAX_PATIENCE).as_millis().to_string();
-    let mut scene = Scene::start(&["--heartbeat-ms", "200", "--election-timeout-ms", &ms]);
+    let mut fixture = Fixture::start(&["--heartbeat-ms", "200", "--election-timeout-ms", &ms]);
     for _ in 0..2 {
-        let leader = scene.leader();
-        let term = node(&scene, leader).raft()["term"].as_u64().unwrap();
-        write_some(&scene);
-        scene.test.stop(leader);
+        let leader = fixture.leader();
+        let term = node(&fixture, leader).raft()["term"].as_u64().unwrap();
+        write_some(&fixture);
+        fixture.test.stop(leader);
         // Without a wait: later, the others would notice the closed port and hold an election.
-        let mut terms = scene.test.cluster.nodes.iter().map(|node| node.raft()["term"].as_u64());
-        assert!(terms.any(|now| now > Some(term)), "no handover\n{}", scene.test.cluster.logs(15));
-        let new = scene.leader();
+        let mut terms = fixture.test.cluster.nodes.iter().map(|node| node.raft()["term"].as_u64());
+        assert!(terms.any(|now| now > Some(term)), "no handover\n{}", fixture.test.cluster.logs(15));
+        let new = fixture.leader();
         assert_ne!(new, leader);
-        assert_eq!(node(&scene, new).raft()["term"], term + 1, "one transfer");
-        write_some(&scene);
-        scene.restart(leader);
-        scene.check();
+        assert_eq!(node(&fixture, new).raft()["term"], term + 1, "one transfer");
+        write_some(&fixture);
+        fixture.restart(leader);
+        fixture.check();
     }
 }
 
@@ -536,11 +536,11 @@ fn three_nodes_start_a_cluster_together() {
         test.kill(victim);
         test.start_node(victim);
         test.wait_voters(&[1, 2, 3]);
-        let scene = Scene::on(test);
-        let ids: Vec<_> = (1..=3).map(|id| node(&scene, id).store()["cluster_id"].clone()).collect();
+        let fixture = Fixture::on(test);
+        let ids: Vec<_> = (1..=3).map(|id| node(&fixture, id).store()["cluster_id"].clone()).collect();
         assert!(ids.iter().all(|id| *id == ids[0]));
-        write_some(&scene);
-        scene.check();
+        write_some(&fixture);
+        fixture.check();
     }
 }
 

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::quire;
-use quire_tests::crash::{App, SCHEMA, Scene, have_app};
+use quire_tests::crash::{App, SCHEMA, Fixture, have_app};
 use quire_tests::{is_long, patience};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,11 +41,11 @@ struct Writer {
 }
 
 impl Writer {
-    fn start(scene: &Scene, n: u64) -> Writer {
-        let mut app = scene.idle_app();
+    fn start(fixture: &Fixture, n: u64) -> Writer {
+        let mut app = fixture.idle_app();
         let database = format!("outcome{n}");
-        let file = scene.test.node(1 + n % 3).database(&database);
-        scene.open_file(&mut app, &file, 20);
+        let file = fixture.test.node(1 + n % 3).database(&database);
+        fixture.open_file(&mut app, &file, 20);
         for statement in SCHEMA.split(';') {
             app.rows(statement).unwrap();
         }
@@ -113,32 +113,32 @@ fn interrupted_commits_came_to_what_was_told() {
     let goal = if is_long("QUIRE_OUTCOMES") { 500 } else { 20 };
     // The log is kept, to be looked at in the end; a leader stays on a busy machine, but not for long when it is killed.
     let flags = ["--heartbeat-ms", "150", "--election-timeout-ms", "1500", "--log-retain-mib", "4096"];
-    let mut scene = Scene::start_apart(&flags);
-    let mut writers: Vec<_> = (0..APPS).map(|n| Writer::start(&scene, n)).collect();
-    writers.iter_mut().for_each(|writer| scene.load(&mut writer.app));
+    let mut fixture = Fixture::start_apart(&flags);
+    let mut writers: Vec<_> = (0..APPS).map(|n| Writer::start(&fixture, n)).collect();
+    writers.iter_mut().for_each(|writer| fixture.load(&mut writer.app));
     let mut rng = Rng::new(seed());
     let mut faults = BTreeMap::new();
     while writers.iter().map(|writer| writer.interrupted.len()).sum::<usize>() < goal {
-        scene.wait_acks(3 * APPS as usize);
-        *faults.entry(fault(&mut scene, &mut writers, &mut rng)).or_default() += 1;
-        let nodes = addresses(&scene);
+        fixture.wait_acks(3 * APPS as usize);
+        *faults.entry(fault(&mut fixture, &mut writers, &mut rng)).or_default() += 1;
+        let nodes = addresses(&fixture);
         writers.iter_mut().for_each(|writer| writer.look_up(&nodes));
     }
-    scene.wait_acks(APPS as usize);
+    fixture.wait_acks(APPS as usize);
     for writer in &mut writers {
         writer.app.ask("sql SELECT 1", &["loaded"]);
         writer.app.until(&["done"]);
         println!("{}: slowest verdict {:.1} s", writer.database, writer.app.slowest());
     }
-    let nodes = addresses(&scene);
+    let nodes = addresses(&fixture);
     writers.iter_mut().for_each(|writer| writer.look_up(&nodes));
-    judge(&mut scene, &writers, &faults);
+    judge(&mut fixture, &writers, &faults);
 }
 
 /// The leader's address, then the others'.
-fn addresses(scene: &Scene) -> Vec<String> {
-    let leader = scene.leader();
-    let mut nodes: Vec<_> = scene.test.cluster.nodes.iter().collect();
+fn addresses(fixture: &Fixture) -> Vec<String> {
+    let leader = fixture.leader();
+    let mut nodes: Vec<_> = fixture.test.cluster.nodes.iter().collect();
     nodes.sort_by_key(|node| node.id != leader);
     nodes.into_iter().map(|node| node.http.clone()).collect()
 }
@@ -152,40 +152,40 @@ enum Fault {
 }
 
 /// Something happens to a node while apps are inside COMMIT, and passes; all of them are told what came of it.
-fn fault(scene: &mut Scene, writers: &mut [Writer], rng: &mut Rng) -> Fault {
-    let leader = scene.leader();
-    let node = if rng.below(4) == 0 { scene.followers()[rng.index(2)] } else { leader };
+fn fault(fixture: &mut Fixture, writers: &mut [Writer], rng: &mut Rng) -> Fault {
+    let leader = fixture.leader();
+    let node = if rng.below(4) == 0 { fixture.followers()[rng.index(2)] } else { leader };
     let fault = match rng.below(6) {
         0..3 => Fault::Killed,
         3 => Fault::Paused,
-        _ if scene.can_cut() => Fault::CutOff,
+        _ if fixture.can_cut() => Fault::CutOff,
         _ => Fault::Killed,
     };
     // At any point of what goes on; nothing is waited for.
     sleep(rng.millis(0, 30));
     let at = Instant::now();
     match fault {
-        Fault::Killed => scene.test.kill(node),
-        Fault::Paused => scene.test.node(node).signal(Signal::SIGSTOP).unwrap(),
-        Fault::CutOff => scene.cut(node),
+        Fault::Killed => fixture.test.kill(node),
+        Fault::Paused => fixture.test.node(node).signal(Signal::SIGSTOP).unwrap(),
+        Fault::CutOff => fixture.cut(node),
     }
     let mut inside = Vec::new();
     for (n, writer) in writers.iter().enumerate() {
         inside.extend(writer.inside(at).map(|number| (n, number)));
     }
     // Those on the two other nodes go on, under another leader if that was it.
-    scene.wait_acks(APPS as usize);
+    fixture.wait_acks(APPS as usize);
     match fault {
-        Fault::Killed => scene.restart(node),
+        Fault::Killed => fixture.restart(node),
         // It doesn't know that it was deposed.
-        Fault::Paused => scene.test.node(node).signal(Signal::SIGCONT).unwrap(),
-        Fault::CutOff => scene.heal(),
+        Fault::Paused => fixture.test.node(node).signal(Signal::SIGCONT).unwrap(),
+        Fault::CutOff => fixture.heal(),
     }
-    scene.wait_ready(node);
+    fixture.wait_ready(node);
     for (n, number) in inside {
         let writer = &mut writers[n];
         let told = || writer.verdict(number).is_some();
-        scene.test.wait("a verdict on what was interrupted", told);
+        fixture.test.wait("a verdict on what was interrupted", told);
         writer.interrupted.insert(number);
     }
     fault
@@ -207,20 +207,20 @@ fn entries(records: &[u8]) -> BTreeMap<u64, String> {
 }
 
 /// What was told is what the files and the log have.
-fn judge(scene: &mut Scene, writers: &[Writer], faults: &BTreeMap<Fault, usize>) {
+fn judge(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usize>) {
     for writer in writers {
-        scene.test.wait_applied(&writer.database);
+        fixture.test.wait_applied(&writer.database);
     }
-    let report = verify(&scene.test.cluster.nodes[0].http, true, false, patience()).unwrap();
-    assert!(report.identical, "{:?}\n{}", report.faults, scene.test.cluster.logs(30));
-    let log = scene.test.cluster.nodes[0].dir.join("raft");
+    let report = verify(&fixture.test.cluster.nodes[0].http, true, false, patience()).unwrap();
+    assert!(report.identical, "{:?}\n{}", report.faults, fixture.test.cluster.logs(30));
+    let log = fixture.test.cluster.nodes[0].dir.join("raft");
     let log = entries(&quire(&["inspect", "log", log.to_str().unwrap(), "--json"]).stdout);
     let mut classes = BTreeMap::<String, usize>::new();
     let mut looked_up = 0;
     for writer in writers {
         let name = &writer.database;
         let files: Vec<_> =
-            scene.test.cluster.nodes.iter().map(|node| scene.check_file(&node.database(name))).collect();
+            fixture.test.cluster.nodes.iter().map(|node| fixture.check_file(&node.database(name))).collect();
         assert!(files.iter().all(|found| *found == files[0]), "{name}: the nodes differ");
         let found = &files[0];
         let mut told = BTreeMap::<u64, String>::new();

@@ -3,15 +3,15 @@
 
 use quire_tests::admin::{quire, quire_fails};
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use serde_json::Value;
 
 const YES: &str = "--yes-i-know-what-may-be-lost";
 
-fn write_some(scene: &Scene, count: usize) {
-    let mut app = scene.app(scene.leader());
+fn write_some(fixture: &Fixture, count: usize) {
+    let mut app = fixture.app(fixture.leader());
     for _ in 0..count {
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
     }
     app.quit();
 }
@@ -21,21 +21,21 @@ fn one_of_three_is_left() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "2000"]);
-    write_some(&scene, 10);
-    scene.check();
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "2000"]);
+    write_some(&fixture, 10);
+    fixture.check();
     let survivor = 3;
-    let dir = scene.test.node(survivor).dir.display().to_string();
+    let dir = fixture.test.node(survivor).dir.display().to_string();
 
     let why = quire_fails(&["recover", "--data-dir", &dir, YES]);
     assert!(why.contains("a node is running"), "{why}");
     for id in [1, 2] {
-        scene.test.kill(id);
+        fixture.test.kill(id);
     }
-    scene.test.kill(survivor);
+    fixture.test.kill(survivor);
 
     // What can't be.
-    let empty = scene.test.dir.path().join("empty");
+    let empty = fixture.test.dir.path().join("empty");
     std::fs::create_dir(&empty).unwrap();
     let why = quire_fails(&["recover", "--data-dir", &empty.display().to_string(), YES]);
     assert!(why.contains("nothing to recover"), "{why}");
@@ -62,46 +62,46 @@ fn one_of_three_is_left() {
     assert_eq!((&plan["done"], plan["given_up"].as_array().unwrap().len()), (&false.into(), 2));
 
     // The others: one directory is lost; the other one is only away.
-    let lost = scene.test.node(1).dir.clone();
+    let lost = fixture.test.node(1).dir.clone();
     std::fs::remove_dir_all(lost).unwrap();
     let done = quire(&["recover", "--data-dir", &dir, YES]);
     let text = String::from_utf8(done.stdout).unwrap();
     assert!(done.status.success() && text.contains("Done, as entry"), "{text}");
     let why = quire_fails(&["recover", "--data-dir", &dir, YES]);
     assert!(why.contains("only voter already"), "{why}");
-    scene.test.start_node(survivor);
-    scene.wait_ready(survivor);
+    fixture.test.start_node(survivor);
+    fixture.wait_ready(survivor);
     let alone = || {
-        let node = scene.test.node(survivor);
+        let node = fixture.test.node(survivor);
         node.voters() == Some(vec![survivor]) && node.leads()
     };
-    scene.test.wait("the survivor to lead alone", alone);
-    scene.test.cluster.forget(1).unwrap();
-    write_some(&scene, 5);
-    let term = scene.test.node(survivor).raft()["term"].take();
+    fixture.test.wait("the survivor to lead alone", alone);
+    fixture.test.cluster.forget(1).unwrap();
+    write_some(&fixture, 5);
+    let term = fixture.test.node(survivor).raft()["term"].take();
 
     // The one that was away comes back. It can't be elected, and asks whether it still is a member.
-    scene.test.start_node(2);
-    let told = || scene.test.node(2).store()["removed"].is_string();
-    scene.test.wait("the old member to learn that it is none", told);
-    let log = scene.test.node(survivor).log();
+    fixture.test.start_node(2);
+    let told = || fixture.test.node(2).store()["removed"].is_string();
+    fixture.test.wait("the old member to learn that it is none", told);
+    let log = fixture.test.node(survivor).log();
     assert!(log.contains("recovered without that node"), "{log}");
-    assert_eq!(scene.test.node(survivor).raft()["term"], term, "undisturbed");
-    scene.test.cluster.forget(2).unwrap();
+    assert_eq!(fixture.test.node(survivor).raft()["term"], term, "undisturbed");
+    fixture.test.cluster.forget(2).unwrap();
 
     // Others join, under new ids.
     for _ in 0..2 {
-        let id = scene.test.cluster.add().unwrap();
-        scene.test.node_mut(id).set_flags(&[QUICK_ELECTIONS]);
-        scene.test.start_node(id);
+        let id = fixture.test.cluster.add().unwrap();
+        fixture.test.node_mut(id).set_flags(&[QUICK_ELECTIONS]);
+        fixture.test.start_node(id);
     }
-    let three = || scene.test.cluster.nodes.iter().all(|node| node.voters() == Some(vec![3, 4, 5]));
-    scene.test.wait("three voters", three);
-    write_some(&scene, 5);
-    scene.check();
+    let three = || fixture.test.cluster.nodes.iter().all(|node| node.voters() == Some(vec![3, 4, 5]));
+    fixture.test.wait("three voters", three);
+    write_some(&fixture, 5);
+    fixture.check();
     // And any of the three may fail again.
-    scene.test.kill(survivor);
-    write_some(&scene, 5);
-    scene.restart(survivor);
-    println!("{} transactions", scene.check());
+    fixture.test.kill(survivor);
+    write_some(&fixture, 5);
+    fixture.restart(survivor);
+    println!("{} transactions", fixture.check());
 }

@@ -4,14 +4,14 @@
 
 use quire_raft::rng::{Rng, seed};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, DATABASE, Scene, have_app};
+use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::step;
 use serde_json::Value;
 use std::thread::sleep;
 use std::time::Duration;
 
-fn start() -> Scene {
-    Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"])
+fn start() -> Fixture {
+    Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"])
 }
 
 #[test]
@@ -19,11 +19,11 @@ fn restarted_nodes_rebuild_the_wal_if_no_app_is_attached() {
     if !have_app() {
         return;
     }
-    let mut scene = start();
-    step("no checkpoint", || nobody_attached(&mut scene, &[false, true]));
-    checkpoints(&scene);
-    step("after checkpoints", || nobody_attached(&mut scene, &[false]));
-    step("WAL and shm gone", || files_gone(&mut scene));
+    let mut fixture = start();
+    step("no checkpoint", || nobody_attached(&mut fixture, &[false, true]));
+    checkpoints(&fixture);
+    step("after checkpoints", || nobody_attached(&mut fixture, &[false]));
+    step("WAL and shm gone", || files_gone(&mut fixture));
 }
 
 #[test]
@@ -39,10 +39,10 @@ fn restarted_nodes_serve_no_older_state() {
     if !have_app() {
         return;
     }
-    let mut scene = start();
-    step("no checkpoint", || never_older(&mut scene));
-    checkpoints(&scene);
-    step("after checkpoints", || never_older(&mut scene));
+    let mut fixture = start();
+    step("no checkpoint", || never_older(&mut fixture));
+    checkpoints(&fixture);
+    step("after checkpoints", || never_older(&mut fixture));
 }
 
 #[test]
@@ -50,10 +50,10 @@ fn restarted_nodes_lose_nothing_when_killed_under_load() {
     if !have_app() {
         return;
     }
-    let mut scene = start();
-    checkpoints(&scene);
-    step("all at once", || all_at_once(&mut scene));
-    step("in checkpoints", || killed_in_checkpoints(&mut scene));
+    let mut fixture = start();
+    checkpoints(&fixture);
+    step("all at once", || all_at_once(&mut fixture));
+    step("in checkpoints", || killed_in_checkpoints(&mut fixture));
 }
 
 /// Each restart left warnings in the logs of all nodes, where nobody would have found a real one any more.
@@ -87,88 +87,88 @@ fn apps_of_other_nodes_write_once_a_killed_leader_is_back() {
 }
 
 /// What `/status` of a node says of the database.
-fn database(scene: &Scene, node: u64) -> Value {
-    scene.test.node(node).database_status(DATABASE)
+fn database(fixture: &Fixture, node: u64) -> Value {
+    fixture.test.node(node).database_status(DATABASE)
 }
 
-fn durable(scene: &Scene, node: u64) -> u64 {
-    database(scene, node)["durable_index"].as_u64().unwrap_or_default()
+fn durable(fixture: &Fixture, node: u64) -> u64 {
+    database(fixture, node)["durable_index"].as_u64().unwrap_or_default()
 }
 
 /// The last line of a node's log about opening the database.
-fn opening(scene: &Scene, node: u64) -> String {
-    let log = scene.test.node(node).log();
+fn opening(fixture: &Fixture, node: u64) -> String {
+    let log = fixture.test.node(node).log();
     let ours = format!("database=\"{DATABASE}\"");
     let line = log.lines().rfind(|line| line.contains(&ours) && line.contains("plan="));
     line.unwrap_or_else(|| panic!("node {node} never opened {DATABASE}\n{log}")).to_owned()
 }
 
 /// Writes some transactions on the leader, with nobody attached anywhere afterwards.
-fn write_some(scene: &Scene, count: usize) {
-    let mut app = scene.app(scene.leader());
+fn write_some(fixture: &Fixture, count: usize) {
+    let mut app = fixture.app(fixture.leader());
     for _ in 0..count {
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
     }
     app.quit();
 }
 
-fn nobody_attached(scene: &mut Scene, roles: &[bool]) {
+fn nobody_attached(fixture: &mut Fixture, roles: &[bool]) {
     for &leads in roles {
         for gently in [false, true] {
-            write_some(scene, 10);
-            let node = if leads { scene.leader() } else { scene.followers()[0] };
-            scene.test.wait_applied(DATABASE);
-            let before = durable(scene, node);
+            write_some(fixture, 10);
+            let node = if leads { fixture.leader() } else { fixture.followers()[0] };
+            fixture.test.wait_applied(DATABASE);
+            let before = durable(fixture, node);
             if gently {
-                scene.test.stop(node);
+                fixture.test.stop(node);
             } else {
-                scene.test.kill(node);
+                fixture.test.kill(node);
             }
-            scene.leader();
-            write_some(scene, 5);
-            scene.restart(node);
-            assert!(opening(scene, node).contains("plan=Rebuild"), "{}", opening(scene, node));
-            let after = durable(scene, node);
+            fixture.leader();
+            write_some(fixture, 5);
+            fixture.restart(node);
+            assert!(opening(fixture, node).contains("plan=Rebuild"), "{}", opening(fixture, node));
+            let after = durable(fixture, node);
             assert!(after >= before, "durable index {before} before, {after} after");
-            scene.check();
+            fixture.check();
         }
     }
 }
 
-fn app_attached(scene: &mut Scene) {
+fn app_attached(fixture: &mut Fixture) {
     for leads in [false, true] {
-        write_some(scene, 3);
-        let node = if leads { scene.leader() } else { scene.followers()[0] };
-        scene.test.wait_applied(DATABASE);
-        let mut reader = scene.app(node);
+        write_some(fixture, 3);
+        let node = if leads { fixture.leader() } else { fixture.followers()[0] };
+        fixture.test.wait_applied(DATABASE);
+        let mut reader = fixture.app(node);
         reader.rows("BEGIN").unwrap();
         let before = reader.number("SELECT count(*) FROM log");
-        scene.test.kill(node);
+        fixture.test.kill(node);
         assert_eq!(reader.number("SELECT count(*) FROM log"), before);
-        scene.leader();
-        write_some(scene, 3);
-        scene.restart(node);
-        assert!(opening(scene, node).contains("plan=Resume"), "{}", opening(scene, node));
-        scene.test.wait_applied(DATABASE);
+        fixture.leader();
+        write_some(fixture, 3);
+        fixture.restart(node);
+        assert!(opening(fixture, node).contains("plan=Resume"), "{}", opening(fixture, node));
+        fixture.test.wait_applied(DATABASE);
         assert_eq!(reader.number("SELECT count(*) FROM log"), before, "its snapshot");
         reader.rows("COMMIT").unwrap();
         assert_eq!(reader.number("SELECT count(*) FROM log"), before + 12, "what came since");
         // On the same connection, as soon as its node leads.
-        scene.test.make_leader(node);
-        scene.must_write(&mut reader);
+        fixture.test.make_leader(node);
+        fixture.must_write(&mut reader);
         reader.quit();
-        scene.check();
+        fixture.check();
     }
 }
 
 /// A restarted node serves no state that is older than what it has served before.
-fn never_older(scene: &mut Scene) {
+fn never_older(fixture: &mut Fixture) {
     for round in 0..6 {
-        let mut app = scene.app(scene.leader());
-        scene.load(&mut app);
-        let node = if round % 3 == 2 { scene.leader() } else { scene.followers()[0] };
-        let mut reader = scene.app(node);
-        scene.wait_acks(5);
+        let mut app = fixture.app(fixture.leader());
+        fixture.load(&mut app);
+        let node = if round % 3 == 2 { fixture.leader() } else { fixture.followers()[0] };
+        let mut reader = fixture.app(node);
+        fixture.wait_acks(5);
         let mut seen = 0;
         for _ in 0..10 {
             seen = reader.number("SELECT n FROM total");
@@ -176,8 +176,8 @@ fn never_older(scene: &mut Scene) {
         reader.kill();
         if round % 2 == 1 {
             app.ask("stop", &["loaded"]);
-            let mut reader = scene.app(node);
-            scene.test.wait_applied(DATABASE);
+            let mut reader = fixture.app(node);
+            fixture.test.wait_applied(DATABASE);
             seen = reader.number("SELECT n FROM total");
             reader.kill();
         }
@@ -185,95 +185,95 @@ fn never_older(scene: &mut Scene) {
             // Not attached to the node that is to be restarted.
             app.kill();
         }
-        scene.test.kill(node);
-        scene.test.start_node(node);
-        let mut reader = scene.idle_app();
-        scene.open(&mut reader, node, 15);
+        fixture.test.kill(node);
+        fixture.test.start_node(node);
+        let mut reader = fixture.idle_app();
+        fixture.open(&mut reader, node, 15);
         let now = reader.number("SELECT n FROM total");
-        assert!(now >= seen, "{seen} transactions before, {now} after\n{}", scene.test.cluster.logs(20));
-        scene.wait_ready(node);
+        assert!(now >= seen, "{seen} transactions before, {now} after\n{}", fixture.test.cluster.logs(20));
+        fixture.wait_ready(node);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// Writes until every node has checkpointed.
-fn checkpoints(scene: &Scene) {
-    let before: Vec<u64> = (1..=3).map(|id| durable(scene, id)).collect();
-    let mut app = scene.app(scene.leader());
-    scene.load(&mut app);
-    let moved = || (1..=3).zip(&before).all(|(id, before)| durable(scene, id) > *before);
-    scene.test.wait("checkpoints on all nodes", moved);
+fn checkpoints(fixture: &Fixture) {
+    let before: Vec<u64> = (1..=3).map(|id| durable(fixture, id)).collect();
+    let mut app = fixture.app(fixture.leader());
+    fixture.load(&mut app);
+    let moved = || (1..=3).zip(&before).all(|(id, before)| durable(fixture, id) > *before);
+    fixture.test.wait("checkpoints on all nodes", moved);
     app.ask("stop", &["loaded"]);
     app.quit();
-    scene.check();
+    fixture.check();
 }
 
-fn files_gone(scene: &mut Scene) {
+fn files_gone(fixture: &mut Fixture) {
     for id in 1..=3 {
-        write_some(scene, 3);
-        scene.test.kill(id);
-        let file = scene.test.node(id).database(DATABASE);
+        write_some(fixture, 3);
+        fixture.test.kill(id);
+        let file = fixture.test.node(id).database(DATABASE);
         for suffix in ["-wal", "-shm"] {
             std::fs::remove_file(format!("{}{suffix}", file.display())).unwrap();
         }
-        scene.leader();
-        scene.restart(id);
-        scene.check();
+        fixture.leader();
+        fixture.restart(id);
+        fixture.check();
     }
 }
 
-fn all_at_once(scene: &mut Scene) {
+fn all_at_once(fixture: &mut Fixture) {
     for attached in [false, true] {
-        let mut apps: Vec<App> = (1..=3).map(|id| scene.app_with(id, &[], 2)).collect();
+        let mut apps: Vec<App> = (1..=3).map(|id| fixture.app_with(id, &[], 2)).collect();
         for app in &mut apps {
-            scene.load(app);
+            fixture.load(app);
         }
-        scene.wait_acks(20);
+        fixture.wait_acks(20);
         for id in 1..=3 {
-            scene.test.kill(id);
+            fixture.test.kill(id);
         }
         if !attached {
             apps.clear();
         }
         for id in 1..=3 {
-            scene.test.start_node(id);
+            fixture.test.start_node(id);
         }
         if attached {
-            scene.wait_acks(5);
+            fixture.wait_acks(5);
         }
         for app in &mut apps {
             app.ask("stop", &["loaded"]);
         }
-        scene.check();
+        fixture.check();
     }
 }
 
-fn killed_in_checkpoints(scene: &mut Scene) {
+fn killed_in_checkpoints(fixture: &mut Fixture) {
     let mut rng = Rng::new(seed());
-    let mut app = scene.app_with(scene.leader(), &[], 2);
-    scene.load(&mut app);
+    let mut app = fixture.app_with(fixture.leader(), &[], 2);
+    fixture.load(&mut app);
     for round in 0..10 {
-        let leader = scene.leader();
+        let leader = fixture.leader();
         // At 1 MiB of pages, a checkpoint comes every few dozen of these transactions.
-        scene.wait_acks(10);
+        fixture.wait_acks(10);
         sleep(rng.millis(0, 300));
         let leads = round % 4 == 3;
-        let node = if leads { leader } else { scene.followers()[rng.index(2)] };
-        scene.test.kill(node);
+        let node = if leads { leader } else { fixture.followers()[rng.index(2)] };
+        fixture.test.kill(node);
         if leads {
             let detached = rng.below(2) == 0;
             if detached {
                 app.kill();
-                app = scene.idle_app();
+                app = fixture.idle_app();
             } else {
                 app.ask("stop", &["loaded"]);
             }
-            let new = scene.leader();
-            scene.open(&mut app, new, 2);
-            scene.load(&mut app);
+            let new = fixture.leader();
+            fixture.open(&mut app, new, 2);
+            fixture.load(&mut app);
         }
-        scene.restart(node);
+        fixture.restart(node);
     }
     app.ask("stop", &["loaded"]);
-    scene.check();
+    fixture.check();
 }

@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_node::cli::local::LocalNode;
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, own_address};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::Sort;
@@ -23,7 +23,7 @@ fn count(database: &Path, sql: &str) -> u64 {
 }
 
 /// The one whose app runs, once that has written more, other than `last`.
-fn active(scene: &Scene, all: &[Standby], last: Option<u64>) -> usize {
+fn active(fixture: &Fixture, all: &[Standby], last: Option<u64>) -> usize {
     let found = retry(|| {
         for (at, standby) in all.iter().enumerate().filter(|(_, standby)| Some(standby.node) != last) {
             let Some(&app) = standby.app().first() else { continue };
@@ -34,7 +34,7 @@ fn active(scene: &Scene, all: &[Standby], last: Option<u64>) -> usize {
             }
         }
         let said = all.iter().map(|standby| format!("{}: {}\n", standby.node, standby.said()));
-        bail!("the app doesn't run\n{}{}", said.collect::<String>(), scene.test.cluster.logs(15))
+        bail!("the app doesn't run\n{}{}", said.collect::<String>(), fixture.test.cluster.logs(15))
     });
     found.unwrap()
 }
@@ -56,39 +56,39 @@ fn never_writes_on_two_nodes(python: &[&str]) {
     }
     let app = Sort("apps").source("python/counter.py");
     let app = [python, &[app.to_str().unwrap()]].concat();
-    let start = |scene: &Scene, node| Standby::start(scene.test.node(node), &["--restart"], &app);
-    let mut scene = Scene::start_apart(&[QUICK_ELECTIONS]);
+    let start = |fixture: &Fixture, node| Standby::start(fixture.test.node(node), &["--restart"], &app);
+    let mut fixture = Fixture::start_apart(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
     for node in 1..=3 {
-        all.push(start(&scene, node));
+        all.push(start(&fixture, node));
         // One of them imports the database, or creates it.
-        active(&scene, &all, None);
+        active(&fixture, &all, None);
     }
     let mut moves = Vec::new();
     for fault in ["the node dies", "the machine stands still", "the node is cut off", "the command is killed"]
     {
-        if fault == "the node is cut off" && !scene.can_cut() {
+        if fault == "the node is cut off" && !fixture.can_cut() {
             continue;
         }
-        let at = active(&scene, &all, None);
+        let at = active(&fixture, &all, None);
         let (node, command, apps) = (all[at].node, all[at].pid(), all[at].app());
         let began = Instant::now();
-        let machine = |scene: &Scene, signal| {
-            let processes = apps.iter().copied().chain([command, scene.test.node(node).pid().unwrap()]);
+        let machine = |fixture: &Fixture, signal| {
+            let processes = apps.iter().copied().chain([command, fixture.test.node(node).pid().unwrap()]);
             processes.for_each(|process| kill(process, signal).unwrap());
         };
         match fault {
-            "the node dies" => scene.test.kill(node),
-            "the machine stands still" => machine(&scene, Signal::SIGSTOP),
-            "the node is cut off" => scene.cut(node),
+            "the node dies" => fixture.test.kill(node),
+            "the machine stands still" => machine(&fixture, Signal::SIGSTOP),
+            "the node is cut off" => fixture.cut(node),
             _ => kill(command, Signal::SIGKILL).unwrap(),
         }
-        active(&scene, &all, Some(node));
+        active(&fixture, &all, Some(node));
         moves.push(format!("{fault}: {:.1} s", began.elapsed().as_secs_f64()));
         match fault {
-            "the node dies" => scene.restart(node),
-            "the machine stands still" => machine(&scene, Signal::SIGCONT),
-            "the node is cut off" => scene.heal(),
+            "the node dies" => fixture.restart(node),
+            "the machine stands still" => machine(&fixture, Signal::SIGCONT),
+            "the node is cut off" => fixture.heal(),
             _ => {
                 // Empty for a process that has ended and whose parent has not waited for it yet.
                 let runs = |app: &Pid| {
@@ -96,18 +96,18 @@ fn never_writes_on_two_nodes(python: &[&str]) {
                 };
                 assert!(!apps.iter().any(runs), "the app runs on after its command was killed");
                 all.remove(at);
-                all.push(start(&scene, node));
+                all.push(start(&fixture, node));
             }
         }
         // It stands by again, after its app was killed.
         let standby = all.iter().find(|standby| standby.node == node).unwrap();
-        scene.test.wait(&format!("{fault}: the old app to end"), || standby.app().is_empty());
+        fixture.test.wait(&format!("{fault}: the old app to end"), || standby.app().is_empty());
     }
     println!("moves: {}", moves.join(", "));
-    let at = active(&scene, &all, None);
+    let at = active(&fixture, &all, None);
     let database = all[at].database.clone();
     drop(all);
-    scene.test.wait_applied("app");
+    fixture.test.wait_applied("app");
     let runs = count(&database, "SELECT count(DISTINCT run) FROM count");
     assert!(runs as usize > moves.len(), "{runs} runs");
     let overtaken = "SELECT count(*) FROM (SELECT run, lag(run) OVER (ORDER BY id) AS before, n, lag(n) OVER (ORDER BY id) \
@@ -123,30 +123,30 @@ fn a_command_stands_by_while_its_node_starts_again() {
     }
     let app = Sort("apps").source("python/counter.py");
     let app = ["/usr/bin/python3", app.to_str().unwrap()];
-    let mut scene = Scene::start(&[QUICK_ELECTIONS]);
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
     for node in 1..=2 {
-        all.push(Standby::start(scene.test.node(node), &["--restart"], &app));
-        active(&scene, &all, None);
+        all.push(Standby::start(fixture.test.node(node), &["--restart"], &app));
+        active(&fixture, &all, None);
     }
-    scene.test.wait("a standby", || all[1].said().contains("standing by"));
-    scene.test.stop(2);
-    scene.restart(2);
+    fixture.test.wait("a standby", || all[1].said().contains("standing by"));
+    fixture.test.stop(2);
+    fixture.restart(2);
     assert!(all[1].child.try_wait().unwrap().is_none(), "{}", all[1].said());
-    scene.test.kill(1);
-    active(&scene, &all, Some(1));
+    fixture.test.kill(1);
+    active(&fixture, &all, Some(1));
 }
 
 /// One that was killed inside a COMMIT was started again under the same claim. It read the database before that transaction
 /// had come through, and went on from what it had read.
 #[test]
 fn each_start_of_an_app_has_a_claim_of_its_own() {
-    let scene = Scene::start(&[]);
+    let fixture = Fixture::start(&[]);
     let script = "echo $QUIRE_CLAIM >>claims; test $(wc -l <claims) -gt 2 && exec sleep 600";
-    let node = scene.test.node(scene.leader());
+    let node = fixture.test.node(fixture.leader());
     let standby = Standby::start(node, &["--restart"], &["/bin/sh", "-c", script]);
     let claims = || std::fs::read_to_string(standby.place.join("claims")).unwrap_or_default();
-    scene.test.wait("three starts", || claims().lines().count() == 3);
+    fixture.test.wait("three starts", || claims().lines().count() == 3);
     let claims: Vec<u64> = claims().lines().map(|line| line.parse().unwrap()).collect();
     assert!(claims.is_sorted_by(|one, next| one < next), "{claims:?}");
 }

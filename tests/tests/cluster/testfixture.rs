@@ -14,7 +14,7 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
-use quire_tests::fixture::{Differences, Outcomes, compare, outcomes};
+use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
 use quire_tests::hosts::skip;
 use quire_tests::toolchains::step;
 use quire_tests::{http, patience, programs};

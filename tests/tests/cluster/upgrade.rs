@@ -6,7 +6,7 @@ use crate::integrity::{self, LargeCommit};
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, DATABASE, Said, Scene, have_app};
+use quire_tests::crash::{App, DATABASE, Said, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::released::released;
@@ -108,40 +108,40 @@ fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
     }
     let said = Said::from_lines(&std::fs::read_to_string(unpacked.join("said")).unwrap());
     assert!(said.acked.len() > 20);
-    let mut scene = Scene::resume(test, said);
+    let mut fixture = Fixture::resume(test, said);
     // All have moved; whoever asks the cluster for its nodes is to find them.
-    (1..=3).for_each(|id| wait_addresses(&scene, id));
-    println!("{} transactions", scene.check());
-    let found = |scene: &Scene, id: u64| {
-        let file = scene.test.node(id).database(WIDE.0);
+    (1..=3).for_each(|id| wait_addresses(&fixture, id));
+    println!("{} transactions", fixture.check());
+    let found = |fixture: &Fixture, id: u64| {
+        let file = fixture.test.node(id).database(WIDE.0);
         rows(&file, "SELECT count(*) FROM t; PRAGMA integrity_check")
     };
-    scene.test.wait_applied(WIDE.0);
+    fixture.test.wait_applied(WIDE.0);
     for id in 1..=3 {
-        assert_eq!(found(&scene, id), [WIDE.1.to_string().as_str(), "ok"], "node {id}");
+        assert_eq!(found(&fixture, id), [WIDE.1.to_string().as_str(), "ok"], "node {id}");
     }
-    let listed = get(&scene.test.cluster.nodes[0].http, "/db/list").json();
+    let listed = get(&fixture.test.cluster.nodes[0].http, "/db/list").json();
     let names: Vec<_> =
         listed["databases"].as_array().unwrap().iter().map(|db| db["name"].as_str().unwrap()).collect();
     assert_eq!(names, [DATABASE, WIDE.0]);
 
     // The fourth stays away.
-    let fourth = scene.test.cluster.add().unwrap();
-    scene.test.start_node(fourth);
-    assert!(!scene.test.wait_exit(fourth).success());
-    let log = scene.test.node(fourth).log();
+    let fourth = fixture.test.cluster.add().unwrap();
+    fixture.test.start_node(fourth);
+    assert!(!fixture.test.wait_exit(fourth).success());
+    let log = fixture.test.node(fourth).log();
     assert!(log.contains("node id 4 was removed from this cluster"), "{log}");
-    scene.test.cluster.forget(fourth).unwrap();
+    fixture.test.cluster.forget(fourth).unwrap();
 
     // It goes on as any other.
     for id in 1..=3 {
-        let mut app = scene.app(id);
-        scene.must_write(&mut app);
+        let mut app = fixture.app(id);
+        fixture.must_write(&mut app);
         app.quit();
-        scene.test.stop(id);
-        scene.restart(id);
+        fixture.test.stop(id);
+        fixture.restart(id);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// How the archive was made that the test above opens; `cargo test -p quire-tests --test cluster -- --ignored
@@ -159,19 +159,19 @@ fn the_released_build_leaves_a_cluster() {
     );
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
     test.cluster.start().unwrap();
-    let mut scene = Scene::on(test);
-    scene.test.make_leader(1);
-    let address = scene.test.cluster.nodes[0].http.clone();
+    let mut fixture = Fixture::on(test);
+    fixture.test.make_leader(1);
+    let address = fixture.test.cluster.nodes[0].http.clone();
     assert_eq!(request(&address, "DELETE", "/remove", &[], br#"{"id":"4"}"#).unwrap().status, 200);
-    scene.test.cluster.forget(4).unwrap();
+    fixture.test.cluster.forget(4).unwrap();
 
-    let mut app = scene.app_by(&released.extension, 1);
-    (0..10).for_each(|_| scene.must_write(&mut app));
+    let mut app = fixture.app_by(&released.extension, 1);
+    (0..10).for_each(|_| fixture.must_write(&mut app));
     ok(&address, "/db/create?db=gone", "");
     ok(&address, "/db/drop?db=gone", "");
     // What compresses well, so that the archive stays small.
-    let mut wide = scene.app_by(&released.extension, 1);
-    scene.open_file(&mut wide, &scene.test.cluster.nodes[0].database(WIDE.0), 15);
+    let mut wide = fixture.app_by(&released.extension, 1);
+    fixture.open_file(&mut wide, &fixture.test.cluster.nodes[0].database(WIDE.0), 15);
     wide.rows("CREATE TABLE t(n INTEGER PRIMARY KEY, x)").unwrap();
     let fill = |bytes: u32, letter: char| {
         format!(
@@ -182,45 +182,45 @@ fn the_released_build_leaves_a_cluster() {
     };
     wide.rows(&fill(900, 'a')).unwrap();
     for name in [DATABASE, WIDE.0] {
-        scene.test.wait_applied(name);
+        fixture.test.wait_applied(name);
     }
 
     // Node 3 misses more than the log keeps, and dies when it has installed one state and received the other.
-    scene.test.stop(3);
-    let last = scene.test.node(1).raft()["last_log_index"].as_u64();
-    scene.must_write(&mut app);
+    fixture.test.stop(3);
+    let last = fixture.test.node(1).raft()["last_log_index"].as_u64();
+    fixture.must_write(&mut app);
     for letter in ('b'..='z').cycle() {
         wide.rows(&fill(900, letter)).unwrap();
-        if [1, 2].iter().all(|id| scene.test.node(*id).raft()["purged_index"].as_u64() > last) {
+        if [1, 2].iter().all(|id| fixture.test.node(*id).raft()["purged_index"].as_u64() > last) {
             break;
         }
     }
-    scene.test.start_with(3, Some("install.prepared:2"));
-    scene.test.dies(3);
+    fixture.test.start_with(3, Some("install.prepared:2"));
+    fixture.test.dies(3);
 
     // Apps write on both others, and a transaction of many parts is under way.
-    let mut other = scene.app_by(&released.extension, 2);
+    let mut other = fixture.app_by(&released.extension, 2);
     wide.tell(&format!("sql {}", fill(20_000, 'Z')));
-    let has_parts = || scene.test.node(2).database_status(WIDE.0)["unfinished_parts"].as_u64() > Some(3);
-    scene.test.wait("some parts", has_parts);
-    scene.load(&mut app);
-    scene.load(&mut other);
-    scene.wait_acks(10);
+    let has_parts = || fixture.test.node(2).database_status(WIDE.0)["unfinished_parts"].as_u64() > Some(3);
+    fixture.test.wait("some parts", has_parts);
+    fixture.load(&mut app);
+    fixture.load(&mut other);
+    fixture.wait_acks(10);
     assert!(has_parts(), "it has ended too early");
     for id in [1, 2] {
-        scene.test.node(id).signal(nix::sys::signal::Signal::SIGKILL).unwrap();
+        fixture.test.node(id).signal(nix::sys::signal::Signal::SIGKILL).unwrap();
     }
     [app, other, wide].into_iter().for_each(App::kill);
     let kept = tempfile::tempdir().unwrap().keep();
-    std::fs::write(scene.test.dir.path().join("said"), scene.said().lines()).unwrap();
+    std::fs::write(fixture.test.dir.path().join("said"), fixture.said().lines()).unwrap();
     let mut tar = Command::new("tar");
     tar.arg("-cJf").arg(kept.join(KILLED)).args(["--exclude=quire.sock", "-C"]);
-    tar.arg(scene.test.dir.path()).args(["cluster.key", "said", "node1", "node2", "node3"]);
+    tar.arg(fixture.test.dir.path()).args(["cluster.key", "said", "node1", "node2", "node3"]);
     assert!(tar.status().unwrap().success());
     println!("{}", kept.join(KILLED).display());
 }
 
-/// Writes transactions over HTTP, on one node after the other, as the apps of [`Scene`] write theirs.
+/// Writes transactions over HTTP, on one node after the other, as the apps of [`Fixture`] write theirs.
 fn write_over_http(addresses: &[String], journal: &Mutex<Said>, first: u64, is_over: &AtomicBool) {
     for (n, address) in (first..).zip(addresses.iter().cycle()) {
         if is_over.load(Ordering::Relaxed) {
@@ -241,23 +241,23 @@ fn write_over_http(addresses: &[String], journal: &Mutex<Said>, first: u64, is_o
 }
 
 /// What was acknowledged over HTTP so far.
-fn acked_over_http(scene: &Scene, first: u64) -> usize {
-    scene.said().acked.range(first..).count()
+fn acked_over_http(fixture: &Fixture, first: u64) -> usize {
+    fixture.said().acked.range(first..).count()
 }
 
 /// Three nodes of a released build, and the tables that the apps write.
-fn start_released(released: &Programs, flags: &[&str]) -> Scene {
+fn start_released(released: &Programs, flags: &[&str]) -> Fixture {
     let mut test = TestCluster::prepare(3, flags);
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
     test.cluster.start().unwrap();
-    Scene::on(test)
+    Fixture::on(test)
 }
 
 /// Restarts a node with today's build.
-fn upgrade(scene: &mut Scene, node: u64) {
-    scene.test.stop(node);
-    scene.test.node_mut(node).program.clone_from(&programs().quire);
-    scene.restart(node);
+fn upgrade(fixture: &mut Fixture, node: u64) {
+    fixture.test.stop(node);
+    fixture.test.node_mut(node).program.clone_from(&programs().quire);
+    fixture.restart(node);
 }
 
 /// Runs these functions as tests with the programs of each released commit.
@@ -286,51 +286,51 @@ for_each_release!(
 );
 
 fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
-    let mut scene =
+    let mut fixture =
         start_released(released, &[QUICK_ELECTIONS, "--commit-timeout-ms 5000 --checkpoint-mib 1"]);
     // Apps are upgraded when they are started anew, before their node or after it.
     let mut apps: Vec<App> = (1..=3)
         .flat_map(|node| [(node, &released.extension), (node, &programs().extension)])
-        .map(|(node, extension)| scene.app_by(extension, node))
+        .map(|(node, extension)| fixture.app_by(extension, node))
         .collect();
-    apps.iter_mut().for_each(|app| scene.load(app));
-    let addresses: Vec<String> = scene.test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let (journal, first, is_over) = (scene.journal(), scene.numbers(), AtomicBool::new(false));
+    apps.iter_mut().for_each(|app| fixture.load(app));
+    let addresses: Vec<String> = fixture.test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
+    let (journal, first, is_over) = (fixture.journal(), fixture.numbers(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _ends = Ends(&is_over);
         let writer = scope.spawn(|| write_over_http(&addresses, &journal, first, &is_over));
-        let more = |scene: &Scene| {
-            let goal = acked_over_http(scene, first) + 3;
-            scene.wait_acks(20);
-            let gone_on = || acked_over_http(scene, first) >= goal || writer.is_finished();
-            scene.test.wait("commits over HTTP", gone_on);
+        let more = |fixture: &Fixture| {
+            let goal = acked_over_http(fixture, first) + 3;
+            fixture.wait_acks(20);
+            let gone_on = || acked_over_http(fixture, first) >= goal || writer.is_finished();
+            fixture.test.wait("commits over HTTP", gone_on);
         };
-        more(&scene);
+        more(&fixture);
         // The leader last, whichever it is by then.
         for left in (1..=3).rev() {
-            let is_released = |id: &u64| scene.test.node(*id).program == released.quire;
-            let leader = scene.leader();
+            let is_released = |id: &u64| fixture.test.node(*id).program == released.quire;
+            let leader = fixture.leader();
             let old: Vec<u64> = (1..=3).filter(is_released).collect();
             assert_eq!(old.len(), left);
-            upgrade(&mut scene, old.iter().copied().find(|id| *id != leader).unwrap_or(leader));
-            more(&scene);
+            upgrade(&mut fixture, old.iter().copied().find(|id| *id != leader).unwrap_or(leader));
+            more(&fixture);
         }
     });
     for mut app in apps {
         app.ask("stop", &["loaded"]);
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
         app.quit();
     }
-    println!("{} transactions, {} of them over HTTP", scene.check(), acked_over_http(&scene, first));
+    println!("{} transactions, {} of them over HTTP", fixture.check(), acked_over_http(&fixture, first));
 }
 
 fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs) {
-    let scene = Scene::start(&["--part-kib", "64"]);
-    for node in [scene.leader(), scene.followers()[0]] {
-        let mut app = scene.app_by(&released.extension, node);
-        scene.must_write(&mut app);
+    let fixture = Fixture::start(&["--part-kib", "64"]);
+    for node in [fixture.leader(), fixture.followers()[0]] {
+        let mut app = fixture.app_by(&released.extension, node);
+        fixture.must_write(&mut app);
         // A database of its own, with what only that one's open says, and a transaction that travels in parts.
-        let file = scene.test.node(node).database(&format!("new-{node}"));
+        let file = fixture.test.node(node).database(&format!("new-{node}"));
         let open = format!("open {}?vfs=quire&page_size=1024&reads=linearizable& 15", file.display());
         assert_eq!(app.ask(&open, &["open", "closed"]), "open");
         app.rows("CREATE TABLE t(x)").unwrap();
@@ -344,47 +344,47 @@ fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs)
         app.quit();
     }
     // Two writers of both builds take turns.
-    let node = scene.followers()[0];
-    let mut apps = [&released.extension, &programs().extension].map(|build| scene.app_by(build, node));
-    apps.iter_mut().for_each(|app| scene.load(app));
-    scene.wait_acks(40);
+    let node = fixture.followers()[0];
+    let mut apps = [&released.extension, &programs().extension].map(|build| fixture.app_by(build, node));
+    apps.iter_mut().for_each(|app| fixture.load(app));
+    fixture.wait_acks(40);
     for mut app in apps {
         app.ask("stop", &["loaded"]);
         assert!(app.verdicts("ack") > 0);
         app.quit();
     }
-    scene.check();
+    fixture.check();
 }
 
 fn snapshots_go_both_ways_between_a_released_node_and_todays(released: &Programs) {
     let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
-    let mut scene = start_released(released, &[flags]);
+    let mut fixture = start_released(released, &[flags]);
     // First node 3 comes back with today's build, to a released leader. Then it leads, and node 2 comes back as it was.
     for (leader, follower, program) in [(1, 3, &programs().quire), (3, 2, &released.quire)] {
-        scene.test.make_leader(leader);
-        scene.test.stop(follower);
-        let mut app = scene.app(leader);
-        scene.must_write(&mut app);
+        fixture.test.make_leader(leader);
+        fixture.test.stop(follower);
+        let mut app = fixture.app(leader);
+        fixture.must_write(&mut app);
         // The follower's last chance to get that commit from the log goes.
-        let missed = scene.test.node(leader).database_status(DATABASE)["index"].as_u64().unwrap();
-        integrity::purge_log(&scene, missed);
-        scene.test.node_mut(follower).program.clone_from(program);
-        scene.restart(follower);
-        scene.check();
-        assert!(scene.test.node(follower).raft()["purged_index"].as_u64() >= Some(missed));
+        let missed = fixture.test.node(leader).database_status(DATABASE)["index"].as_u64().unwrap();
+        integrity::purge_log(&fixture, missed);
+        fixture.test.node_mut(follower).program.clone_from(program);
+        fixture.restart(follower);
+        fixture.check();
+        assert!(fixture.test.node(follower).raft()["purged_index"].as_u64() >= Some(missed));
 
         // It goes on from the snapshot, as a follower and as a writer.
-        scene.must_write(&mut app);
+        fixture.must_write(&mut app);
         app.quit();
-        let mut app = scene.app(follower);
-        scene.must_write(&mut app);
+        let mut app = fixture.app(follower);
+        fixture.must_write(&mut app);
         app.quit();
-        scene.check();
+        fixture.check();
     }
     for node in [1, 2] {
-        upgrade(&mut scene, node);
+        upgrade(&mut fixture, node);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// The follower of [`with_stale_replica`] that lacks a commit.
@@ -392,75 +392,75 @@ const STALE: u64 = 3;
 
 /// A cluster of ed28026 in which a follower has lost its wal-index amid a large transaction. That build then skips the
 /// commit, and doesn't notice. Returns the checksum of the stale copy, too.
-fn with_stale_replica() -> Option<(Scene, String)> {
+fn with_stale_replica() -> Option<(Fixture, String)> {
     let released = released("ed28026").filter(|_| have_app())?;
-    let scene = start_released(&released, integrity::FLAGS);
-    scene.test.make_leader(1);
-    integrity::create_table(&scene);
-    let large = LargeCommit::begin(&scene, 1);
-    integrity::remove_wal_index(&scene, STALE);
+    let fixture = start_released(&released, integrity::FLAGS);
+    fixture.test.make_leader(1);
+    integrity::create_table(&fixture);
+    let large = LargeCommit::begin(&fixture, 1);
+    integrity::remove_wal_index(&fixture, STALE);
     large.finish();
-    assert_eq!(integrity::large_rows(&scene, 2), integrity::ROWS);
-    assert_eq!(integrity::large_rows(&scene, STALE), 0, "the released build has lost its fault");
-    let checksum = scene.test.node(STALE).database_status(DATABASE)["checksum"].as_str()?.to_owned();
-    Some((scene, checksum))
+    assert_eq!(integrity::large_rows(&fixture, 2), integrity::ROWS);
+    assert_eq!(integrity::large_rows(&fixture, STALE), 0, "the released build has lost its fault");
+    let checksum = fixture.test.node(STALE).database_status(DATABASE)["checksum"].as_str()?.to_owned();
+    Some((fixture, checksum))
 }
 
 /// The stale copy was overruled, and is kept.
-fn assert_kept(scene: &Scene, checksum: &str) {
+fn assert_kept(fixture: &Fixture, checksum: &str) {
     let kept = |node: u64| -> Vec<_> {
-        let files = std::fs::read_dir(scene.test.node(node).dir.join("db")).unwrap();
+        let files = std::fs::read_dir(fixture.test.node(node).dir.join("db")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.contains(".db.found-")).collect()
     };
     let name = format!("{DATABASE}.db.found-{checksum}");
     assert_eq!([kept(1), kept(2), kept(STALE)], [vec![], vec![], vec![name.clone()]]);
-    let file = scene.test.node(STALE).dir.join("db").join(name);
+    let file = fixture.test.node(STALE).dir.join("db").join(name);
     assert_eq!(rows(&file, "PRAGMA integrity_check; SELECT count(*) FROM big"), ["ok", "0"]);
 }
 
 /// No write exposes the stale copy, and no other node is upgraded yet when it leads.
 #[test]
 fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
-    let Some((mut scene, checksum)) = with_stale_replica() else { return };
-    upgrade(&mut scene, STALE);
-    scene.test.make_leader(STALE);
+    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+    upgrade(&mut fixture, STALE);
+    fixture.test.make_leader(STALE);
     for node in [1, 2] {
-        upgrade(&mut scene, node);
+        upgrade(&mut fixture, node);
     }
-    integrity::assert_everywhere(&scene);
-    integrity::lead_and_write(&scene, STALE);
-    integrity::assert_everywhere(&scene);
-    assert_kept(&scene, &checksum);
+    integrity::assert_everywhere(&fixture);
+    integrity::lead_and_write(&fixture, STALE);
+    integrity::assert_everywhere(&fixture);
+    assert_kept(&fixture, &checksum);
 }
 
 /// Its first commits as the leader made the released nodes take its copy for the right one.
 #[test]
 fn a_stale_replica_that_is_upgraded_and_written_at_once_rolls_nobody_back() {
-    let Some((mut scene, checksum)) = with_stale_replica() else { return };
-    upgrade(&mut scene, STALE);
-    integrity::lead_and_write(&scene, STALE);
+    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+    upgrade(&mut fixture, STALE);
+    integrity::lead_and_write(&fixture, STALE);
     for node in [1, 2] {
-        upgrade(&mut scene, node);
+        upgrade(&mut fixture, node);
     }
-    integrity::assert_everywhere(&scene);
-    assert_kept(&scene, &checksum);
+    integrity::assert_everywhere(&fixture);
+    assert_kept(&fixture, &checksum);
 }
 
 /// It leads with the released build while the others are upgraded.
 #[test]
 fn a_stale_replica_that_is_upgraded_last_loses_no_commit() {
-    let Some((mut scene, checksum)) = with_stale_replica() else { return };
-    scene.test.make_leader(STALE);
+    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+    fixture.test.make_leader(STALE);
     for node in [1, 2] {
-        upgrade(&mut scene, node);
+        upgrade(&mut fixture, node);
     }
     // Its next commits would overrule the others.
-    scene.test.wait("the stale leader to hand over", || scene.leader() != STALE);
-    upgrade(&mut scene, STALE);
-    scene.test.make_leader(STALE);
-    integrity::assert_everywhere(&scene);
-    integrity::lead_and_write(&scene, STALE);
-    integrity::assert_everywhere(&scene);
-    assert_kept(&scene, &checksum);
+    fixture.test.wait("the stale leader to hand over", || fixture.leader() != STALE);
+    upgrade(&mut fixture, STALE);
+    fixture.test.make_leader(STALE);
+    integrity::assert_everywhere(&fixture);
+    integrity::lead_and_write(&fixture, STALE);
+    integrity::assert_everywhere(&fixture);
+    assert_kept(&fixture, &checksum);
 }

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use quire_tests::Ends;
 use quire_tests::admin::quire;
 use quire_tests::cluster::TestCluster;
-use quire_tests::crash::{App, Scene, have_app};
+use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::hosts::{Host, Load, Program, uri};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -97,21 +97,21 @@ fn a_stopped_app_gives_way() {
     if !have_app() {
         return;
     }
-    let scene = Scene::start(&["--stopped-timeout-ms", "2000"]);
-    for node in [scene.followers()[0], scene.leader()] {
-        let mut asleep = scene.app(node);
-        let mut other = scene.app(scene.followers()[1]);
-        let n = scene.number();
+    let fixture = Fixture::start(&["--stopped-timeout-ms", "2000"]);
+    for node in [fixture.followers()[0], fixture.leader()] {
+        let mut asleep = fixture.app(node);
+        let mut other = fixture.app(fixture.followers()[1]);
+        let n = fixture.number();
         asleep.ask(&format!("hold {n}"), &["held"]);
         asleep.signal(Signal::SIGSTOP);
-        scene.must_write(&mut other);
+        fixture.must_write(&mut other);
         asleep.signal(Signal::SIGCONT);
         let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
-        scene.must_write(&mut asleep);
+        fixture.must_write(&mut asleep);
         [asleep, other].into_iter().for_each(App::quit);
     }
-    scene.check();
+    fixture.check();
 }
 
 /// Frameworks open a connection for each request: they answered nothing but errors while a node was upgraded.
@@ -120,27 +120,27 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "8000"]);
-    let node = scene.followers()[0];
-    let mut reader = scene.app(node);
+    let mut fixture = Fixture::start(&["--commit-timeout-ms", "8000"]);
+    let node = fixture.followers()[0];
+    let mut reader = fixture.app(node);
     reader.rows("PRAGMA quire_reads = linearizable").unwrap();
     for gently in [true, false] {
         if gently {
-            scene.test.stop(node);
+            fixture.test.stop(node);
         } else {
-            scene.test.kill(node);
+            fixture.test.kill(node);
         }
-        let file = scene.test.node(node).database("main");
-        let mut apps = [(); 3].map(|()| scene.idle_app());
+        let file = fixture.test.node(node).database("main");
+        let mut apps = [(); 3].map(|()| fixture.idle_app());
         for app in &mut apps {
             app.tell(&format!("open {} 15", file.display()));
         }
         // It has to ask the node, too.
         reader.tell("sql SELECT count(*) FROM log");
-        scene.test.start_node(node);
+        fixture.test.start_node(node);
         for mut app in apps {
             assert_eq!(app.until(&["open", "closed"]), "open");
-            scene.must_write(&mut app);
+            fixture.must_write(&mut app);
             app.quit();
         }
         let read = reader.until(&["row", "failed"]);
@@ -148,11 +148,11 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
         reader.until(&["done"]);
     }
     reader.quit();
-    scene.check();
+    fixture.check();
 
     // One that stays away is named in the end, and only the first open waits for it.
-    let path = scene.test.node(node).database("main");
-    scene.test.kill(node);
+    let path = fixture.test.node(node).database("main");
+    fixture.test.kill(node);
     let mut host = Host::start(Program::Cli, Load::Vfs);
     for _ in 0..20 {
         assert!(host.connect(&uri(&path)).unwrap_err().contains("unable to open"));
@@ -166,10 +166,10 @@ fn requests_that_each_open_the_database_go_on_through_an_upgrade() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::start(&["--commit-timeout-ms", "8000"]);
-    for node in [scene.followers()[0], scene.leader()] {
-        let open = format!("open {} 15", scene.test.node(node).database("main").display());
-        let mut apps = [(); 2].map(|()| scene.idle_app());
+    let mut fixture = Fixture::start(&["--commit-timeout-ms", "8000"]);
+    for node in [fixture.followers()[0], fixture.leader()] {
+        let open = format!("open {} 15", fixture.test.node(node).database("main").display());
+        let mut apps = [(); 2].map(|()| fixture.idle_app());
         let (is_over, served) = (AtomicBool::new(false), AtomicU32::new(0));
         std::thread::scope(|scope| {
             let _ends = Ends(&is_over);
@@ -182,17 +182,17 @@ fn requests_that_each_open_the_database_go_on_through_an_upgrade() {
                     }
                 });
             }
-            let more = |scene: &Scene| {
+            let more = |fixture: &Fixture| {
                 let goal = served.load(Ordering::SeqCst) + 10;
                 let are_served = || served.load(Ordering::SeqCst) >= goal;
-                scene.test.wait("requests to be served", are_served);
+                fixture.test.wait("requests to be served", are_served);
             };
             for _ in 0..3 {
-                more(&scene);
-                scene.test.stop(node);
-                scene.test.start_node(node);
+                more(&fixture);
+                fixture.test.stop(node);
+                fixture.test.start_node(node);
             }
-            more(&scene);
+            more(&fixture);
         });
         println!("{} requests", served.load(Ordering::SeqCst));
     }

@@ -1,6 +1,6 @@
 //! What clients get wrong, on purpose or not, and too much of everything.
 
-use super::{ENDLESS, Scene, Server, WriteLock};
+use super::{ENDLESS, Fixture, Server, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
@@ -12,8 +12,8 @@ single_node_tests!(refusals, bad_bodies, slow_clients, large_requests);
 /// What a browser sends for a page: refused if that is another site's and something could change.
 #[test]
 fn other_sites() {
-    let scene = &Scene::single();
-    let address = &scene.leader;
+    let fixture = &Fixture::single();
+    let address = &fixture.leader;
     let said = |method: &str, path: &str, headers: &[&str], body: &str| {
         let mut lines = vec!["Content-Type: text/plain"];
         lines.extend(headers);
@@ -35,12 +35,12 @@ fn other_sites() {
         }
         assert_eq!(said("GET", "/db/query?q=SELECT%201", foreign, "").status, 200, "{foreign:?}");
     }
-    assert_eq!(scene.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 0);
+    assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 0);
     for own in [&["Sec-Fetch-Site: same-origin", &own][..], &["Sec-Fetch-Site: none"], &[&own], &[]] {
         let answer = said("POST", "/db/execute", own, create);
         assert!(answer.status == 200 && !answer.body.contains("error"), "{own:?}: {answer:?}");
     }
-    assert_eq!(scene.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
+    assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
 }
 
 /// Apps in a browser could not use a node: it allowed no page but the console.
@@ -72,10 +72,10 @@ fn allowed_sites() {
 /// A page whose own name leads here is for the browser a page of this node, and this node has no users.
 #[test]
 fn rebound_names() {
-    let scene = &Scene::single();
-    assert_eq!(post(&scene.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
+    let fixture = &Fixture::single();
+    assert_eq!(post(&fixture.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
     let said = |method: &str, path: &str, lines: &[&str]| {
-        let mut stream = TcpStream::connect(&scene.leader).unwrap();
+        let mut stream = TcpStream::connect(&fixture.leader).unwrap();
         let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
         write!(stream, "{method} {path} HTTP/1.0\r\n{lines}Content-Length: 12\r\n\r\n[\"SELECT 1\"]")
             .unwrap();
@@ -101,7 +101,7 @@ fn rebound_names() {
             assert_eq!(answer.status, 403, "{path} {browser:?}: {answer:?}");
             assert!(answer.body.contains("--http-adv-addr"), "{answer:?}");
         }
-        let own = format!("Host: {}", scene.leader);
+        let own = format!("Host: {}", fixture.leader);
         let node_js = [evil, "Sec-Fetch-Mode: cors", "Accept-Language: *"];
         for good in [
             &[&own, german][..],
@@ -116,10 +116,10 @@ fn rebound_names() {
     }
 }
 
-pub(super) fn refusals(scene: &Scene) {
-    scene.execute(&["CREATE TABLE after_refusals(x)"]);
-    let escaped = scene.dir().join("escaped.db");
-    for address in scene.all() {
+pub(super) fn refusals(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE after_refusals(x)"]);
+    let escaped = fixture.dir().join("escaped.db");
+    for address in fixture.all() {
         for (sql, why) in [
             ("BEGIN", "transactions can't be begun or ended"),
             ("COMMIT", "transactions can't be begun or ended"),
@@ -146,11 +146,11 @@ pub(super) fn refusals(scene: &Scene) {
         }
     }
     assert!(!escaped.exists());
-    scene.execute(&["INSERT INTO after_refusals VALUES(10)"]);
+    fixture.execute(&["INSERT INTO after_refusals VALUES(10)"]);
 }
 
-pub(super) fn bad_bodies(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn bad_bodies(fixture: &Fixture) {
+    let at = fixture.entry();
     let post_bytes = |path: &str, body: &[u8]| request(at, "POST", path, &[], body).unwrap();
     for path in ["/db/execute", "/db/query", "/db/request", "/db/execute?queue"] {
         for body in [
@@ -190,12 +190,12 @@ pub(super) fn bad_bodies(scene: &Scene) {
     assert_eq!(read(&mut stream).unwrap().status, 413);
 }
 
-pub(super) fn slow_clients(scene: &Scene) {
-    scene.execute(&["CREATE TABLE beside_slow(x)"]);
+pub(super) fn slow_clients(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE beside_slow(x)"]);
     // Half a request each, or nothing at all, which nobody waits for.
     let held: Vec<TcpStream> = (0..2000)
         .map(|n| {
-            let mut stream = TcpStream::connect(&scene.leader).unwrap();
+            let mut stream = TcpStream::connect(&fixture.leader).unwrap();
             let part = match n % 3 {
                 0 => "",
                 1 => "POST /db/exec",
@@ -206,18 +206,18 @@ pub(super) fn slow_clients(scene: &Scene) {
         })
         .collect();
     // A large result that nobody reads.
-    let mut greedy = TcpStream::connect(&scene.leader).unwrap();
+    let mut greedy = TcpStream::connect(&fixture.leader).unwrap();
     let body = json!([format!("{ENDLESS} SELECT n, hex(zeroblob(500)) FROM c")]).to_string();
     write!(greedy, "POST /db/query HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();
     // Endless reads of clients that have gone.
     for _ in 0..20 {
-        let mut gone = TcpStream::connect(scene.entry()).unwrap();
+        let mut gone = TcpStream::connect(fixture.entry()).unwrap();
         let body = json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string();
         write!(gone, "POST /db/query HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
             .unwrap();
     }
-    for address in scene.all() {
+    for address in fixture.all() {
         let done = ok(address, "/db/execute", r#"["INSERT INTO beside_slow VALUES(1)"]"#);
         assert!(done.contains(r#""rows_affected":1"#), "{done}");
         ok(address, "/db/query", r#"["SELECT 1"]"#);
@@ -225,8 +225,8 @@ pub(super) fn slow_clients(scene: &Scene) {
     drop((held, greedy));
 }
 
-pub(super) fn large_requests(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn large_requests(fixture: &Fixture) {
+    let at = fixture.entry();
     let values = vec!["(?)"; 10_000].join(",");
     let params: Vec<Value> = (1..=10_000).map(Value::from).collect();
     let mut statement = vec![json!(format!("INSERT INTO m VALUES{values}"))];
@@ -237,7 +237,7 @@ pub(super) fn large_requests(scene: &Scene) {
     // 6 MB in one value, and 2,000 statements.
     let blob = "x".repeat(6 << 20);
     ok(at, "/db/execute", &json!([["INSERT INTO m VALUES(?)", blob]]).to_string());
-    assert_eq!(scene.count("SELECT max(length(x)) FROM m"), 6 << 20);
+    assert_eq!(fixture.count("SELECT max(length(x)) FROM m"), 6 << 20);
     let many: Vec<_> = (0..2000).map(|n| format!("INSERT INTO m VALUES(-{n})")).collect();
     let value: Value =
         serde_json::from_str(&ok(at, "/db/execute?transaction", &json!(many).to_string())).unwrap();
@@ -258,8 +258,8 @@ fn large_results_are_streamed() {
 /// nothing.
 #[test]
 fn overload() {
-    let scene = &Scene::single();
-    let at = &scene.leader;
+    let fixture = &Fixture::single();
+    let at = &fixture.leader;
     ok(at, "/db/execute", r#"["CREATE TABLE overload(x)"]"#);
     // 160 MiB, of which 128 may wait.
     let body = json!([["INSERT INTO overload VALUES(length(?))", "x".repeat(4 << 20)]]).to_string();
@@ -268,7 +268,7 @@ fn overload() {
         let send = || post(at, "/db/execute?timeout=1h", &body);
         let threads: Vec<_> = (0..40).map(|_| scope.spawn(send)).collect();
         // Until the lock is released, only a refused request has an answer.
-        scene.wait("a request to be refused", || threads.iter().any(ScopedJoinHandle::is_finished));
+        fixture.wait("a request to be refused", || threads.iter().any(ScopedJoinHandle::is_finished));
         // A small request still fits into the queue.
         let late = post(at, "/db/execute?timeout=300ms", r#"["INSERT INTO overload VALUES(0)"]"#);
         assert!(late.status == 408 && late.body.ends_with("nothing was changed\n"), "{late:?}");
@@ -281,6 +281,6 @@ fn overload() {
         assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{answer:?}");
         assert_eq!(answer.body, "too many requests wait for this database\n");
     }
-    assert_eq!(scene.count("SELECT count(*) FROM overload"), done.len() as u64);
-    scene.execute(&["INSERT INTO overload VALUES(1)"]);
+    assert_eq!(fixture.count("SELECT count(*) FROM overload"), done.len() as u64);
+    fixture.execute(&["INSERT INTO overload VALUES(1)"]);
 }

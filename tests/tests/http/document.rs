@@ -1,6 +1,6 @@
 //! What rqlite's clients and tools expect, row by row and parameter by parameter: each request, and the answer to it.
 
-use super::{ENDLESS, Scene, Server, WriteLock};
+use super::{ENDLESS, Fixture, Server, WriteLock};
 use quire_tests::hosts::stock;
 use quire_tests::http::{Answer, get, ok, post, request, snapshot};
 use serde_json::{Value, json};
@@ -22,8 +22,8 @@ fn value(text: &str) -> Value {
 }
 
 /// The eight examples of requests and their results.
-pub(super) fn bodies(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn bodies(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE doc(id INTEGER PRIMARY KEY, name TEXT, age INTEGER)"]"#);
     let execute = "/db/execute";
     for (path, body, expected) in [
@@ -105,13 +105,13 @@ pub(super) fn bodies(scene: &Scene) {
         let said = ok(at, path, body);
         assert_eq!(said, expected, "{path} {body}");
     }
-    assert_eq!(scene.count("SELECT count(*) FROM doc"), 2);
+    assert_eq!(fixture.count("SELECT count(*) FROM doc"), 2);
 }
 
 /// `pretty`, `timings`, `associative`, `blob_array`, `raft_index`, and values as they come out.
-pub(super) fn output(scene: &Scene) {
-    scene.execute(&["CREATE TABLE doc_output(id INTEGER PRIMARY KEY, age INTEGER)"]);
-    let at = scene.entry();
+pub(super) fn output(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE doc_output(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = fixture.entry();
     let pretty = get(at, "/db/query?pretty&q=SELECT%201%20AS%20one").body;
     assert!(pretty.lines().count() > 5 && pretty.contains("    \"results\": ["), "{pretty}");
     let timed =
@@ -143,37 +143,37 @@ pub(super) fn output(scene: &Scene) {
 }
 
 /// `timeout`, `db_timeout`, `retries`.
-pub(super) fn timeouts(scene: &Scene) {
-    scene.execute(&["CREATE TABLE doc_timeouts(id INTEGER PRIMARY KEY, age INTEGER)"]);
-    let at = scene.entry();
+pub(super) fn timeouts(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE doc_timeouts(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = fixture.entry();
     let endless =
         json!([format!("INSERT INTO doc_timeouts(age) {ENDLESS} SELECT max(n) FROM c")]).to_string();
     let limited = ok(at, "/db/execute?db_timeout=50ms", &endless);
     assert_eq!(limited, r#"{"results":[{"error":"execute timeout"}]}"#);
     // Another writer has the database for longer than the request has time.
-    let lock = WriteLock::take(&scene.leader);
+    let lock = WriteLock::take(&fixture.leader);
     let late =
         post(at, "/db/execute?timeout=300ms&retries=3", r#"["INSERT INTO doc_timeouts(id) VALUES(60)"]"#);
     assert_eq!((late.status, late.body.contains("nothing was changed")), (408, true), "{late:?}");
     drop(lock);
-    assert_eq!(scene.count("SELECT count(*) FROM doc_timeouts WHERE id = 60"), 0);
+    assert_eq!(fixture.count("SELECT count(*) FROM doc_timeouts WHERE id = 60"), 0);
 }
 
 /// `redirect`.
-pub(super) fn redirects(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn redirects(fixture: &Fixture) {
+    let at = &fixture.followers[0];
     for path in ["/db/execute?redirect", "/db/query?redirect", "/db/request?redirect&transaction"] {
         let answer = post(at, path, r#"["SELECT 1"]"#);
-        let location = format!("http://{}{path}", scene.leader);
+        let location = format!("http://{}{path}", fixture.leader);
         assert_eq!((answer.status, answer.header("location")), (301, Some(location.as_str())), "{path}");
-        assert_eq!(post(&scene.leader, path, r#"["SELECT 1"]"#).status, 200, "{path} at the leader");
+        assert_eq!(post(&fixture.leader, path, r#"["SELECT 1"]"#).status, 200, "{path} at the leader");
     }
 }
 
 /// `level`, `freshness`, `freshness_strict`, `linearizable_timeout`.
-pub(super) fn levels(scene: &Scene) {
+pub(super) fn levels(fixture: &Fixture) {
     let one = r#"{"results":[{"columns":["1"],"types":["integer"],"values":[[1]]}]}"#;
-    for address in scene.all() {
+    for address in fixture.all() {
         for query in [
             "",
             "level=none",
@@ -190,17 +190,17 @@ pub(super) fn levels(scene: &Scene) {
             assert_eq!(get(address, &format!("/db/query?{query}&q=SELECT%201")).body, one, "{query}");
         }
     }
-    let stale = get(&scene.followers[0], "/db/query?level=none&freshness=1ns&q=SELECT%201");
+    let stale = get(&fixture.followers[0], "/db/query?level=none&freshness=1ns&q=SELECT%201");
     assert_eq!((stale.status, stale.body.as_str()), (200, r#"{"results":[],"error":"stale read"}"#));
     for bad in ["level=none&freshness_strict", "level=linearizable&linearizable_timeout=soon"] {
-        assert_eq!(get(&scene.leader, &format!("/db/query?{bad}&q=SELECT%201")).status, 400, "{bad}");
+        assert_eq!(get(&fixture.leader, &format!("/db/query?{bad}&q=SELECT%201")).status, 400, "{bad}");
     }
 }
 
 /// `queue`, `wait`.
-pub(super) fn queues(scene: &Scene) {
-    scene.execute(&["CREATE TABLE doc_queued(id INTEGER PRIMARY KEY, age INTEGER)"]);
-    let at = scene.entry();
+pub(super) fn queues(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE doc_queued(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = fixture.entry();
     let number = |answer: &str| {
         let answer = value(answer);
         assert_eq!(answer["results"], json!([]), "{answer}");
@@ -210,13 +210,13 @@ pub(super) fn queues(scene: &Scene) {
     let second =
         number(&ok(at, "/db/execute?queue&wait&timeout=60s", r#"["INSERT INTO doc_queued(id) VALUES(71)"]"#));
     assert!(second > first);
-    assert_eq!(scene.count("SELECT count(*) FROM doc_queued WHERE id IN (70, 71)"), 2);
+    assert_eq!(fixture.count("SELECT count(*) FROM doc_queued WHERE id IN (70, 71)"), 2);
     assert_eq!(post(at, "/db/execute?queue", "[").status, 400);
 }
 
 /// `/nodes`, `/leader`, `/status`, `/debug/vars`, `/metrics`, OPTIONS, the version.
-pub(super) fn about_nodes(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn about_nodes(fixture: &Fixture) {
+    let at = &fixture.followers[0];
     let by_id = get(at, "/nodes?timeout=5s").json();
     let nodes = by_id.as_object().unwrap();
     assert_eq!(nodes.len(), 3);
@@ -227,14 +227,14 @@ pub(super) fn about_nodes(scene: &Scene) {
             keys,
             ["addr", "api_addr", "id", "leader", "name", "reachable", "time", "version", "voter"]
         );
-        assert_eq!(node["leader"], node["api_addr"] == format!("http://{}", scene.leader));
+        assert_eq!(node["leader"], node["api_addr"] == format!("http://{}", fixture.leader));
     }
     for query in ["ver=2", "ver=2&nonvoters"] {
         assert_eq!(get(at, &format!("/nodes?{query}")).json()["nodes"].as_array().unwrap().len(), 3);
     }
     assert_eq!(get(at, "/nodes?timeout=x").status, 400);
     let leader = get(at, "/leader").json();
-    assert_eq!(leader["api_addr"], format!("http://{}", scene.leader));
+    assert_eq!(leader["api_addr"], format!("http://{}", fixture.leader));
     let status = get(at, "/status").json();
     for (path, expected) in [
         ("/store/raft/state", json!("Follower")),
@@ -290,8 +290,8 @@ pub(super) fn about_nodes(scene: &Scene) {
 }
 
 /// `/readyz`: `noleader`, `sync`, `timeout`.
-pub(super) fn readiness(scene: &Scene) {
-    for address in scene.all() {
+pub(super) fn readiness(fixture: &Fixture) {
+    for address in fixture.all() {
         let lines = |query: &str| {
             let answer = get(address, &format!("/readyz?{query}"));
             assert_eq!(answer.status, 200, "{query}: {answer:?}");
@@ -301,13 +301,13 @@ pub(super) fn readiness(scene: &Scene) {
         assert_eq!(lines("noleader"), "[+]node ok\n[+]member ok\n[+]store ok\n");
         assert!(lines("sync&timeout=60s").contains("\n[+]sync ok\n"));
     }
-    assert_eq!(get(&scene.leader, "/readyz?timeout=x").status, 400);
+    assert_eq!(get(&fixture.leader, "/readyz?timeout=x").status, 400);
 }
 
 /// `/db/backup`: `fmt`, `tables`, `compress`, `vacuum`, `noleader`, `redirect`; `/db/load` takes what it gives.
-pub(super) fn backups(scene: &Scene) {
-    scene.execute(&["CREATE TABLE saved(x)", "INSERT INTO saved VALUES(1), (2)", "CREATE TABLE omitted(x)"]);
-    let at = &scene.followers[0];
+pub(super) fn backups(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE saved(x)", "INSERT INTO saved VALUES(1), (2)", "CREATE TABLE omitted(x)"]);
+    let at = &fixture.followers[0];
     let backup = |query: &str| {
         let answer = get(at, &format!("/db/backup?{query}"));
         assert_eq!(answer.status, 200, "{query}: {answer:?}");
@@ -323,9 +323,9 @@ pub(super) fn backups(scene: &Scene) {
     let script = backup("fmt=sql&tables=saved");
     assert!(script.body.contains("CREATE TABLE saved(") && !script.body.contains("omitted"), "{script:?}");
     let moved = get(at, "/db/backup?fmt=sql&redirect");
-    let location = format!("http://{}/db/backup?fmt=sql&redirect", scene.leader);
+    let location = format!("http://{}/db/backup?fmt=sql&redirect", fixture.leader);
     assert_eq!((moved.status, moved.header("location")), (301, Some(location.as_str())));
-    assert_eq!(get(&scene.leader, "/db/backup?fmt=sql&redirect").status, 200);
+    assert_eq!(get(&fixture.leader, "/db/backup?fmt=sql&redirect").status, 200);
     assert_eq!(get(at, "/db/backup?fmt=other").status, 400);
     let loaded = value(&ok(at, "/db/load?db=doc_copy", &script.body));
     assert_eq!((&loaded["database"], &loaded["kind"]), (&json!("doc_copy"), &json!("script")));
@@ -336,13 +336,13 @@ pub(super) fn backups(scene: &Scene) {
 }
 
 /// `/snapshot`: `trailing_logs`; 204 where there is nothing new.
-pub(super) fn snapshots(scene: &Scene) {
-    scene.execute(&["CREATE TABLE doc_snapshot(id INTEGER PRIMARY KEY, age INTEGER)"]);
-    let at = &scene.followers[1];
+pub(super) fn snapshots(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE doc_snapshot(id INTEGER PRIMARY KEY, age INTEGER)"]);
+    let at = &fixture.followers[1];
     ok(at, "/db/execute", r#"["INSERT INTO doc_snapshot(id) VALUES(80)"]"#);
-    scene.cluster().wait_applied("main");
+    fixture.cluster().wait_applied("main");
     let take = |query: &str| snapshot(at, query);
-    scene.wait("a snapshot, and nothing new after it", || {
+    fixture.wait("a snapshot, and nothing new after it", || {
         let answer = take("");
         assert!(matches!(answer.status, 200 | 204) && answer.body.is_empty(), "{answer:?}");
         answer.status == 204
@@ -353,28 +353,28 @@ pub(super) fn snapshots(scene: &Scene) {
     assert_eq!(take("?trailing_logs=x").status, 400);
     assert_eq!(get(at, "/snapshot").status, 405);
     // It is as before.
-    assert_eq!(scene.count("SELECT count(*) FROM doc_snapshot WHERE id = 80"), 1);
+    assert_eq!(fixture.count("SELECT count(*) FROM doc_snapshot WHERE id = 80"), 1);
 }
 
 /// `/` and `/console/`.
-pub(super) fn pages(scene: &Scene) {
-    let root = get(&scene.leader, "/");
+pub(super) fn pages(fixture: &Fixture) {
+    let root = get(&fixture.leader, "/");
     assert_eq!((root.status, root.header("location")), (303, Some("/console/")));
-    let page = get(&scene.leader, "/console/");
+    let page = get(&fixture.leader, "/console/");
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.contains("script-src 'self'") && !policy.contains("unsafe"), "{policy}");
-    let script = get(&scene.leader, "/console/main.js");
+    let script = get(&fixture.leader, "/console/main.js");
     assert_eq!((script.status, script.header("content-type")), (200, Some("text/javascript; charset=utf-8")));
-    assert_eq!(get(&scene.leader, "/console/nothing.js").status, 404);
-    let session = get(&scene.leader, "/console/session").json();
+    assert_eq!(get(&fixture.leader, "/console/nothing.js").status, 404);
+    let session = get(&fixture.leader, "/console/session").json();
     assert_eq!((&session["user"], &session["permissions"]), (&Value::Null, &json!(["all"])), "{session}");
-    assert_eq!(session["nodes"].as_array().map(Vec::len), Some(scene.all().count()), "{session}");
+    assert_eq!(session["nodes"].as_array().map(Vec::len), Some(fixture.all().count()), "{session}");
 }
 
 /// The console cut statements at line ends: `DELETE FROM orders` emptied the table before its `WHERE` was seen, and the lines
 /// of a text value ran as SQL.
-pub(super) fn statements_end_where_sqlite_ends_them(scene: &Scene) {
+pub(super) fn statements_end_where_sqlite_ends_them(fixture: &Fixture) {
     let sql = "CREATE TABLE console(id INTEGER PRIMARY KEY, note TEXT);
         INSERT INTO console VALUES (9007199254740993, 'to do:
 buy milk;
@@ -388,7 +388,7 @@ sleep'), (2, 'x');
         END;
         SELECT id, note FROM console; DROP TABLE console";
     let text = ["Content-Type: text/plain"];
-    for at in scene.all() {
+    for at in fixture.all() {
         let answer = request(at, "POST", "/db/request?split", &text, sql.as_bytes()).unwrap();
         let note = "to do:\nbuy milk;\nDELETE FROM console;\nsleep";
         let read = json!({ "columns": ["id", "note"], "types": ["integer", "text"], "values": [[9007199254740993_i64, note]] });
@@ -398,8 +398,8 @@ sleep'), (2, 'x');
 }
 
 /// What is wrong with a request decides on its status.
-pub(super) fn codes(scene: &Scene) {
-    let at = &scene.leader;
+pub(super) fn codes(fixture: &Fixture) {
+    let at = &fixture.leader;
     for (method, path, body, status) in [
         ("POST", "/db/execute", "{", 400),
         ("POST", "/db/execute", "[]", 400),
@@ -421,13 +421,13 @@ pub(super) fn codes(scene: &Scene) {
 }
 
 /// `text/plain`, the order of keys, who served, and a queue that waits in vain.
-pub(super) fn texts(scene: &Scene) {
+pub(super) fn texts(fixture: &Fixture) {
     let plain = |at: &str, path: &str, sql: &str| {
         let answer = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
         assert_eq!(answer.status, 200, "{path} {sql}: {answer:?}");
         answer
     };
-    let at = scene.entry();
+    let at = fixture.entry();
     for (path, sql, expected) in [
         ("/db/execute", "CREATE TABLE doc_text(id INTEGER PRIMARY KEY, x)", r#"{"results":[{}]}"#),
         (
@@ -449,9 +449,9 @@ pub(super) fn texts(scene: &Scene) {
         assert_eq!(plain(at, path, sql).body, expected, "{path} {sql}");
     }
     let write = plain(at, "/db/execute", "UPDATE doc_text SET x = 3");
-    assert_eq!(write.header("x-rqlite-served-by"), (*at != scene.leader).then_some(scene.leader.as_str()));
+    assert_eq!(write.header("x-rqlite-served-by"), (*at != fixture.leader).then_some(fixture.leader.as_str()));
     assert!(write.header("x-rqlite-version").is_some_and(|version| version.starts_with("v10.")), "{write:?}");
-    let there = plain(&scene.leader, "/db/execute", "UPDATE doc_text SET x = 4");
+    let there = plain(&fixture.leader, "/db/execute", "UPDATE doc_text SET x = 4");
     assert_eq!(there.header("x-rqlite-served-by"), None);
     let body =
         r#"["INSERT INTO doc_text(x) VALUES(5)","SELECT x FROM doc_text WHERE id = 3","SELECT * FROM bar"]"#;
@@ -464,7 +464,7 @@ pub(super) fn texts(scene: &Scene) {
         rest = after;
     }
     // Another writer has the database for longer than that.
-    let lock = WriteLock::take(&scene.leader);
+    let lock = WriteLock::take(&fixture.leader);
     let late = post(at, "/db/execute?queue&wait&timeout=300ms", r#"["UPDATE doc_text SET x = 7"]"#);
     assert_eq!((late.status, late.body.as_str()), (408, "timeout\n"));
     drop(lock);
@@ -472,8 +472,8 @@ pub(super) fn texts(scene: &Scene) {
 }
 
 /// `/db/list`, `/db/create`, `/db/drop`.
-pub(super) fn databases(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn databases(fixture: &Fixture) {
+    let at = fixture.entry();
     let created = value(&ok(at, "/db/create?db=doc_more&page_size=8192", ""));
     assert_eq!(created, json!({ "name": "doc_more", "id": created["id"], "page_size": 8192 }));
     for (path, status) in [
@@ -494,25 +494,25 @@ pub(super) fn databases(scene: &Scene) {
     let dropped = value(&ok(at, &format!("/db/drop?db=doc_more&id={}", created["id"]), ""));
     assert_eq!(dropped, json!({ "name": "doc_more", "id": created["id"] }));
     let is_gone = || !listed().to_string().contains("doc_more");
-    scene.wait("it to be gone", is_gone);
+    fixture.wait("it to be gone", is_gone);
     assert_eq!(post(at, "/db/query?db=doc_more", r#"["SELECT 1"]"#).status, 404);
 }
 
 /// `/leader`: POST with `id` and `wait`.
-pub(super) fn leads(scene: &Scene) {
-    let leader = || get(&scene.leader, "/leader").json()["id"].clone();
+pub(super) fn leads(fixture: &Fixture) {
+    let leader = || get(&fixture.leader, "/leader").json()["id"].clone();
     let first = leader();
-    let nodes = get(&scene.leader, "/nodes").json();
+    let nodes = get(&fixture.leader, "/nodes").json();
     let other = nodes.as_object().unwrap().keys().find(|id| first != id.as_str()).unwrap();
     for id in [json!(other), first] {
         let body = json!({ "id": id }).to_string();
         // Refused for as long as that voter doesn't answer.
         let hand_over = || {
-            let answer = post(&scene.leader, "/leader?wait&timeout=20s", &body);
+            let answer = post(&fixture.leader, "/leader?wait&timeout=20s", &body);
             answer.status == 200 || leader() == id
         };
-        scene.wait("the lead to be handed over", hand_over);
-        scene.cluster().leader();
+        fixture.wait("the lead to be handed over", hand_over);
+        fixture.cluster().leader();
         assert_eq!(leader(), id);
     }
 }

@@ -1,7 +1,7 @@
 //! What lies between the rows of the document: what is in every answer, bad input in each place where there can be some, and
 //! clients that are slow or leave.
 
-use super::{ENDLESS, Scene, WriteLock};
+use super::{ENDLESS, Fixture, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
 use quire_tests::{http, patience};
 use serde_json::{Value, json};
@@ -15,8 +15,8 @@ single_node_tests!(headers, urls, within_batches, whole_transactions, outside, t
 const TEXT: &[&str] = &["Content-Type: text/plain"];
 
 /// The version is in every answer, results are JSON, errors text or JSON.
-pub(super) fn headers(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn headers(fixture: &Fixture) {
+    let at = fixture.entry();
     let json = "application/json; charset=utf-8";
     let text = "text/plain; charset=utf-8";
     for (method, path, headers, body, status, kind) in [
@@ -49,9 +49,9 @@ pub(super) fn headers(scene: &Scene) {
 }
 
 /// SQL in a URL.
-pub(super) fn urls(scene: &Scene) {
-    scene.execute(&["CREATE TABLE urls(x)"]);
-    let at = scene.entry();
+pub(super) fn urls(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE urls(x)"]);
+    let at = fixture.entry();
     for (sql, why) in [
         ("SELECT%20'%FF'", "the SQL is not UTF-8"),
         ("SELECT%201%00", "a NUL character"),
@@ -72,8 +72,8 @@ pub(super) fn urls(scene: &Scene) {
 /// A body of more than 64 MiB whose length nobody has said.
 #[test]
 fn unending() {
-    let scene = &Scene::single();
-    let mut stream = TcpStream::connect(&scene.leader).unwrap();
+    let fixture = &Fixture::single();
+    let mut stream = TcpStream::connect(&fixture.leader).unwrap();
     write!(stream, "POST /db/execute HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n").unwrap();
     write!(stream, "Connection: close\r\n\r\n").unwrap();
     let chunk = [b"100000\r\n".as_slice(), &[b' '; 1 << 20], b"\r\n"].concat();
@@ -85,12 +85,12 @@ fn unending() {
         // What came after the answer was not read: the connection is reset, and the answer may be lost.
         Err(why) => assert_eq!(why.kind(), std::io::ErrorKind::ConnectionReset, "{why}"),
     }
-    ok(&scene.leader, "/db/query", r#"["SELECT 1"]"#);
+    ok(&fixture.leader, "/db/query", r#"["SELECT 1"]"#);
 }
 
 /// A request that has one end of a transaction alone doesn't run. An end too many that undoes nothing is an error in its place.
-pub(super) fn within_batches(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn within_batches(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]"#);
     let refused = "transactions can't be begun or ended by a statement unless its request has both ends: use the \
                    parameter transaction, or POST /tx";
@@ -115,12 +115,12 @@ pub(super) fn within_batches(scene: &Scene) {
         let answer = request(at, "POST", path, TEXT, one.as_bytes()).unwrap().json();
         assert_eq!(answer["results"], json!([error]), "{path} {one}");
     }
-    assert_eq!(scene.rows("SELECT count(*), max(id) FROM edge"), json!([[6, 12]]));
+    assert_eq!(fixture.rows("SELECT count(*), max(id) FROM edge"), json!([[6, 12]]));
 }
 
 /// BEGIN was refused in its place, and what came before the ROLLBACK was committed.
-pub(super) fn whole_transactions(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn whole_transactions(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE acct(id INTEGER PRIMARY KEY, v INT CHECK (v >= 0))"]"#);
     ok(at, "/db/execute", r#"["INSERT INTO acct VALUES(1, 100), (2, 200)"]"#);
     let both = ["UPDATE acct SET v=v+150 WHERE id=2", "UPDATE acct SET v=v-150 WHERE id=1"];
@@ -143,7 +143,7 @@ pub(super) fn whole_transactions(scene: &Scene) {
     ] {
         let said = ok(at, path, &body.to_string());
         assert_eq!(said.matches("\"error\"").count(), errors, "{path} {body}: {said}");
-        assert_eq!(scene.rows("SELECT v FROM acct"), json!([[100], [200]]), "{path} {body}");
+        assert_eq!(fixture.rows("SELECT v FROM acct"), json!([[100], [200]]), "{path} {body}");
     }
     let lost =
         json!(["SAVEPOINT a", "INSERT OR ROLLBACK INTO acct VALUES(1, 1)", both[0], "RELEASE a", "SELECT 1"]);
@@ -162,16 +162,16 @@ pub(super) fn whole_transactions(scene: &Scene) {
     ];
     let said = ok(at, "/db/execute", &json!(keys).to_string());
     assert_eq!(said.matches("FOREIGN KEY constraint failed").count(), 1, "{said}");
-    assert_eq!(scene.rows("SELECT count(*) FROM child"), json!([[1]]));
+    assert_eq!(fixture.rows("SELECT count(*) FROM child"), json!([[1]]));
 }
 
 /// The schema is changed by nothing but statements that are there for it.
 #[test]
 fn schemas() {
-    let scene = &Scene::single();
-    scene.execute(&["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]);
-    let at = &scene.leader;
-    let before = scene.rows("SELECT group_concat(sql) FROM sqlite_schema");
+    let fixture = &Fixture::single();
+    fixture.execute(&["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]);
+    let at = &fixture.leader;
+    let before = fixture.rows("SELECT group_concat(sql) FROM sqlite_schema");
     let text = "UPDATE sqlite_schema SET sql = 'x' WHERE name = 'edge'";
     for sql in [
         "PRAGMA writable_schema",
@@ -199,15 +199,15 @@ fn schemas() {
             assert_eq!(results[0]["error"].is_null(), looks, "{path} {sql}: {answer:?}");
         }
     }
-    assert_eq!(scene.rows("SELECT group_concat(sql) FROM sqlite_schema"), before);
-    assert_eq!(scene.rows("PRAGMA integrity_check"), json!([["ok"]]));
+    assert_eq!(fixture.rows("SELECT group_concat(sql) FROM sqlite_schema"), before);
+    assert_eq!(fixture.rows("PRAGMA integrity_check"), json!([["ok"]]));
 }
 
 /// No file but the database's is read or written, and no code is loaded.
-pub(super) fn outside(scene: &Scene) {
-    let escaped = scene.dir().join("outside.db");
+pub(super) fn outside(fixture: &Fixture) {
+    let escaped = fixture.dir().join("outside.db");
     let path = escaped.display();
-    let existing = scene.dir().join("existing.csv");
+    let existing = fixture.dir().join("existing.csv");
     std::fs::write(&existing, "a,b\n").unwrap();
     let existing = existing.display();
     for sql in [
@@ -217,11 +217,11 @@ pub(super) fn outside(scene: &Scene) {
         format!("ATTACH '{path}' || '' AS x"),
         "ATTACH '' AS x".to_owned(),
         "ATTACH ':memory:' AS x".to_owned(),
-        format!("ATTACH '{}/node1/../main.db' AS x", scene.dir().display()),
+        format!("ATTACH '{}/node1/../main.db' AS x", fixture.dir().display()),
         format!("VACUUM INTO '{path}'"),
         format!("VACUUM main INTO '{path}'"),
-        format!("PRAGMA temp_store_directory='{}'", scene.dir().display()),
-        format!("PRAGMA data_store_directory='{}'", scene.dir().display()),
+        format!("PRAGMA temp_store_directory='{}'", fixture.dir().display()),
+        format!("PRAGMA data_store_directory='{}'", fixture.dir().display()),
         format!("SELECT load_extension('{existing}')"),
         format!("SELECT load_extension('{existing}', 'main')"),
         "CREATE VIEW v AS SELECT load_extension('x')".to_owned(),
@@ -230,7 +230,7 @@ pub(super) fn outside(scene: &Scene) {
         "SELECT fts3_tokenizer('simple')".to_owned(),
         format!("CREATE VIRTUAL TABLE csv_file USING csv(filename='{existing}')"),
     ] {
-        for address in scene.all() {
+        for address in fixture.all() {
             for kind in ["/db/execute", "/db/query", "/db/request"] {
                 let answer = post(address, kind, &json!([sql]).to_string());
                 let error = answer.json()["results"][0]["error"].is_string();
@@ -250,7 +250,7 @@ pub(super) fn outside(scene: &Scene) {
     for sql in ["SELECT fts3_tokenizer(?)", "SELECT fts3_tokenizer('mine', ?)"] {
         let body = json!([[sql, [1, 2, 3, 4, 5, 6, 7, 8]]]).to_string();
         for kind in ["/db/execute", "/db/query", "/db/request"] {
-            let answer = post(&scene.leader, kind, &body).json();
+            let answer = post(&fixture.leader, kind, &body).json();
             let error = "the function fts3_tokenizer can't be used over HTTP";
             assert_eq!(answer["results"], json!([{ "error": error }]), "{kind} {sql}");
         }
@@ -258,12 +258,12 @@ pub(super) fn outside(scene: &Scene) {
 }
 
 /// A write whose rows exceeded the limit was answered by an error, and committed: a client that tried again had them twice.
-pub(super) fn answers_that_are_too_large(scene: &Scene) {
-    ok(&scene.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
+pub(super) fn answers_that_are_too_large(fixture: &Fixture) {
+    ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
     let insert = "INSERT INTO large VALUES(1),(2) RETURNING hex(zeroblob(10000000))";
     let text = format!("INSERT INTO large VALUES(3); {insert}");
     let bodies = [json!([insert]), json!([text]), json!(["PRAGMA busy_timeout=5", insert])];
-    for (n, at) in scene.all().enumerate() {
+    for (n, at) in fixture.all().enumerate() {
         for (m, path) in ["/db/execute", "/db/request", "/db/execute?transaction"].iter().enumerate() {
             // Each answer has 40 MB: of node, path and body, any two come together once.
             let body = &bodies[(n + m) % bodies.len()];
@@ -272,19 +272,19 @@ pub(super) fn answers_that_are_too_large(scene: &Scene) {
             let error = results.as_array().unwrap().last().unwrap()["error"].clone();
             let error = error.as_str().unwrap_or_default();
             assert!(error.contains("exceed 32 MiB"), "{path} {body}: {}", &answer.body[..200]);
-            assert_eq!(scene.count("SELECT count(*) FROM large"), 0, "{path} {body}");
+            assert_eq!(fixture.count("SELECT count(*) FROM large"), 0, "{path} {body}");
         }
     }
-    let small = ok(&scene.leader, "/db/execute", r#"["INSERT INTO large VALUES(1) RETURNING x"]"#);
+    let small = ok(&fixture.leader, "/db/execute", r#"["INSERT INTO large VALUES(1) RETURNING x"]"#);
     assert_eq!(small, r#"{"results":[{"columns":["x"],"types":["integer"],"values":[[1]]}]}"#);
-    assert_eq!(scene.count("SELECT count(*) FROM large"), 1);
+    assert_eq!(fixture.count("SELECT count(*) FROM large"), 1);
 }
 
 /// Clients that read slowly get all of their results, though their time is over by then, and keep nobody else from reading.
 #[test]
 fn slow_readers() {
-    let scene = &Scene::single();
-    let at = &scene.leader;
+    let fixture = &Fixture::single();
+    let at = &fixture.leader;
     let body = json!([format!("{ENDLESS} SELECT hex(zeroblob(4000)) FROM c LIMIT 1000")]).to_string();
     // Long enough for a busy machine to make all 128 MB of them.
     let ask = |_| {
@@ -315,22 +315,22 @@ fn slow_readers() {
 }
 
 /// A write waited for a long one, before it or in the same transaction, however short its time was.
-pub(super) fn times_out_behind_others(scene: &Scene) {
-    ok(&scene.leader, "/db/execute", r#"["CREATE TABLE queue(x)"]"#);
+pub(super) fn times_out_behind_others(fixture: &Fixture) {
+    ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE queue(x)"]"#);
     let endless = json!([format!("INSERT INTO queue {ENDLESS} SELECT max(n) FROM c")]);
     // The endless write is first in line, and runs until its client leaves.
-    let lock = WriteLock::take(&scene.leader);
-    let long = send(&scene.leader, "/db/execute?timeout=1h", &endless);
-    scene.wait_for_blocked_writer();
+    let lock = WriteLock::take(&fixture.leader);
+    let long = send(&fixture.leader, "/db/execute?timeout=1h", &endless);
+    fixture.wait_for_blocked_writer();
     drop(lock);
-    for at in scene.all() {
+    for at in fixture.all() {
         let late = post(at, "/db/execute?timeout=1s", r#"["INSERT INTO queue VALUES(1)"]"#);
         assert_eq!(late.status, 408, "{late:?}");
         assert!(late.body.contains("nothing was changed"), "{late:?}");
     }
     drop(long);
-    scene.execute(&["INSERT INTO queue VALUES(2)"]);
-    assert_eq!(scene.rows("SELECT x FROM queue"), json!([[2]]), "one of those that were late has run");
+    fixture.execute(&["INSERT INTO queue VALUES(2)"]);
+    assert_eq!(fixture.rows("SELECT x FROM queue"), json!([[2]]), "one of those that were late has run");
 }
 
 /// Sends a request, whose answer is for nobody.
@@ -344,31 +344,31 @@ fn send(address: &str, path: &str, body: &Value) -> TcpStream {
 }
 
 /// A write that nobody waits for any more ends, and those behind it go on; wherever it came in.
-pub(super) fn gone(scene: &Scene) {
-    let at = &scene.leader;
-    scene.execute(&["CREATE TABLE abandoned(id INTEGER PRIMARY KEY)", "INSERT INTO abandoned VALUES(1)"]);
+pub(super) fn gone(fixture: &Fixture) {
+    let at = &fixture.leader;
+    fixture.execute(&["CREATE TABLE abandoned(id INTEGER PRIMARY KEY)", "INSERT INTO abandoned VALUES(1)"]);
     let numbers = |line: &str| get(at, "/metrics").body.contains(&format!("{line}\n"));
     let holds_up = |n: u8| numbers(&format!("quire_db_waiting_writers{{db=\"main\"}} {n}"));
-    let count = || scene.count("SELECT count(*) FROM abandoned");
+    let count = || fixture.count("SELECT count(*) FROM abandoned");
     let endless = format!("INSERT INTO abandoned {ENDLESS} SELECT max(n) FROM c");
-    for (n, address) in scene.all().enumerate() {
+    for (n, address) in fixture.all().enumerate() {
         for (m, sql) in [endless.clone(), format!("PRAGMA foreign_keys=ON; {endless}")].iter().enumerate() {
             let before = count();
             assert!(before > 0);
             // It begins when another writer, and then one behind it, can be seen to wait.
             let lock = WriteLock::take(at);
             let left = send(address, "/db/execute?timeout=1h", &json!(["DELETE FROM abandoned", sql]));
-            scene.wait("it to wait", || holds_up(1));
+            fixture.wait("it to wait", || holds_up(1));
             let row = 1000 + 10 * n + m;
             let insert = json!([format!("INSERT INTO abandoned VALUES({row})")]).to_string();
             thread::scope(|scope| {
                 let behind = scope.spawn(|| ok(at, "/db/execute?timeout=80s", &insert));
                 let waits = || numbers("quire_http_waiting_requests{db=\"main\"} 1");
-                scene.wait("a write to wait for it", waits);
+                fixture.wait("a write to wait for it", waits);
                 drop(lock);
                 // Alone on its connection, what came before is committed by itself.
                 let runs = || if m == 0 { holds_up(0) } else { count() == 0 };
-                scene.wait("it to run", runs);
+                fixture.wait("it to run", runs);
                 drop(left);
                 let done = json!({ "results": [{ "last_insert_id": row, "rows_affected": 1 }] });
                 assert_eq!(behind.join().unwrap(), done.to_string(), "{address} {sql}");
@@ -379,9 +379,9 @@ pub(super) fn gone(scene: &Scene) {
 }
 
 /// The same within a transaction: a read ends alone, a write takes it along.
-pub(super) fn gone_from_transactions(scene: &Scene) {
-    let at = &scene.followers[0];
-    scene.execute(&["CREATE TABLE abandoned_tx(id INTEGER PRIMARY KEY)"]);
+pub(super) fn gone_from_transactions(fixture: &Fixture) {
+    let at = &fixture.followers[0];
+    fixture.execute(&["CREATE TABLE abandoned_tx(id INTEGER PRIMARY KEY)"]);
     let read = json!([format!("{ENDLESS} SELECT max(n) FROM c")]);
     let write = json!([format!("INSERT INTO abandoned_tx {ENDLESS} SELECT max(n) FROM c")]);
     for (body, status) in [(read, 200), (write, 404)] {
@@ -398,15 +398,15 @@ pub(super) fn gone_from_transactions(scene: &Scene) {
             left.set_nonblocking(true).unwrap();
             // If it came just while the other one was looked at.
             let is_refused = || left.peek(&mut [0]).is_ok();
-            scene.wait("it to be at work", || is_refused() || is_at_work());
+            fixture.wait("it to be at work", || is_refused() || is_at_work());
             if !is_refused() {
                 break left;
             }
         };
         drop(left);
         let is_over = || post(at, &path, r#"["SELECT 1"]"#).status == status;
-        scene.wait("it to end", is_over);
+        fixture.wait("it to end", is_over);
         assert_eq!(post(at, &format!("/tx/{id}/rollback"), "").status, status, "{body}");
     }
-    ok(&scene.leader, "/db/execute", r#"["DELETE FROM abandoned_tx"]"#);
+    ok(&fixture.leader, "/db/execute", r#"["DELETE FROM abandoned_tx"]"#);
 }

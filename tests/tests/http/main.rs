@@ -14,7 +14,7 @@ macro_rules! single_node_tests {
             $(
                 #[test]
                 fn $case() {
-                    super::$case(&crate::Scene::single());
+                    super::$case(&crate::Fixture::single());
                 }
             )+
         }
@@ -27,14 +27,14 @@ mod edges;
 mod foreign_keys;
 mod parameters;
 mod rqlite;
-mod scene;
+mod fixture;
 mod server;
 mod statements;
 mod three_nodes;
 mod transactions;
 mod truth;
 
-use scene::{Scene, WriteLock};
+use fixture::{Fixture, WriteLock};
 use server::Server;
 
 const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c)";

@@ -1,6 +1,6 @@
 //! Parameters of statements and requests, as rqlite's clients use them.
 
-use super::Scene;
+use super::Fixture;
 use quire_tests::http::{get, ok, post};
 use serde_json::{Value, json};
 
@@ -11,52 +11,52 @@ fn json_of(text: &str) -> Value {
 }
 
 /// Some clients send BLOBs as SQL writes them; a node that forwards or queues the write sends them on.
-pub(super) fn blobs_as_literals(scene: &Scene) {
-    ok(&scene.leader, "/db/execute", r#"["CREATE TABLE literals(n INTEGER PRIMARY KEY, x)"]"#);
-    for address in scene.all() {
+pub(super) fn blobs_as_literals(fixture: &Fixture) {
+    ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE literals(n INTEGER PRIMARY KEY, x)"]"#);
+    for address in fixture.all() {
         for path in ["/db/execute", "/db/request", "/db/execute?queue&wait"] {
             let body = r#"[["INSERT INTO literals(x) VALUES(?)","x'6869'"],["INSERT INTO literals(x) VALUES(:x)",{"x":"X'6869'"}]]"#;
             ok(address, path, body);
         }
     }
-    let rows = 6 * scene.all().count();
-    assert_eq!(scene.rows("SELECT count(*), x = x'6869' FROM literals GROUP BY 2"), json!([[rows, 1]]));
+    let rows = 6 * fixture.all().count();
+    assert_eq!(fixture.rows("SELECT count(*), x = x'6869' FROM literals GROUP BY 2"), json!([[rows, 1]]));
     for path in ["/db/execute?exact", "/db/execute?exact&queue&wait"] {
-        ok(scene.entry(), path, r#"[["INSERT INTO literals(x) VALUES(?)","x'6869'"]]"#);
+        ok(fixture.entry(), path, r#"[["INSERT INTO literals(x) VALUES(?)","x'6869'"]]"#);
     }
     let texts = "SELECT count(*) FROM literals WHERE x = 'x''6869'''";
-    assert_eq!(scene.rows(texts), json!([[2]]), "exact keeps texts");
+    assert_eq!(fixture.rows(texts), json!([[2]]), "exact keeps texts");
 }
 
-pub(super) fn columns_with_their_tables(scene: &Scene) {
+pub(super) fn columns_with_their_tables(fixture: &Fixture) {
     let make = [
         "CREATE TABLE makers(id INTEGER PRIMARY KEY, name TEXT)",
         "CREATE TABLE parts(id INTEGER PRIMARY KEY, maker INTEGER)",
         "INSERT INTO makers VALUES(1,'a')",
         "INSERT INTO parts VALUES(7,1)",
     ];
-    ok(&scene.leader, "/db/execute", &json!(make).to_string());
+    ok(&fixture.leader, "/db/execute", &json!(make).to_string());
     let join =
         r#"["SELECT makers.*, p.id, count(*) AS n FROM makers JOIN parts AS p ON p.maker = makers.id"]"#;
     for path in ["/db/query?qualify_columns", "/db/request?qualify_columns"] {
-        let found = json_of(&ok(scene.entry(), path, join));
+        let found = json_of(&ok(fixture.entry(), path, join));
         assert_eq!(found["results"][0]["columns"], json!(["makers.id", "makers.name", "parts.id", "n"]));
-        let found = json_of(&ok(&scene.leader, &format!("{path}&associative"), join));
+        let found = json_of(&ok(&fixture.leader, &format!("{path}&associative"), join));
         let row = json!({ "makers.id": 1, "makers.name": "a", "parts.id": 7, "n": 1 });
         assert_eq!(found["results"][0]["rows"], json!([row]));
     }
 }
 
 /// A write that waits, with nothing to write, waits for what is queued. Its number says so, too.
-pub(super) fn flushed_queues(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn flushed_queues(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE flushed(x)"]"#);
     for (nothing, rows) in [("[]", 20), ("null", 40), ("", 60)] {
         for _ in 0..20 {
             ok(at, "/db/execute?queue", r#"["INSERT INTO flushed VALUES(1)"]"#);
         }
         let number = json_of(&ok(at, "/db/execute?queue&wait", nothing))["sequence_number"].as_u64();
-        assert_eq!(scene.count("SELECT count(*) FROM flushed"), rows, "{nothing:?}");
+        assert_eq!(fixture.count("SELECT count(*) FROM flushed"), rows, "{nothing:?}");
         let written = get(at, "/status?key=http.queue._default.sequence_number").json();
         assert_eq!(written.as_u64(), number);
     }

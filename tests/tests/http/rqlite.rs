@@ -1,13 +1,13 @@
 //! What tools made for rqlite rely on, beyond what its documents say.
 
-use super::Scene;
+use super::Fixture;
 use quire_tests::http::{get, ok, post, request};
 use serde_json::json;
 
 single_node_tests!(small_things, answers, numbers, loads);
 
-pub(super) fn small_things(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn small_things(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE small(x)"]"#);
     let plan = ok(at, "/db/query", r#"["EXPLAIN QUERY PLAN INSERT INTO small SELECT * FROM small"]"#);
     assert!(plan.contains("SCAN small"), "{plan}");
@@ -27,8 +27,8 @@ pub(super) fn small_things(scene: &Scene) {
 }
 
 /// Needs a process, whose command line is a node's.
-pub(super) fn debug_vars(scene: &Scene) {
-    let at = &scene.followers[0];
+pub(super) fn debug_vars(fixture: &Fixture) {
+    let at = &fixture.followers[0];
     let executions = || get(at, "/debug/vars").json()["http"]["executions"].as_u64().unwrap();
     let before = executions();
     ok(at, "/db/execute", r#"["CREATE TABLE counted(x)"]"#);
@@ -37,8 +37,8 @@ pub(super) fn debug_vars(scene: &Scene) {
 }
 
 /// What rqlite's own tests ask a node, and the answers that they take, byte for byte.
-pub(super) fn answers(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn answers(fixture: &Fixture) {
+    let at = fixture.entry();
     let (execute, query, unified) = ("/db/execute", "/db/query", "/db/request");
     for (path, body, expected) in [
         (execute, r#"["CREATE TABLE tool(id INTEGER NOT NULL PRIMARY KEY, desc TEXT, made BLOB)"]"#, "[{}]"),
@@ -107,7 +107,7 @@ pub(super) fn answers(scene: &Scene) {
     ok(at, "/db/execute?queue", r#"["INSERT INTO tool(id) VALUES(52)"]"#);
     // Whoever waits for nothing waits for what is queued.
     assert!(ok(at, "/db/execute?queue&wait", "null").starts_with(r#"{"results":[],"sequence_number":"#));
-    assert_eq!(scene.count("SELECT count(*) FROM tool"), 3);
+    assert_eq!(fixture.count("SELECT count(*) FROM tool"), 3);
     ok(at, execute, r#"["CREATE TABLE bare (name text)"]"#);
     let script = get(at, "/db/backup?fmt=sql&tables=bare").body;
     let expected = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nCREATE TABLE bare (name text);\nCOMMIT;\n";
@@ -115,8 +115,8 @@ pub(super) fn answers(scene: &Scene) {
 }
 
 /// Numbers that JSON has and SQLite hasn't, and the other way round.
-pub(super) fn numbers(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn numbers(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE number(sent TEXT, stored)"]"#);
     for (sent, kind, stored) in [
         ("9e999", "real", r#""9e999""#),
@@ -141,8 +141,8 @@ pub(super) fn numbers(scene: &Scene) {
 }
 
 /// rqlite's shell takes a load for a failure whose answer has no results.
-pub(super) fn loads(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn loads(fixture: &Fixture) {
+    let at = fixture.entry();
     let script = "CREATE TABLE a(x);\nINSERT INTO a VALUES(1),(2);\n";
     for (path, ids) in [("/db/load?db=loaded", 2), ("/db/load?db=loaded", 4)] {
         let script = if ids == 2 { script.to_owned() } else { script.replace("CREATE TABLE a(x);", "") };

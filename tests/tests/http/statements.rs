@@ -1,6 +1,6 @@
 //! Statements: writes and reads, alone and in company.
 
-use super::{ENDLESS, Scene};
+use super::{ENDLESS, Fixture};
 use quire_tests::http::{get, ok, post, request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -12,35 +12,35 @@ single_node_tests!(
     settings_end_with_their_request
 );
 
-pub(super) fn writes_anywhere(scene: &Scene) {
+pub(super) fn writes_anywhere(fixture: &Fixture) {
     let create = r#"["CREATE TABLE foo (id INTEGER NOT NULL PRIMARY KEY, name TEXT, age INTEGER)"]"#;
-    assert_eq!(ok(&scene.leader, "/db/execute", create), r#"{"results":[{}]}"#);
+    assert_eq!(ok(&fixture.leader, "/db/execute", create), r#"{"results":[{}]}"#);
     let insert = r#"["INSERT INTO foo(name) VALUES(\"fiona\")"]"#;
-    for (n, address) in scene.all().enumerate() {
+    for (n, address) in fixture.all().enumerate() {
         let answer = post(address, "/db/execute", insert);
         let expected = format!(r#"{{"results":[{{"last_insert_id":{},"rows_affected":1}}]}}"#, n + 1);
         assert_eq!((answer.status, answer.body.as_str()), (200, expected.as_str()));
         assert!(answer.header("x-rqlite-version").unwrap().starts_with('v'));
         let by = answer.header("x-rqlite-served-by");
-        assert_eq!(by, (n > 0).then_some(scene.leader.as_str()), "{answer:?}");
+        assert_eq!(by, (n > 0).then_some(fixture.leader.as_str()), "{answer:?}");
     }
-    let answer = post(&scene.followers[0], "/db/execute?redirect&pretty", insert);
-    let location = format!("http://{}/db/execute?redirect&pretty", scene.leader);
+    let answer = post(&fixture.followers[0], "/db/execute?redirect&pretty", insert);
+    let location = format!("http://{}/db/execute?redirect&pretty", fixture.leader);
     assert_eq!((answer.status, answer.header("location")), (301, Some(location.as_str())));
-    let answer = post(&scene.followers[0], "/db/execute?raft_index", insert).json();
+    let answer = post(&fixture.followers[0], "/db/execute?raft_index", insert).json();
     assert!(answer["raft_index"].as_u64().unwrap() > 0, "{answer}");
     let text = ["Content-Type: text/plain"];
     let sql = b"INSERT INTO foo(name) VALUES('text')";
-    let answer = request(&scene.followers[1], "POST", "/db/execute", &text, sql).unwrap();
+    let answer = request(&fixture.followers[1], "POST", "/db/execute", &text, sql).unwrap();
     assert_eq!(answer.body, r#"{"results":[{"last_insert_id":5,"rows_affected":1}]}"#);
 }
 
-pub(super) fn reads(scene: &Scene) {
-    scene.execute(&[
+pub(super) fn reads(fixture: &Fixture) {
+    fixture.execute(&[
         "CREATE TABLE levels(id INTEGER PRIMARY KEY, name TEXT)",
         "INSERT INTO levels(name) VALUES('fiona'),('b'),('c'),('d'),('e')",
     ]);
-    for address in scene.all() {
+    for address in fixture.all() {
         for level in ["weak", "linearizable", "strong", "auto", "nonsense"] {
             let answer = get(
                 address,
@@ -50,8 +50,8 @@ pub(super) fn reads(scene: &Scene) {
             assert_eq!(answer.body, expected, "{level} at {address}");
         }
     }
-    scene.cluster().wait_applied("main");
-    for address in scene.all() {
+    fixture.cluster().wait_applied("main");
+    for address in fixture.all() {
         let body =
             ok(address, "/db/query?level=none&associative", r#"["SELECT id, name FROM levels WHERE id=1"]"#);
         assert_eq!(
@@ -59,7 +59,7 @@ pub(super) fn reads(scene: &Scene) {
             r#"{"results":[{"types":{"id":"integer","name":"text"},"rows":[{"id":1,"name":"fiona"}]}]}"#
         );
     }
-    let follower = &scene.followers[0];
+    let follower = &fixture.followers[0];
     let stale = get(follower, "/db/query?level=none&freshness=1ns&q=SELECT%201");
     assert_eq!(stale.body, r#"{"results":[],"error":"stale read"}"#);
     let fresh = get(follower, "/db/query?level=none&freshness=1m&freshness_strict&q=SELECT%201");
@@ -68,9 +68,9 @@ pub(super) fn reads(scene: &Scene) {
     assert_eq!(get(follower, "/db/query?redirect&q=SELECT%201").status, 301);
 }
 
-pub(super) fn reads_and_writes_in_one_request(scene: &Scene) {
-    let at = scene.entry();
-    scene.execute(&[
+pub(super) fn reads_and_writes_in_one_request(fixture: &Fixture) {
+    let at = fixture.entry();
+    fixture.execute(&[
         "CREATE TABLE mixed(id INTEGER PRIMARY KEY, name TEXT)",
         "INSERT INTO mixed(id) VALUES(5)",
     ]);
@@ -87,9 +87,9 @@ pub(super) fn reads_and_writes_in_one_request(scene: &Scene) {
 }
 
 /// Many at the same time, each of which must have what it would have alone.
-pub(super) fn batched_requests_keep_their_results(scene: &Scene) {
+pub(super) fn batched_requests_keep_their_results(fixture: &Fixture) {
     ok(
-        &scene.leader,
+        &fixture.leader,
         "/db/execute",
         r#"["CREATE TABLE c(id INTEGER PRIMARY KEY, who INTEGER)","INSERT INTO c VALUES(0,0)"]"#,
     );
@@ -127,29 +127,29 @@ pub(super) fn batched_requests_keep_their_results(scene: &Scene) {
         assert_eq!(answer.json()["results"], expected, "{path} {body}");
     };
     // The first round is one batch with all five kinds. The others mix as they come.
-    scene.batched(15, |client| {
-        let address = scene.all().cycle().nth(client as usize).unwrap();
+    fixture.batched(15, |client| {
+        let address = fixture.all().cycle().nth(client as usize).unwrap();
         (0..5).for_each(|round| one(address, client, round));
     });
     // Kinds 0, 1, 3 and 4 leave 1, 2, 2 and 1 rows; each comes 15 times.
-    assert_eq!(scene.count("SELECT count(*) FROM c"), 1 + 15 * 6);
-    assert_eq!(scene.rows("PRAGMA integrity_check"), json!([["ok"]]));
+    assert_eq!(fixture.count("SELECT count(*) FROM c"), 1 + 15 * 6);
+    assert_eq!(fixture.rows("PRAGMA integrity_check"), json!([["ok"]]));
 }
 
 /// Group commit. Which requests form a batch has unit tests in `sql/write_queue.rs`.
-pub(super) fn queued_requests_share_log_entries(scene: &Scene) {
+pub(super) fn queued_requests_share_log_entries(fixture: &Fixture) {
     const CLIENTS: u64 = 40;
-    scene.execute(&["CREATE TABLE grouped(x)"]);
+    fixture.execute(&["CREATE TABLE grouped(x)"]);
     let counters =
-        || ["sum", "count"].map(|kind| scene.metric(&format!("quire_http_batch_requests_{kind}")).unwrap());
+        || ["sum", "count"].map(|kind| fixture.metric(&format!("quire_http_batch_requests_{kind}")).unwrap());
     let [requests, batches] = counters();
-    let indexes = scene.batched(CLIENTS, |client| {
-        let address = scene.all().cycle().nth(client as usize).unwrap();
+    let indexes = fixture.batched(CLIENTS, |client| {
+        let address = fixture.all().cycle().nth(client as usize).unwrap();
         let answer =
             post(address, "/db/execute?raft_index&timeout=10m", r#"["INSERT INTO grouped VALUES(1)"]"#);
         answer.json()["raft_index"].as_u64().unwrap_or_else(|| panic!("{answer:?}"))
     });
-    assert_eq!(scene.count("SELECT count(*) FROM grouped"), CLIENTS);
+    assert_eq!(fixture.count("SELECT count(*) FROM grouped"), CLIENTS);
     // Normally one entry; the writer splits a batch each time that it has run for 100 ms.
     let entries = BTreeSet::from_iter(indexes).len() as u64;
     assert!(entries < CLIENTS / 2, "{entries} entries for {CLIENTS} requests");
@@ -160,8 +160,8 @@ pub(super) fn queued_requests_share_log_entries(scene: &Scene) {
 /// What could end a transaction that others share, one at a time.
 #[test]
 fn endings() {
-    let scene = &Scene::single();
-    let at = &scene.leader;
+    let fixture = &Fixture::single();
+    let at = &fixture.leader;
     ok(
         at,
         "/db/execute",
@@ -181,7 +181,7 @@ fn endings() {
         let expected = r#"{"results":[{"last_insert_id":5,"rows_affected":1},{"error":"near \"nonsense\": syntax error"}]}"#;
         assert_eq!(ok(at, path, body), expected);
     }
-    assert_eq!(scene.rows("SELECT id FROM e"), json!([[1], [2]]));
+    assert_eq!(fixture.rows("SELECT id FROM e"), json!([[1], [2]]));
     // A foreign key that is checked at the end.
     let keys = r#"["PRAGMA foreign_keys=ON","CREATE TABLE p(id INTEGER PRIMARY KEY)","CREATE TABLE q(p REFERENCES p DEFERRABLE INITIALLY DEFERRED)","INSERT INTO q VALUES(1)","INSERT INTO p VALUES(1)","INSERT INTO q VALUES(1)"]"#;
     let value: Value = serde_json::from_str(&ok(at, "/db/execute", keys)).unwrap();
@@ -189,9 +189,9 @@ fn endings() {
     assert_eq!(value["results"][5], json!({ "last_insert_id": 1, "rows_affected": 1 }));
 }
 
-pub(super) fn settings_end_with_their_request(scene: &Scene) {
-    let at = scene.entry();
-    scene.execute(&["CREATE TABLE settings(x)"]);
+pub(super) fn settings_end_with_their_request(fixture: &Fixture) {
+    let at = fixture.entry();
+    fixture.execute(&["CREATE TABLE settings(x)"]);
     // A setting lasts as long as its request.
     let value: Value =
         serde_json::from_str(&ok(at, "/db/request", r#"["PRAGMA foreign_keys=ON","PRAGMA foreign_keys"]"#))
@@ -205,7 +205,7 @@ pub(super) fn settings_end_with_their_request(scene: &Scene) {
     .unwrap();
     assert_eq!(value["results"][0]["values"], json!([[0]]));
     assert_eq!(ok(at, "/db/execute", r#"["PRAGMA user_version=7","VACUUM"]"#), r#"{"results":[{},{}]}"#);
-    assert_eq!(scene.rows("PRAGMA user_version"), json!([[7]]));
+    assert_eq!(fixture.rows("PRAGMA user_version"), json!([[7]]));
     // Of a text, what is committed stands, and is said; the letters of a word make no difference.
     ok(at, "/db/execute", r#"["CREATE TABLE temperatures(x INTEGER PRIMARY KEY)"]"#);
     let text = "INSERT INTO temperatures VALUES(1); INSERT INTO temperatures VALUES(1)";
@@ -218,18 +218,18 @@ pub(super) fn settings_end_with_their_request(scene: &Scene) {
     let said = value["results"][0]["error"].as_str().unwrap();
     let committed = format!("is committed, up to index {}", value["raft_index"]);
     assert!(said.starts_with("UNIQUE constraint failed") && said.ends_with(&committed), "{value}");
-    assert_eq!(scene.rows("SELECT x FROM temperatures"), json!([[1], [2]]));
+    assert_eq!(fixture.rows("SELECT x FROM temperatures"), json!([[1], [2]]));
     let text = text.replace("PRAGMA foreign_keys=ON; ", "");
     let undone = ok(at, "/db/execute?transaction", &json!(["PRAGMA user_version=8", text]).to_string());
     assert!(undone.contains("UNIQUE constraint failed"), "{undone}");
-    assert_eq!(scene.rows("PRAGMA user_version"), json!([[7]]));
+    assert_eq!(fixture.rows("PRAGMA user_version"), json!([[7]]));
 }
 
-pub(super) fn metrics(scene: &Scene) {
-    scene.execute(&["CREATE TABLE measured(x)"]);
-    let commits = scene.metric("quire_http_commit_seconds_count").unwrap();
-    (0..3).for_each(|_| scene.execute(&["INSERT INTO measured VALUES(1)"]));
-    let text = get(&scene.leader, "/metrics").body;
+pub(super) fn metrics(fixture: &Fixture) {
+    fixture.execute(&["CREATE TABLE measured(x)"]);
+    let commits = fixture.metric("quire_http_commit_seconds_count").unwrap();
+    (0..3).for_each(|_| fixture.execute(&["INSERT INTO measured VALUES(1)"]));
+    let text = get(&fixture.leader, "/metrics").body;
     let value = |name: &str| -> f64 {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("{name} is missing: {text}")).parse().unwrap()
@@ -242,6 +242,6 @@ pub(super) fn metrics(scene: &Scene) {
     );
     assert!(value("quire_raft_log_bytes") > 0.0 && value("quire_db_fenced{db=\"main\"}") == 0.0);
     assert!(text.contains("quire_raft_replication_lag_entries{follower="), "{text}");
-    let vars = get(&scene.followers[0], "/debug/vars?pretty").json();
+    let vars = get(&fixture.followers[0], "/debug/vars?pretty").json();
     assert_eq!(vars["quire_raft_leader"], 0.0);
 }

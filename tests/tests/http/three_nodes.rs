@@ -1,12 +1,12 @@
 //! Cases on three node processes. A cluster takes seconds to start, so the cases of a test share one. They share no
 //! tables, and all of them run even if one fails. `CASES=a,b` runs only the cases of these names.
 
-use super::{Scene, bad_input, document, edges, parameters, rqlite, statements, transactions};
+use super::{Fixture, bad_input, document, edges, parameters, rqlite, statements, transactions};
 use std::cell::LazyCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A case's path, and its function.
-type Case = (&'static str, fn(&Scene));
+type Case = (&'static str, fn(&Fixture));
 
 macro_rules! cases {
     ($($case:path),+ $(,)?) => { &[$((stringify!($case), $case)),+] };
@@ -18,15 +18,15 @@ fn run(cases: &[Case]) {
         let name = path.rsplit("::").next();
         selection.as_ref().is_none_or(|names| names.split(',').any(|selected| Some(selected) == name))
     };
-    let scene = LazyCell::new(Scene::three_nodes);
+    let fixture = LazyCell::new(Fixture::three_nodes);
     let mut failed = Vec::new();
     for &(path, case) in cases.iter().filter(|(path, _)| is_selected(path)) {
-        let scene = &*scene;
-        if catch_unwind(AssertUnwindSafe(|| quire_tests::step(path, || case(scene)))).is_err() {
+        let fixture = &*fixture;
+        if catch_unwind(AssertUnwindSafe(|| quire_tests::step(path, || case(fixture)))).is_err() {
             failed.push(path);
         }
     }
-    assert!(failed.is_empty(), "failed cases: {failed:?}\n{}", scene.cluster().cluster.logs(15));
+    assert!(failed.is_empty(), "failed cases: {failed:?}\n{}", fixture.cluster().cluster.logs(15));
 }
 
 #[test]

@@ -1,14 +1,14 @@
 //! Queued writes, and transactions over several requests.
 
-use super::{ENDLESS, Scene, WriteLock};
+use super::{ENDLESS, Fixture, WriteLock};
 use quire_tests::http::{ok, post};
 use serde_json::{Value, json};
 use std::thread;
 
 single_node_tests!(queued_writes_keep_their_order, queued_writes_fail_independently, interactive);
 
-pub(super) fn queued_writes_keep_their_order(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn queued_writes_keep_their_order(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE w(x)"]"#);
     let mut last = 0;
     for n in 0..20 {
@@ -25,8 +25,8 @@ pub(super) fn queued_writes_keep_their_order(scene: &Scene) {
     }
     ok(at, "/db/execute?queue&wait", r#"["INSERT INTO w VALUES(20)"]"#);
     let rows: Vec<Value> = (0..=20).map(|n| json!([n])).collect();
-    assert_eq!(scene.rows("SELECT x FROM w ORDER BY rowid"), Value::from(rows));
-    let lock = WriteLock::take(&scene.leader);
+    assert_eq!(fixture.rows("SELECT x FROM w ORDER BY rowid"), Value::from(rows));
+    let lock = WriteLock::take(&fixture.leader);
     let late = post(at, "/db/execute?queue&wait&timeout=0ms", r#"["INSERT INTO w VALUES(21)"]"#);
     assert!(late.status == 408 || late.status == 503, "{late:?}");
     drop(lock);
@@ -34,8 +34,8 @@ pub(super) fn queued_writes_keep_their_order(scene: &Scene) {
 }
 
 /// While another writer has the database, these come together, and stay apart nevertheless.
-pub(super) fn queued_writes_fail_independently(scene: &Scene) {
-    let at = scene.entry();
+pub(super) fn queued_writes_fail_independently(fixture: &Fixture) {
+    let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE apart(x INTEGER PRIMARY KEY)"]"#);
     let lock = WriteLock::take(at);
     let queue = |query: &str, body: &str| ok(at, &format!("/db/execute?queue{query}"), body);
@@ -53,12 +53,12 @@ pub(super) fn queued_writes_fail_independently(scene: &Scene) {
     drop(lock);
     queue("&wait", r#"["INSERT INTO apart VALUES(80)"]"#);
     let rows: Vec<Value> = (0..10).chain([20, 40, 50, 70, 80]).map(|n| json!([n])).collect();
-    let found = scene.rows("SELECT x FROM apart WHERE x<>60 ORDER BY x");
+    let found = fixture.rows("SELECT x FROM apart WHERE x<>60 ORDER BY x");
     assert_eq!(found, Value::from(rows));
 }
 
-pub(super) fn interactive(scene: &Scene) {
-    let at = &scene.leader;
+pub(super) fn interactive(fixture: &Fixture) {
+    let at = &fixture.leader;
     ok(at, "/db/execute", r#"["CREATE TABLE i(x INTEGER PRIMARY KEY)"]"#);
     let begin = |query: &str| {
         let answer = post(at, &format!("/tx{query}"), "");
@@ -71,11 +71,11 @@ pub(super) fn interactive(scene: &Scene) {
         r#"{"results":[{"last_insert_id":1,"rows_affected":1},{"error":"UNIQUE constraint failed: i.x"}]}"#;
     assert_eq!(done, expected);
     assert!(ok(at, &format!("/tx/{id}/query"), r#"["SELECT x FROM i"]"#).contains("[[1]]"));
-    assert_eq!(scene.count("SELECT count(*) FROM i"), 0, "nobody else sees it");
+    assert_eq!(fixture.count("SELECT count(*) FROM i"), 0, "nobody else sees it");
     // Whoever writes meanwhile waits.
     thread::scope(|scope| {
-        let waits = scope.spawn(|| ok(scene.entry(), "/db/execute", r#"["INSERT INTO i VALUES(2)"]"#));
-        scene.wait_for_blocked_writer();
+        let waits = scope.spawn(|| ok(fixture.entry(), "/db/execute", r#"["INSERT INTO i VALUES(2)"]"#));
+        fixture.wait_for_blocked_writer();
         let committed = post(at, &format!("/tx/{id}/commit"), "").json();
         assert!(committed["raft_index"].as_u64().unwrap() > 0);
         assert!(waits.join().unwrap().contains(r#""rows_affected":1"#));
@@ -87,7 +87,7 @@ pub(super) fn interactive(scene: &Scene) {
     let id = begin("?idle=1ms");
     let query = format!("/tx/{id}/query");
     let ended = || post(at, &query, r#"["SELECT 1"]"#).status == 404;
-    scene.wait("an idle one to end", ended);
+    fixture.wait("an idle one to end", ended);
     let id = begin("");
     let body = r#"["INSERT INTO i VALUES(4)","INSERT OR ROLLBACK INTO i VALUES(1)"]"#;
     let lost = post(at, &format!("/tx/{id}/execute"), body);
@@ -98,13 +98,13 @@ pub(super) fn interactive(scene: &Scene) {
     assert_eq!(post(at, &format!("/tx/{id}/nonsense"), "").status, 404);
     assert_eq!(post(at, &format!("/tx/{id}/execute"), "x").status, 400);
     assert_eq!(post(at, &format!("/tx/{id}/rollback"), "").status, 200);
-    assert_eq!(scene.rows("SELECT x FROM i"), json!([[1], [2]]));
+    assert_eq!(fixture.rows("SELECT x FROM i"), json!([[1], [2]]));
 }
 
 /// Transactions on a node that doesn't lead; what they have committed is there for the next read, at any node.
-pub(super) fn interactive_anywhere(scene: &Scene) {
-    let at = &scene.followers[0];
-    scene.execute(&["CREATE TABLE anywhere(x INTEGER PRIMARY KEY)", "CREATE TABLE blobs(x)"]);
+pub(super) fn interactive_anywhere(fixture: &Fixture) {
+    let at = &fixture.followers[0];
+    fixture.execute(&["CREATE TABLE anywhere(x INTEGER PRIMARY KEY)", "CREATE TABLE blobs(x)"]);
     for n in 1..=15 {
         let id = post(at, "/tx?db=main", "").json()["id"].as_str().unwrap().to_owned();
         let insert = json!([["INSERT INTO anywhere VALUES(?)", n]]).to_string();
@@ -114,10 +114,10 @@ pub(super) fn interactive_anywhere(scene: &Scene) {
             let insert = r#"["INSERT INTO blobs VALUES(randomblob(3000000))"]"#;
             ok(at, &format!("/tx/{id}/execute"), insert);
         }
-        assert_eq!(post(&scene.leader, &format!("/tx/{id}/commit"), "").status, 404, "it lives elsewhere");
+        assert_eq!(post(&fixture.leader, &format!("/tx/{id}/commit"), "").status, 404, "it lives elsewhere");
         let committed = post(at, &format!("/tx/{id}/commit"), "");
         assert!(committed.json()["raft_index"].as_u64().unwrap() > 0, "{committed:?}");
-        let reader = scene.all().nth(n % 3).unwrap();
+        let reader = fixture.all().nth(n % 3).unwrap();
         let count = ok(reader, "/db/query", r#"["SELECT count(*) FROM anywhere"]"#);
         assert!(count.contains(&format!("[[{n}]]")), "{count} instead of {n} at {reader}");
     }

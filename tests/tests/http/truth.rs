@@ -4,7 +4,7 @@
 //!
 //! `SEED` replays the requests.
 
-use super::{ENDLESS, Scene};
+use super::{ENDLESS, Fixture};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
@@ -127,8 +127,8 @@ enum Said {
     Nothing,
 }
 
-fn send(scene: &Scene, call: &Call, first: u64) -> Option<Answer> {
-    let at = scene.all().nth(call.node).unwrap();
+fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
+    let at = fixture.all().nth(call.node).unwrap();
     let sql: Vec<_> = call.statements.iter().zip(first..).map(|(shape, n)| shape.sql(n)).collect();
     let body = json!(sql).to_string();
     let path = if call.request { "/db/request" } else { "/db/execute" };
@@ -178,9 +178,9 @@ fn said(call: &Call, answer: Option<&Answer>) -> Vec<Said> {
 
 #[test]
 fn answers_match_what_was_committed() {
-    let scene = &Scene::three_nodes();
+    let fixture = &Fixture::three_nodes();
     let create = "CREATE TABLE truth(statement, part, UNIQUE(statement, part))";
-    ok(&scene.leader, "/db/execute", &json!([create]).to_string());
+    ok(&fixture.leader, "/db/execute", &json!([create]).to_string());
     let seed = seed();
     let client = |number: u64| {
         let mut bytes = [0; 32];
@@ -192,7 +192,7 @@ fn answers_match_what_was_committed() {
         for request in 0..REQUESTS {
             let call = call().new_tree(&mut runner).unwrap().current();
             let first = (number * REQUESTS + request) * 10;
-            let answer = send(scene, &call, first);
+            let answer = send(fixture, &call, first);
             let said = said(&call, answer.as_ref());
             heard.push((
                 call,
@@ -209,8 +209,8 @@ fn answers_match_what_was_committed() {
     });
 
     // What a client left behind may still run: it has ended once a write of its database is through.
-    ok(&scene.leader, "/db/execute", r#"["INSERT INTO truth VALUES(-1, 1)"]"#);
-    let rows = scene.rows("SELECT statement, count(*) FROM truth GROUP BY 1");
+    ok(&fixture.leader, "/db/execute", r#"["INSERT INTO truth VALUES(-1, 1)"]"#);
+    let rows = fixture.rows("SELECT statement, count(*) FROM truth GROUP BY 1");
     let there: HashMap<u64, u64> = rows
         .as_array()
         .unwrap()

@@ -27,17 +27,17 @@ const PRELUDE: &str = "import mmap, os, sys\n\
     \tos.fsync(fd)\n\
     \tos.close(fd)\n";
 
-struct Scene {
+struct Fixture {
     machine: Machine,
     _dir: TempDir,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let machine = Machine::new(&build(&root).unwrap(), &root.join("data")).unwrap();
-        Scene { machine, _dir: dir }
+        Fixture { machine, _dir: dir }
     }
 
     fn command(&self, script: &str) -> Command {
@@ -73,7 +73,7 @@ fn bytes(text: &str, times: usize) -> Option<Vec<u8>> {
 
 #[test]
 fn what_was_synced_is_there_and_the_rest_may_be() {
-    let recording = Scene::new().run(
+    let recording = Fixture::new().run(
         "",
         "put('a', b'A' * 8192, sync=True)\n\
          put('a', b'B' * 4096)\n\
@@ -100,7 +100,7 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
     let before = "put('name', b'old')\nput('other', b'old')";
     let rename =
         "put('new', b'new', sync=True)\nos.rename('new', 'name')\nos.remove('other')\nos.mkdir('dir')\n";
-    let recording = Scene::new().run(before, rename).unwrap();
+    let recording = Fixture::new().run(before, rename).unwrap();
     let there = images(&recording);
     assert_eq!(found(&there, "name"), [bytes("old", 1), bytes("new", 1)].into(), "one or the other");
     assert_eq!(found(&there, "other"), [None, bytes("old", 1)].into());
@@ -111,7 +111,7 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
         assert!(image.file("other").is_none() || !image.0.contains_key(Path::new("dir")));
     }
     let recording =
-        Scene::new().run(before, &format!("{rename}sync('.')\nos.rename('name', 'last')")).unwrap();
+        Fixture::new().run(before, &format!("{rename}sync('.')\nos.rename('name', 'last')")).unwrap();
     let there = images(&recording);
     assert_eq!(found(&there, "other"), [None].into());
     assert_eq!(found(&there, "last"), [None, bytes("new", 1)].into());
@@ -121,11 +121,11 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
 #[test]
 fn a_truncation_is_there_with_what_follows_it_or_not_at_all() {
     let script = "fd = os.open('a', os.O_RDWR)\nos.ftruncate(fd, 0)\nos.pwrite(fd, b'B' * 4096, 0)";
-    let recording = Scene::new().run("put('a', b'A' * 12288)", script).unwrap();
+    let recording = Fixture::new().run("put('a', b'A' * 12288)", script).unwrap();
     let expected = [bytes("A", 12288), bytes("", 0), bytes("B", 4096)];
     assert_eq!(found(&images(&recording), "a"), expected.into());
     // Nor does a file that grows show anything but zeros before its data is there.
-    let recording = Scene::new().run("put('a', b'A' * 100)", "put('a', b'B' * 100, 100)").unwrap();
+    let recording = Fixture::new().run("put('a', b'A' * 100)", "put('a', b'B' * 100, 100)").unwrap();
     let (short, zeros) = (bytes("A", 100).unwrap(), vec![0; 100]);
     let long = |more: &[u8]| Some([&short[..], more].concat());
     let expected = [Some(short.clone()), long(&zeros), long(&[b'B'; 100])];
@@ -148,22 +148,22 @@ fn a_sync_covers_what_had_ended_before_it_began() {
 
 #[test]
 fn nobody_is_told_of_what_a_cut_takes() {
-    let mut scene = Scene::new();
-    scene.machine.switch_on(Duration::from_micros(200)).unwrap();
-    scene.machine.burn(70).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.machine.switch_on(Duration::from_micros(200)).unwrap();
+    fixture.machine.burn(70).unwrap();
     let script = "fd = os.open('a', os.O_RDWR | os.O_CREAT)\n\
          for n in range(1000):\n\
          \tos.pwrite(fd, b'%9d\\n' % n, 10 * n)\n\
          \tos.fdatasync(fd)\n\
          \tos.write(1, b'%d\\n' % n)";
-    let mut child = scene.command(script).stdout(Stdio::piped()).spawn().unwrap();
-    wait("the fuse to burn", || scene.machine.is_off().unwrap()).unwrap();
-    scene.machine.cut().unwrap();
+    let mut child = fixture.command(script).stdout(Stdio::piped()).spawn().unwrap();
+    wait("the fuse to burn", || fixture.machine.is_off().unwrap()).unwrap();
+    fixture.machine.cut().unwrap();
     child.kill().unwrap();
     let told = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();
     child.wait().unwrap();
     assert!((10..70).contains(&told), "{told}");
-    for image in images(&scene.machine.recording().unwrap()) {
+    for image in images(&fixture.machine.recording().unwrap()) {
         let text = String::from_utf8(image.file("a").unwrap().to_vec()).unwrap();
         assert!(
             text.lines().take(told).map(|line| line.trim().parse()).eq((0..told).map(Ok)),
@@ -186,7 +186,7 @@ fn what_is_not_recorded_is_refused() {
         ("os.link('a', 'b')", "not all names are recorded"),
         ("os.symlink('a', 'b')", "neither a file nor a directory"),
     ] {
-        let refused = Scene::new().run(before, script).unwrap_err();
+        let refused = Fixture::new().run(before, script).unwrap_err();
         assert!(refused.to_string().contains(said), "{script}: {refused:#}");
     }
 }

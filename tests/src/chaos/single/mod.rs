@@ -1,10 +1,10 @@
 //! Chaos for `quire run --single`: an app that keeps its state in memory, on one of several nodes at a time. Whatever happens to
-//! nodes, commands, apps and links ([`mod@plan`], [`scene`]), there are never two writers, nothing acknowledged is lost
+//! nodes, commands, apps and links ([`mod@plan`], [`fixture`]), there are never two writers, nothing acknowledged is lost
 //! (`check.rs`), and the app writes again soon.
 
 pub mod check;
 pub mod plan;
-pub mod scene;
+pub mod fixture;
 
 use super::nodes::Nodes;
 use super::run::{Config, apart, verdict};
@@ -14,7 +14,7 @@ use crate::hosts::rows;
 use anyhow::Context as _;
 use check::{Ack, Write, check};
 use plan::{Step, plan};
-use scene::{Scene, now};
+use fixture::{Fixture, now};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -138,16 +138,16 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE]))?;
-    let mut scene = Scene::start(dir.path(), nodes)?;
+    let mut fixture = Fixture::start(dir.path(), nodes)?;
     let mut harms = Vec::new();
-    let survived = harm(config, &mut scene, &mut harms);
-    let proven = scene.prove();
+    let survived = harm(config, &mut fixture, &mut harms);
+    let proven = fixture.prove();
     // Before the database is read: what was acknowledged by now is there.
-    let mut acks = scene.journal.acks().to_vec();
+    let mut acks = fixture.journal.acks().to_vec();
     // An app that was paused tells of its last write late.
     acks.sort_by_key(|ack| ack.ended);
-    let history = read(&scene.nodes.cluster.nodes[0].database(DATABASE))?;
-    let mut violations = std::mem::take(&mut scene.nodes.wrong);
+    let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
+    let mut violations = std::mem::take(&mut fixture.nodes.wrong);
     // A node that has not caught up proves nothing.
     violations.extend(if proven.is_ok() { check(&history, &acks) } else { Vec::new() });
     violations.extend([survived, proven].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
@@ -156,8 +156,8 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     // A run's name begins with its node.
     let mut places: Vec<_> = runs.iter().map(|run| run.split('-').next()).collect();
     places.dedup();
-    let faults = std::mem::take(&mut scene.tally);
-    drop(scene);
+    let faults = std::mem::take(&mut fixture.tally);
+    drop(fixture);
     Ok(Report {
         config: config.clone(),
         faults,
@@ -171,18 +171,18 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Faults, as the plan says, until the time is over. Ends with an app that writes.
-fn harm(config: &Config, scene: &mut Scene, harms: &mut Vec<Harm>) -> anyhow::Result<()> {
+fn harm(config: &Config, fixture: &mut Fixture, harms: &mut Vec<Harm>) -> anyhow::Result<()> {
     let start = Instant::now();
     for step in plan(config.seed) {
         let is_last = start.elapsed() >= config.lasts;
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
-        if scene.step(&step).with_context(|| format!("in {step:?}"))? {
+        if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
             harms.push(Harm { step: step.clone(), began, ended: now() });
         }
         if step.settle || is_last {
             let settled =
-                scene.wait_write("the app to write", now(), None).and_then(|()| scene.wait_addresses());
+                fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
         }
         if is_last {

@@ -2,7 +2,7 @@
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{DATABASE, Scene, have_app};
+use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::http::{Answer, ok, post, request};
 use quire_tests::{Ends, patience, step, was_killed};
 use serde_json::{Value, json};
@@ -17,47 +17,47 @@ const WRITERS: u64 = 16;
 const AFTER: u32 = 20;
 
 /// Three nodes that replace a lost leader quickly, if this machine has the app.
-fn failover_cluster() -> Option<Scene> {
-    have_app().then(|| Scene::on(TestCluster::start(3, &[QUICK_ELECTIONS])))
+fn failover_cluster() -> Option<Fixture> {
+    have_app().then(|| Fixture::on(TestCluster::start(3, &[QUICK_ELECTIONS])))
 }
 
 #[test]
 fn the_leader_is_killed() {
-    let Some(mut scene) = failover_cluster() else { return };
-    let leader = scene.leader();
-    write_through(&mut scene, "killed", |cluster| cluster.kill(leader).unwrap());
-    scene.restart(leader);
+    let Some(mut fixture) = failover_cluster() else { return };
+    let leader = fixture.leader();
+    write_through(&mut fixture, "killed", |cluster| cluster.kill(leader).unwrap());
+    fixture.restart(leader);
 }
 
 #[test]
 fn the_leader_dies_at_each_step_of_a_commit() {
-    let Some(mut scene) = failover_cluster() else { return };
+    let Some(mut fixture) = failover_cluster() else { return };
     // Before the question is put; before the proposal, consent given; when it is committed and nobody knows it.
     for (table, fault) in
         [("began", "commit.begin:40"), ("sent", "commit.sent:40"), ("decided", "commit.decided:40")]
     {
         step(&format!("it dies at {fault}"), || {
-            let leader = scene.leader();
-            scene.restart_with(leader, fault);
-            scene.test.make_leader(leader);
-            write_through(&mut scene, table, |cluster| {
+            let leader = fixture.leader();
+            fixture.restart_with(leader, fault);
+            fixture.test.make_leader(leader);
+            write_through(&mut fixture, table, |cluster| {
                 assert!(was_killed(cluster.wait_exit(leader, patience()).unwrap()));
             });
-            scene.restart(leader);
+            fixture.restart(leader);
         });
     }
 }
 
 #[test]
 fn the_leader_is_paused_and_resumed() {
-    let Some(mut scene) = failover_cluster() else { return };
-    let leader = scene.leader();
-    write_through(&mut scene, "stopped", |cluster| {
+    let Some(mut fixture) = failover_cluster() else { return };
+    let leader = fixture.leader();
+    write_through(&mut fixture, "stopped", |cluster| {
         cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
         cluster.wait("another leader", patience(), |cluster| leads_another(cluster, leader)).unwrap();
         cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
     });
-    scene.wait_ready(leader);
+    fixture.wait_ready(leader);
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn the_leader_hands_over() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::start(3, &[]));
-    let address = scene.test.node(scene.leader()).http.clone();
-    write_through(&mut scene, "handed", |_| drop(ok(&address, "/leader?wait", "")));
+    let mut fixture = Fixture::on(TestCluster::start(3, &[]));
+    let address = fixture.test.node(fixture.leader()).http.clone();
+    write_through(&mut fixture, "handed", |_| drop(ok(&address, "/leader?wait", "")));
 }
 
 /// Queued writes that shared a transaction ran again, one by one, if their results were lost with the leader.
@@ -76,28 +76,28 @@ fn queued_writes_whose_results_are_lost_are_written_once() {
     if !have_app() {
         return;
     }
-    let mut scene = Scene::on(TestCluster::start(3, &[]));
-    let leader = scene.leader();
-    let mut app = scene.app(leader);
+    let mut fixture = Fixture::on(TestCluster::start(3, &[]));
+    let leader = fixture.leader();
+    let mut app = fixture.app(leader);
     app.rows("CREATE TABLE queued(n)").unwrap();
     app.quit();
-    scene.restart_with(leader, "commit.decided:2");
-    scene.test.make_leader(leader);
-    let address = scene.test.node(scene.followers()[0]).http.clone();
+    fixture.restart_with(leader, "commit.decided:2");
+    fixture.test.make_leader(leader);
+    let address = fixture.test.node(fixture.followers()[0]).http.clone();
     let queue = |flags: &str, statements: usize| {
         let body = json!(vec!["INSERT INTO queued VALUES (1)"; statements]).to_string();
         ok(&address, &format!("/db/execute?db={DATABASE}&queue{flags}"), &body);
     };
     // The first request runs alone, and waits for the app. The next two then run together.
-    let mut app = scene.app(leader);
+    let mut app = fixture.app(leader);
     app.rows("BEGIN IMMEDIATE").unwrap();
     queue("&transaction", 1);
-    let waits = || scene.test.node(leader).database_status(DATABASE)["waiting"] == 1;
-    scene.test.wait("the first request to wait", waits);
+    let waits = || fixture.test.node(leader).database_status(DATABASE)["waiting"] == 1;
+    fixture.test.wait("the first request to wait", waits);
     queue("", 200);
     queue("", 200);
     app.rows("ROLLBACK").unwrap();
-    scene.test.dies(leader);
+    fixture.test.dies(leader);
     queue("&wait&timeout=120s", 1);
     let count = post(
         &address,
@@ -113,9 +113,9 @@ fn leads_another(cluster: &LocalCluster, old: u64) -> bool {
 }
 
 /// Writers at the nodes that don't lead, while the leader ends.
-fn write_through(scene: &mut Scene, table: &str, end: impl FnOnce(&mut LocalCluster)) {
-    let leader = scene.leader();
-    let cluster = &mut scene.test.cluster;
+fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut LocalCluster)) {
+    let leader = fixture.leader();
+    let cluster = &mut fixture.test.cluster;
     let others = cluster.nodes.iter().filter(|node| node.id != leader);
     let addresses: Vec<_> = others.map(|node| node.http.clone()).collect();
     let create = format!("CREATE TABLE {table}(n INTEGER PRIMARY KEY, id INTEGER)");

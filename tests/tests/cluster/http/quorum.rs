@@ -4,7 +4,7 @@
 use anyhow::ensure;
 use nix::sys::signal::Signal::{self, SIGCONT, SIGKILL, SIGSTOP};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{Scene, have_app};
+use quire_tests::crash::{Fixture, have_app};
 use quire_tests::http::{Answer, get, ok, post};
 use quire_tests::retry;
 use serde_json::{Value, json};
@@ -113,17 +113,17 @@ fn a_follower_whose_peers_are_paused() {
 }
 
 /// Three nodes whose links can be cut, if this machine can do that.
-fn partitionable_cluster() -> Option<Scene> {
-    have_app().then(|| Scene::start_apart(&[QUICK_ELECTIONS])).filter(Scene::can_cut)
+fn partitionable_cluster() -> Option<Fixture> {
+    have_app().then(|| Fixture::start_apart(&[QUICK_ELECTIONS])).filter(Fixture::can_cut)
 }
 
 #[test]
 fn a_leader_that_is_cut_off() {
-    let Some(scene) = partitionable_cluster() else { return };
-    let test = &scene.test;
-    let leader = scene.leader();
-    let others = scene.followers();
-    scene.cut(leader);
+    let Some(fixture) = partitionable_cluster() else { return };
+    let test = &fixture.test;
+    let leader = fixture.leader();
+    let others = fixture.followers();
+    fixture.cut(leader);
     wait(test, leader, "/readyz", lacks_leader);
     for id in &others {
         wait(test, *id, "/readyz", is_ready);
@@ -131,19 +131,19 @@ fn a_leader_that_is_cut_off() {
     }
     assert_eq!(reached(test, leader), [leader]);
 
-    scene.heal();
+    fixture.heal();
     wait(test, leader, "/readyz?sync", is_ready);
 }
 
 #[test]
 fn a_follower_that_is_cut_off() {
-    let Some(scene) = partitionable_cluster() else { return };
-    let test = &scene.test;
-    let follower = scene.followers()[0];
+    let Some(fixture) = partitionable_cluster() else { return };
+    let test = &fixture.test;
+    let follower = fixture.followers()[0];
     wait(test, follower, "/readyz", is_ready);
-    scene.cut(follower);
+    fixture.cut(follower);
     wait(test, follower, "/readyz", lacks_leader);
-    scene.heal();
+    fixture.heal();
     wait(test, follower, "/readyz?sync", is_ready);
 }
 

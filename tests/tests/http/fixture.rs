@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::thread;
 
-pub(crate) struct Scene {
+pub(crate) struct Fixture {
     pub(crate) leader: String,
     /// Empty for a single node.
     pub(crate) followers: Vec<String>,
@@ -20,18 +20,18 @@ enum Nodes {
     Cluster(TestCluster),
 }
 
-impl Scene {
-    pub(crate) fn single() -> Scene {
+impl Fixture {
+    pub(crate) fn single() -> Fixture {
         let server = Server::start(&[]);
-        Scene { leader: server.address.clone(), followers: Vec::new(), nodes: Nodes::Single(server) }
+        Fixture { leader: server.address.clone(), followers: Vec::new(), nodes: Nodes::Single(server) }
     }
 
-    pub(crate) fn three_nodes() -> Scene {
+    pub(crate) fn three_nodes() -> Fixture {
         let test = TestCluster::start(3, &[]);
         let (leader, followers) = test.roles();
         let address = |id| test.node(id).http.clone();
         let (leader, followers) = (address(leader), followers.into_iter().map(address).collect());
-        Scene { leader, followers, nodes: Nodes::Cluster(test) }
+        Fixture { leader, followers, nodes: Nodes::Cluster(test) }
     }
 
     /// Where a case sends its requests: to a follower if there is one, so that writes are forwarded.

@@ -27,7 +27,7 @@ pub fn now() -> Duration {
 
 /// All that runs.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Fixture {
     /// The nodes.
     pub nodes: Nodes,
     /// What the app says of its writes.
@@ -44,9 +44,9 @@ pub struct Scene {
     _locks: Vec<Flock<File>>,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts a command on each of the nodes, which run.
-    pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Scene> {
+    pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Fixture> {
         std::fs::write(dir.join("app.py"), SCRIPT)?;
         let lock = |id: u64| {
             let file = File::create(nodes.cluster.node(id)?.dir.join("run.lock"))?;
@@ -54,7 +54,7 @@ impl Scene {
         };
         let ids = nodes.cluster.ids();
         let locks = ids.iter().map(|id| lock(*id)).collect::<anyhow::Result<_>>()?;
-        let mut scene = Scene {
+        let mut fixture = Fixture {
             nodes,
             journal: Journal::create(&dir.join("journal"))?,
             tally: Tally::default(),
@@ -64,9 +64,9 @@ impl Scene {
             paused: Vec::new(),
             _locks: locks,
         };
-        ids.into_iter().try_for_each(|id| scene.start_command(id))?;
-        scene.wait_write("the app's first write", now(), None)?;
-        Ok(scene)
+        ids.into_iter().try_for_each(|id| fixture.start_command(id))?;
+        fixture.wait_write("the app's first write", now(), None)?;
+        Ok(fixture)
     }
 
     /// Where others reach the app by way of a node, and where it listens itself.
