@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Each room of node/src, a folder or a file, imports only rooms below its own. CONTRIBUTING.md says what they hold.
+"""Each layer of node/src, a folder or a file, imports only layers below its own. CONTRIBUTING.md says what they hold.
 
 Types that other files can use have names of their own, so that a search finds one thing.
 """
@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 
 SOURCE = Path("node/src")
-ROOMS = """
+LAYERS = """
     cli supervisor recover start api dispatch backup feed sql gate archive maintenance cluster node transfer config db core
 """.split()  # From the top down.
-APART = {"main", "lib", "golden", "sim"}  # The crate itself, and tests of all rooms.
+APART = {"main", "lib", "golden", "sim"}  # The crate itself, and tests of all layers.
 TEST_FILE = re.compile(r"#\[cfg\(test\)\]\s+mod (\w+);")
 SHARED_TYPE = re.compile(r"(?m)^pub(?:\(.*?\))? (?:struct|enum|trait|type) (\w+)")
 
@@ -42,23 +42,23 @@ def imported(text: str) -> set[str]:
 
 
 def main() -> int:
-    rank, wrong = {room: rank for rank, room in enumerate(ROOMS)}, []
+    rank, wrong = {layer: rank for rank, layer in enumerate(LAYERS)}, []
     sources = sorted(SOURCE.rglob("*.rs"))
     tests = {name for file in sources for name in TEST_FILE.findall(file.read_text())}
     homes: dict[str, Path] = {}
     for file in sources:
-        room = file.relative_to(SOURCE).parts[0].removesuffix(".rs")
-        if room in APART or file.stem in tests:
+        layer = file.relative_to(SOURCE).parts[0].removesuffix(".rs")
+        if layer in APART or file.stem in tests:
             continue
-        if room not in rank:
-            wrong.append(f"{file}: {room} is in no room; see ROOMS in {sys.argv[0]}")
+        if layer not in rank:
+            wrong.append(f"{file}: {layer} is in no layer; see LAYERS in {sys.argv[0]}")
             continue
         text = without_tests(file.read_text())
         taken = [name for name in SHARED_TYPE.findall(text) if homes.setdefault(name, file) != file]
         wrong += [f"{file}: {homes[name]} has a type {name}, too; rename one of them" for name in taken]
-        above = {other for other in imported(text) if rank.get(other, 99) < rank[room]}
-        wrong += [f"{file}: {room} imports {other}, which is above it" for other in sorted(above)]
-    print("\n".join(wrong) or f"{len(ROOMS)} rooms: each imports only rooms below its own")
+        above = {other for other in imported(text) if rank.get(other, 99) < rank[layer]}
+        wrong += [f"{file}: {layer} imports {other}, which is above it" for other in sorted(above)]
+    print("\n".join(wrong) or f"{len(LAYERS)} layers: each imports only layers below its own")
     return bool(wrong)
 
 
