@@ -2,7 +2,7 @@
 
 use crate::hosts::{rows, uri};
 use crate::http::request;
-use crate::{patience, programs};
+use crate::{default_timeout, programs};
 use anyhow::ensure;
 use nix::libc::SIGTERM;
 use quire_node::cli::host;
@@ -110,7 +110,7 @@ impl Members for LocalCluster {
     }
 }
 
-/// A cluster that goes with its directory. What fails or takes longer than [`patience`] fails the test.
+/// A cluster that goes with its directory. What fails or takes longer than [`default_timeout`] fails the test.
 #[derive(Debug)]
 pub struct TestCluster {
     /// The nodes.
@@ -191,7 +191,7 @@ impl TestCluster {
 
     /// Waits for a node to end by itself.
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
-        self.cluster.wait_exit(id, patience()).unwrap()
+        self.cluster.wait_exit(id, default_timeout()).unwrap()
     }
 
     /// Waits until a node has died at its fault point.
@@ -202,7 +202,7 @@ impl TestCluster {
 
     /// Waits for a condition.
     pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        self.cluster.wait(what, patience(), |_| condition()).unwrap();
+        self.cluster.wait(what, default_timeout(), |_| condition()).unwrap();
     }
 
     /// Waits until all running nodes have applied what the leader has.
@@ -249,7 +249,7 @@ impl TestCluster {
     pub fn open(&self, node: u64, name: &str) -> Connection {
         let connection = host::open(Some(&programs().extension), &uri(&self.node(node).database(name)));
         let connection = connection.unwrap();
-        connection.busy_timeout(patience()).unwrap();
+        connection.busy_timeout(default_timeout()).unwrap();
         connection
     }
 
@@ -271,7 +271,7 @@ pub fn prove_same(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<
         cluster.wait_applied(name)?;
     }
     let leader = cluster.wait_leader()?;
-    let report = verify(&cluster.node(leader)?.http, true, false, patience())?;
+    let report = verify(&cluster.node(leader)?.http, true, false, default_timeout())?;
     ensure!(report.identical, "{databases:?}: {report:#?}\n{}", cluster.logs(30));
     for name in databases {
         ensure!(report.databases.contains_key(*name), "there is no {name}: {report:#?}");

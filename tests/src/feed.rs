@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// How long a feed may be silent: it says something every ten seconds.
-const SILENT: Duration = Duration::from_secs(15);
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The lines of a feed as they come.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl Lines {
         query: &str,
         headers: &[&str],
     ) -> anyhow::Result<Result<Lines, (u16, String)>> {
-        let mut stream = connect(address, SILENT)?;
+        let mut stream = connect(address, READ_TIMEOUT)?;
         send(&mut stream, "GET", &format!("/db/changes?{query}"), headers, b"")?;
         let (mut lines, mut status) = (BufReader::new(stream), None);
         loop {

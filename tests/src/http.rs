@@ -1,6 +1,6 @@
 //! A client that says exactly what a test wants it to say.
 
-use crate::patience;
+use crate::default_timeout;
 use serde_json::Value;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -36,11 +36,11 @@ impl Answer {
 }
 
 /// A connection on which nothing takes longer than this.
-pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
+pub fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
-    let stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     Ok(stream)
 }
 
@@ -73,7 +73,7 @@ pub fn read(stream: &mut TcpStream) -> io::Result<Answer> {
 
 /// One request; the error is of the connection.
 pub fn request(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> io::Result<Answer> {
-    let mut stream = connect(address, patience())?;
+    let mut stream = connect(address, default_timeout())?;
     send(&mut stream, method, path, headers, body)?;
     read(&mut stream)
 }

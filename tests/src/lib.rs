@@ -25,7 +25,7 @@ pub mod terminal;
 pub mod testfixture_output;
 pub mod toolchains;
 
-pub use quire_node::cli::local::{MAX_PATIENCE, patience, poll};
+pub use quire_node::cli::local::{MAX_DEFAULT_TIMEOUT, default_timeout, poll};
 
 use anyhow::Context as _;
 use nix::libc::SIGKILL;
@@ -115,13 +115,13 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(SIGKILL)
 }
 
-/// Tries again until it succeeds. The error is that of the last attempt, once [`patience`] is over.
+/// Tries again until it succeeds. The error is that of the last attempt, once [`default_timeout`] is over.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    poll(patience(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
+    poll(default_timeout(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
 }
 
 /// Waits for a condition.
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let limit = patience();
+    let limit = default_timeout();
     poll(limit, || Ok(condition().then_some(())))?.with_context(|| format!("waited {limit:?} for {what}"))
 }

@@ -23,11 +23,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
 /// How long it queues for the lease.
-pub(super) const WAIT: Duration = Duration::from_millis(1500);
+pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How much later than that, or than the commit's deadline, an answer may come.
-pub(super) const GRACE: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// For an open.
-const OPEN: Duration = Duration::from_secs(30);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an app goes no further.
 #[derive(Debug)]
@@ -158,7 +158,7 @@ impl App {
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
         };
-        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN, "open").await? {
+        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),
             Response::Refused(refusal) => Err(End::Refused(refusal.code)),
             other => self.odd("Hello", &other),
@@ -174,18 +174,18 @@ impl App {
         &self,
         stream: &mut DuplexStream,
         message: &[u8],
-        patience: Duration,
+        time_limit: Duration,
         what: &str,
     ) -> Result<Response, End> {
         stream.write_all(message).await.map_err(|_| End::Cut)?;
-        self.answer(stream, patience, what).await
+        self.answer(stream, time_limit, what).await
     }
 
     /// The answer; one that doesn't come within its time is a violation.
     async fn answer(
         &self,
         stream: &mut DuplexStream,
-        patience: Duration,
+        time_limit: Duration,
         what: &str,
     ) -> Result<Response, End> {
         let read = async {
@@ -196,12 +196,12 @@ impl App {
             stream.read_exact(&mut body).await?;
             std::io::Result::Ok(body)
         };
-        match timeout(patience, read).await {
+        match timeout(time_limit, read).await {
             Ok(Ok(body)) => Ok(Response::decode(&body).expect("an answer that makes sense")),
             Ok(Err(_)) => Err(End::Cut),
             Err(_) => {
                 let (node, slot) = (self.node, self.slot);
-                self.world.fail(format!("app {node}.{slot} hangs: no answer to {what} within {patience:?}"));
+                self.world.fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
                 Err(End::Cut)
             }
         }
@@ -225,8 +225,8 @@ impl App {
         let region0 = files.holder.region(0).unwrap();
         // Some have their turn reserved, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
-            let reserve = Request::Reserve { wait_ms: WAIT.as_millis() as u32 }.encode();
-            let token = match self.ask(stream, &reserve, WAIT + GRACE, "Reserve").await? {
+            let reserve = Request::Reserve { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+            let token = match self.ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve").await? {
                 Response::Granted { token, .. } => Some(token),
                 Response::Refused(_) => None,
                 other => return self.odd("Reserve", &other),
@@ -238,8 +238,8 @@ impl App {
             }
         }
         let snapshot = wal_index::raw_header(region0);
-        let acquire = Request::Acquire { wait_ms: WAIT.as_millis() as u32 }.encode();
-        let (token, base, pages) = match self.ask(stream, &acquire, WAIT + GRACE, "Acquire").await? {
+        let acquire = Request::Acquire { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+        let (token, base, pages) = match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
             Response::Granted { token, base, pages } => (token, base, pages),
             Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
             other => return self.odd("Acquire", &other),
@@ -324,7 +324,7 @@ impl App {
         let (mut rest, mut before) = (&ready.pages[..], Before::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
-            match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + GRACE, "Part").await {
+            match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Part").await {
                 Ok(Response::PartAccepted { .. }) => {}
                 Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
                 Ok(other) => return self.odd("Part", &other),
@@ -343,7 +343,7 @@ impl App {
         let deadline = clock::now() + COMMIT_DEADLINE;
         if stream.write_all(&message).await.is_ok() {
             self.step().await?;
-            match self.answer(stream, COMMIT_DEADLINE + GRACE, "Commit").await {
+            match self.answer(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
                 Ok(other) => return self.odd("Commit", &other),
                 Err(End::Cut) => {}
@@ -363,7 +363,7 @@ impl App {
                 return Ok(Outcome::Unknown("another database has taken its place".into()));
             }
             *stream = open;
-            match self.ask(stream, &question, COMMIT_DEADLINE + GRACE, "Resolve").await {
+            match self.ask(stream, &question, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
                 Ok(Response::Refused(_)) | Err(End::Cut) => {}
                 Ok(other) => return self.odd("Resolve", &other),

@@ -96,8 +96,8 @@ pub(super) async fn recover(world: &Arc<World>) {
 
 /// Each database must become readable on each node that runs within a minute, as an app opens it, without a write.
 async fn demand_reads(world: &Arc<World>) {
-    const PATIENCE: Duration = Duration::from_secs(60);
-    let deadline = clock::now() + PATIENCE;
+    const READABLE_TIMEOUT: Duration = Duration::from_secs(60);
+    let deadline = clock::now() + READABLE_TIMEOUT;
     loop {
         let mut missing = Vec::new();
         for id in world.live_nodes() {
@@ -118,7 +118,7 @@ async fn demand_reads(world: &Arc<World>) {
         if clock::now() >= deadline {
             rest::describe(world);
             return world
-                .fail(format!("can't be read after {PATIENCE:?}, though a quorum runs: {missing:?}"));
+                .fail(format!("can't be read after {READABLE_TIMEOUT:?}, though a quorum runs: {missing:?}"));
         }
         sleep(Duration::from_millis(50)).await;
     }

@@ -142,9 +142,9 @@ impl Hooks {
 
     /// Waits on a thread that may block, for a moment also where there is nothing to wait for: others go on meanwhile, as they do
     /// beside a real thread.
-    pub(crate) fn wait_for(&self, patience: Duration, holds: impl Fn() -> bool) -> bool {
+    pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
         let Some(simulated) = self.0.get().filter(|_| threads::is_simulated()) else { return holds() };
-        let deadline = clock::now() + patience;
+        let deadline = clock::now() + time_limit;
         threads::sleep(
             simulated.world.rng(|rng| if rng.chance(500) { rng.micros(1, 100) } else { rng.millis(0, 30) }),
         );
@@ -457,12 +457,12 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
 
 /// A run: a cluster comes up, has apps and accidents, and must come to rest.
 async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
-    const HEALS: Duration = Duration::from_secs(60);
+    const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
     let (ids, judge) = (world.nodes(), &world.judge);
     ids.iter().for_each(|id| world.start(*id));
     tokio::spawn(world.clone().tick());
     tokio::spawn(check::audit(world.clone()));
-    until(world, HEALS, "there is no leader", || world.leader().is_some()).await;
+    until(world, HEAL_TIMEOUT, "there is no leader", || world.leader().is_some()).await;
     for name in [MAIN, OTHER] {
         nemesis::create(world, name);
     }
@@ -491,27 +491,27 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
     world.cut([]);
     ids.iter().for_each(|id| world.start(*id));
     if world.rng(|rng| rng.chance(500)) {
-        world.lull(10 * HEALS);
+        world.lull(10 * HEAL_TIMEOUT);
         // No later write comes that would end it.
         let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
-        until(world, HEALS, "an abandoned large transaction is not voided", is_void).await;
+        until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }
-    heal(world, HEALS).await;
+    heal(world, HEAL_TIMEOUT).await;
     world.end_lull();
     // Everybody can write again, and nobody has to be told of it.
     let before: Vec<_> = names.iter().map(|app| judge.commits(*app)).collect();
     let moved = |n: usize| names[n].2 != MAIN || judge.commits(names[n]) > before[n];
-    until(world, HEALS, "an app can't write", || (0..names.len()).all(moved)).await;
+    until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
     idle::fall_asleep(world).await;
     judge.finish();
     for app in running {
-        if tokio::time::timeout(HEALS, app).await.is_err() {
+        if tokio::time::timeout(HEAL_TIMEOUT, app).await.is_err() {
             world.fail("an app does not end");
         }
     }
     idle::recover(world).await;
     rest::open_all(world).await;
-    until(world, HEALS, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
+    until(world, HEAL_TIMEOUT, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
 }
 
 /// Scrubs the damaged copies until all are repaired, and restored nodes have caught up.
@@ -537,12 +537,12 @@ async fn heal(world: &Arc<World>, timeout: Duration) {
 }
 
 /// Waits for something that must come.
-async fn until(world: &Arc<World>, patience: Duration, what: &str, holds: impl Fn() -> bool) {
-    let deadline = clock::now() + patience;
+async fn until(world: &Arc<World>, time_limit: Duration, what: &str, holds: impl Fn() -> bool) {
+    let deadline = clock::now() + time_limit;
     while !holds() && world.failure().is_none() {
         if clock::now() >= deadline {
             rest::describe(world);
-            return world.fail(format!("{what}, {patience:?} after all is well"));
+            return world.fail(format!("{what}, {time_limit:?} after all is well"));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -403,13 +403,13 @@ pub(crate) async fn end(world: &Arc<World>, node: u64, how: End) {
     if let End::Amid(changes) = how {
         disk::cut_after(Some((node, changes)));
         world.checkpoint(node);
-        let patience = world.rng(|rng| rng.millis(1, 100));
+        let time_limit = world.rng(|rng| rng.millis(1, 100));
         let ended = async {
             while world.live(node).is_some() {
                 sleep(Duration::from_micros(100)).await;
             }
         };
-        let _ = tokio::time::timeout(patience, ended).await;
+        let _ = tokio::time::timeout(time_limit, ended).await;
         disk::cut_after(None);
     }
     world.crash(node, !matches!(how, End::Killed)).await;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 /// As Raft's `propose_timeout`.
-const PROPOSE: Duration = Duration::from_secs(6);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl World {
     fn perform(&self, id: u64, outputs: Vec<Output>) {
@@ -362,7 +362,7 @@ impl Consensus for Seat {
                 (answered, outputs)
             };
             world.perform(id, outputs);
-            match tokio::time::timeout(PROPOSE, answered).await {
+            match tokio::time::timeout(PROPOSE_TIMEOUT, answered).await {
                 Ok(Ok(answer)) => answer,
                 _ => unknown("no commit in time"),
             }
@@ -373,7 +373,7 @@ impl Consensus for Seat {
         &self,
         to: NodeId,
         message: quire_raft::Message,
-        patience: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         let (world, from) = (self.world.clone(), self.id);
         Box::pin(async move {
@@ -386,10 +386,10 @@ impl Consensus for Seat {
             let (answer, answered) = oneshot::channel();
             // It is on its way, whatever becomes of its sender.
             tokio::spawn(world.clone().carry(from, to, body.freeze(), answer));
-            match tokio::time::timeout(patience, answered).await {
+            match tokio::time::timeout(time_limit, answered).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => Err(RequestError::Lost("connection lost".into())),
-                Err(_) => Err(RequestError::TimedOut(patience)),
+                Err(_) => Err(RequestError::TimedOut(time_limit)),
             }
         })
     }

@@ -7,8 +7,8 @@ use quire_raft::{LogPosition, Payload, Peer, RaftStatus, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
-pub(crate) const ELECTION: Duration = Duration::from_millis(300);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Entries in one message.
 const BATCH: usize = 16;
 
@@ -153,7 +153,7 @@ impl Replica {
     }
 
     fn wait_for_leader(&mut self, now: Instant, rng: &mut Rng) {
-        self.election = now + ELECTION + rng.millis(0, 600);
+        self.election = now + ELECTION_TIMEOUT + rng.millis(0, 600);
     }
 
     fn step_down(&mut self, term: u64, out: &mut Vec<Output>) {
@@ -171,7 +171,7 @@ impl Replica {
         let mut out = Vec::new();
         if self.role == Role::Leader {
             if now >= self.heartbeat {
-                self.heartbeat = now + HEARTBEAT;
+                self.heartbeat = now + HEARTBEAT_INTERVAL;
                 self.others().into_iter().for_each(|to| self.append_to(to, now, &mut out));
             }
         } else if now >= self.election && self.restored.is_none() {
@@ -203,7 +203,7 @@ impl Replica {
         self.next = self.others().into_iter().map(|id| (id, len)).collect();
         self.matched.clear();
         self.heard.clear();
-        self.heartbeat = now + HEARTBEAT;
+        self.heartbeat = now + HEARTBEAT_INTERVAL;
         self.push(Payload::Blank, now, out);
     }
 
@@ -433,7 +433,7 @@ impl Replica {
                 .and_then(|n| acked.get(n))
                 .copied()
                 .filter(|_| leads),
-            liveness_timeout: 2 * ELECTION,
+            liveness_timeout: 2 * ELECTION_TIMEOUT,
             running: Ok(()),
         }
     }

@@ -20,7 +20,7 @@ const FEW: u64 = 20;
 /// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
 const UNGUIDED: u64 = 300;
 /// How long the long form goes on.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_RUN_DURATION: Duration = Duration::from_secs(600);
 
 /// Whether the long form is asked for, as for the end-to-end tests.
 fn is_long() -> bool {
@@ -152,7 +152,7 @@ fn seeds() {
     if let Some(seed) = variable("SEED") {
         return replay(seed);
     }
-    let patience = variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG));
+    let time_limit = variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
     let (first, goes_on) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
@@ -161,7 +161,7 @@ fn seeds() {
     let work = || {
         while !ends.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if patience.map_or(seed >= first + FEW, |patience| began.elapsed() >= patience) {
+            if time_limit.map_or(seed >= first + FEW, |time_limit| began.elapsed() >= time_limit) {
                 return;
             }
             let pairs = uncovered.lock().unwrap().clone();

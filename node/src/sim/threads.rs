@@ -51,13 +51,13 @@ pub(crate) fn sleep(time: Duration) {
 }
 
 /// Waits for a message.
-pub(crate) fn receive<T>(from: &Receiver<T>, patience: Duration) -> Result<T, RecvTimeoutError> {
+pub(crate) fn receive<T>(from: &Receiver<T>, time_limit: Duration) -> Result<T, RecvTimeoutError> {
     let began = clock::now();
     loop {
         match from.try_recv() {
             Ok(message) => return Ok(message),
             Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
-            Err(TryRecvError::Empty) if clock::since(began) >= patience => {
+            Err(TryRecvError::Empty) if clock::since(began) >= time_limit => {
                 return Err(RecvTimeoutError::Timeout);
             }
             Err(TryRecvError::Empty) => sleep(Duration::from_millis(1)),

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// As that of the real streams.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Frames under way.
 const WINDOW: usize = 4;
 
@@ -43,9 +43,9 @@ impl Frames for Stream {
                 self.out = None;
             }
             let Some(out) = &self.out else { return Err(lost("the connection broke")) };
-            match timeout(STALL, out.send(Some(bytes.freeze()))).await {
+            match timeout(STALL_TIMEOUT, out.send(Some(bytes.freeze()))).await {
                 Ok(sent) => sent.map_err(|_| lost("the other end is gone")),
-                Err(_) => Err(RequestError::TimedOut(STALL)),
+                Err(_) => Err(RequestError::TimedOut(STALL_TIMEOUT)),
             }
         })
     }
@@ -55,14 +55,14 @@ impl Frames for Stream {
             if self.has_ended {
                 return Ok(None);
             }
-            match timeout(STALL, self.input.recv()).await {
+            match timeout(STALL_TIMEOUT, self.input.recv()).await {
                 Ok(Some(None)) => {
                     self.has_ended = true;
                     Ok(None)
                 }
                 Ok(Some(frame)) => Ok(frame),
                 Ok(None) => Err(lost("the connection broke")),
-                Err(_) => Err(RequestError::TimedOut(STALL)),
+                Err(_) => Err(RequestError::TimedOut(STALL_TIMEOUT)),
             }
         })
     }

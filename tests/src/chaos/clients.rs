@@ -1,7 +1,7 @@
 //! The clients: apps that use the VFS, each on one node, and HTTP clients, which go to any. Every client does one
 //! thing at a time, and says of each what came of it.
 //!
-//! A client waits for [`HANG`]: more than all deadlines of the product and all that a fault may add to them on a slow
+//! A client waits for [`HANG_TIMEOUT`]: more than all deadlines of the product and all that a fault may add to them on a slow
 //! machine. What takes longer hangs.
 
 use super::history::{Outcome, Record, Rows};
@@ -20,7 +20,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// What takes longer hangs.
-pub const HANG: Duration = Duration::from_secs(90);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(90);
 /// An app's busy timeout.
 const BUSY_S: u64 = 4;
 
@@ -119,7 +119,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
             }
         };
         let returned = shared.history.now();
-        if returned - invoked >= HANG {
+        if returned - invoked >= HANG_TIMEOUT {
             shared.violation(format!("hang: client {client} waited {:?} for {op:?}", returned - invoked));
         }
         if outcome.shows_damage() {
@@ -169,7 +169,7 @@ fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize,
     let Some(running) = app else { return Outcome::Refused("no app".into()) };
     // It may have been killed between two operations.
     let sent = writeln!(running.stdin, "{request}").is_ok();
-    let line = if sent { running.lines.recv_timeout(HANG) } else { Err(RecvTimeoutError::Disconnected) };
+    let line = if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
     match line {
         Ok(line) => answer(&line).unwrap_or_else(|why| {
             shared.violation(format!("an app's answer: {why}: {line}"));

@@ -4,7 +4,7 @@
 //! Each transaction adds its number to the table `commits`. A linearizable read must have every number that was
 //! acknowledged or read before it began, and none that was refused.
 
-use super::clients::{self, App, HANG, Place, Process};
+use super::clients::{self, App, HANG_TIMEOUT, Place, Process};
 use super::history::{Outcome, Rows};
 use super::nodes::Nodes;
 use super::run::Shared;
@@ -171,7 +171,7 @@ impl ShortLivedApp {
     }
 
     fn outcome(&mut self) -> anyhow::Result<Outcome> {
-        self.poll(HANG)?.with_context(|| format!("hang: an app of {IDLE} doesn't answer"))
+        self.poll(HANG_TIMEOUT)?.with_context(|| format!("hang: an app of {IDLE} doesn't answer"))
     }
 }
 
@@ -195,7 +195,7 @@ impl LargeCommit {
         let mut app = ShortLivedApp::start(shared, &env)?;
         let (number, request) = shared.idle.transaction(5 * nodes.part_bytes());
         app.send(&nodes.place(id)?, &request)?;
-        let stopped = poll(HANG, || {
+        let stopped = poll(HANG_TIMEOUT, || {
             if let Some(outcome) = app.poll(Duration::ZERO)? {
                 shared.idle.record(number, &outcome);
                 bail!("it has ended at once: {outcome:?}");

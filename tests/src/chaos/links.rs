@@ -23,7 +23,7 @@ pub struct Link {
 }
 
 /// How much later a packet comes that others overtake.
-const LATE: Duration = Duration::from_millis(15);
+const REORDER_DELAY: Duration = Duration::from_millis(15);
 
 /// All directions that aren't perfect.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Links {
         (0..copies)
             .map(|_| {
                 let jitter = self.rng.below(link.jitter.as_micros() as u64 + 1);
-                let late = if self.rng.below(1000) < link.late { LATE } else { Duration::ZERO };
+                let late = if self.rng.below(1000) < link.late { REORDER_DELAY } else { Duration::ZERO };
                 link.delay + Duration::from_micros(jitter) + late
             })
             .collect()
@@ -119,7 +119,7 @@ mod tests {
         let twice = doubled.iter().filter(|copies| copies.len() == 2).count();
         assert!((250..350).contains(&twice), "{twice}");
         let reordered = arrivals(Link { late: 100, ..Link::default() });
-        let late = reordered.iter().filter(|copies| copies[0] == LATE).count();
+        let late = reordered.iter().filter(|copies| copies[0] == REORDER_DELAY).count();
         assert!((60..140).contains(&late), "{late}");
     }
 

@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long a node may end by a disk's fault, unless the fault goes sooner.
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+const DISK_FAULT_EXIT_WINDOW: Duration = Duration::from_secs(120);
 /// After a disk's fault has gone, its node may still end by what it met.
-const AFTERMATH: Duration = Duration::from_secs(30);
-const ASK_TIMEOUT: Duration = Duration::from_secs(20);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a step has begun.
 #[derive(Debug)]
@@ -221,7 +221,7 @@ impl<'a> Nemesis<'a> {
         let (id, disk) = self.disk(whom)?;
         let before = disk.injected();
         disk.fail(errno, count)?;
-        self.nodes.may_end(id, ENDS_WITHIN);
+        self.nodes.may_end(id, DISK_FAULT_EXIT_WINDOW);
         Ok(Begun::Disk { id, kind, before })
     }
 
@@ -248,7 +248,7 @@ impl<'a> Nemesis<'a> {
         self.nodes.until("all nodes to have the log", |nodes| {
             nodes.cluster.nodes.iter().all(|node| {
                 nodes
-                    .ask(node.id, "GET", "/readyz?sync", "", ASK_TIMEOUT)
+                    .ask(node.id, "GET", "/readyz?sync", "", REQUEST_TIMEOUT)
                     .is_ok_and(|answer| answer.status == 200)
             })
         })?;
@@ -285,7 +285,7 @@ impl<'a> Nemesis<'a> {
                 }
                 Begun::Wiped { name, slot } => self.fill(slot, &["--node-name", &name])?,
                 Begun::Rotating => {
-                    self.nodes.until("the key to be rotated", |nodes| rotate_key(nodes, ASK_TIMEOUT))?;
+                    self.nodes.until("the key to be rotated", |nodes| rotate_key(nodes, REQUEST_TIMEOUT))?;
                     self.nodes.share_key(self.nodes.cluster.ids()[0])?;
                 }
                 Begun::Replica(id) => {
@@ -330,7 +330,7 @@ impl<'a> Nemesis<'a> {
     /// Has the nodes' disks forgiven: what ends by itself from now on plus a while has another reason.
     pub fn aftermath(&mut self, step: &Step) {
         if step.faults.iter().any(|fault| matches!(fault, Fault::BadDisk(..) | Fault::FullDisk(_))) {
-            self.nodes.shorten_aftermath(AFTERMATH);
+            self.nodes.shorten_exit_window(EXIT_GRACE_PERIOD);
         }
     }
 }
@@ -339,7 +339,7 @@ fn ask_to_remove(nodes: &Nodes, id: u64) {
     let other = nodes.up().into_iter().find(|other| *other != id);
     let body = json!({ "id": id.to_string() }).to_string();
     // What came of it is seen in the membership.
-    let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, ASK_TIMEOUT));
+    let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, REQUEST_TIMEOUT));
 }
 
 fn rotate_key(nodes: &Nodes, timeout: Duration) -> bool {

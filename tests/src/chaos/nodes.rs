@@ -9,7 +9,7 @@ use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
-use crate::{patience, poll, retry};
+use crate::{default_timeout, poll, retry};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::{LocalCluster, LocalNode};
@@ -22,7 +22,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How often links flap, and how soon a node that has ended is started again.
-const TICK: Duration = Duration::from_millis(150);
+const TICK_INTERVAL: Duration = Duration::from_millis(150);
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
                      --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
@@ -253,7 +253,7 @@ impl Nodes {
     }
 
     /// The disks have healed: from so long on no exit is their doing.
-    pub fn shorten_aftermath(&mut self, lasts: Duration) {
+    pub fn shorten_exit_window(&mut self, lasts: Duration) {
         let until = Instant::now() + lasts;
         self.may_end.values_mut().for_each(|end| *end = until.min(*end));
     }
@@ -300,7 +300,7 @@ impl Nodes {
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
     pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
-        let limit = patience();
+        let limit = default_timeout();
         let met = poll(limit, || {
             if condition(self) {
                 return Ok(Some(()));
@@ -316,7 +316,7 @@ impl Nodes {
         let until = Instant::now() + time;
         let mut cut = false;
         while Instant::now() < until {
-            sleep(TICK.min(until.saturating_duration_since(Instant::now())));
+            sleep(TICK_INTERVAL.min(until.saturating_duration_since(Instant::now())));
             cut = !cut;
             ids.iter().for_each(|id| self.cut(*id, cut, cut));
         }
@@ -417,8 +417,8 @@ impl Nodes {
         let same = self.until("damage to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
-            let patience = patience() / 6;
-            let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, patience));
+            let time_limit = default_timeout() / 6;
+            let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
             report = Some(found);
             is_same
@@ -444,9 +444,9 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> anyhow::Result<Answer> {
-        let mut stream = http::connect(&self.cluster.node(id)?.http, patience)?;
+        let mut stream = http::connect(&self.cluster.node(id)?.http, time_limit)?;
         http::send(&mut stream, method, path, &[], body.as_bytes())?;
         Ok(http::read(&mut stream)?)
     }

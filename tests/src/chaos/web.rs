@@ -1,6 +1,6 @@
 //! Operations over HTTP, and what an answer means by docs/http.md.
 
-use super::clients::{HANG, Place, rows_of};
+use super::clients::{HANG_TIMEOUT, Place, rows_of};
 use super::history::Outcome;
 use super::work::{Level, Request};
 use crate::http::{self, Answer};
@@ -57,7 +57,7 @@ fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Out
 
 /// One request. Nothing was sent if there was no connection; after that nothing is known without an answer.
 pub(super) fn post(place: &Place, path: &str, body: &str) -> Result<Answer, Outcome> {
-    let mut stream = http::connect(&place.http, HANG)
+    let mut stream = http::connect(&place.http, HANG_TIMEOUT)
         .map_err(|error| Outcome::Refused(format!("no connection: {error}")))?;
     http::send(&mut stream, "POST", path, &[], body.as_bytes())
         .and_then(|()| http::read(&mut stream))

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// How long the power stays on at most, once the fuse burns.
-const FUSE: Duration = Duration::from_secs(3);
+const POWER_CUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What goes on beside the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl World {
     fn burn(&mut self, id: u64) -> anyhow::Result<()> {
         let operations = 1 + self.rng.below(80) as u32;
         self.machine(id)?.burn(operations)?;
-        let deadline = Instant::now() + FUSE;
+        let deadline = Instant::now() + POWER_CUT_TIMEOUT;
         while !self.machine(id)?.is_off()? && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }

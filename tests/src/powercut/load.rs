@@ -4,7 +4,7 @@
 //! in between, is checkpointed all the time, `side` hardly ever. Each transaction adds a row, counts it in another table, and
 //! says *done*, *refused* or nothing. One more client creates and drops databases.
 
-use crate::chaos::clients::{App, HANG, Place, Process, answer, ask};
+use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, answer, ask};
 use crate::chaos::history::Outcome;
 use crate::chaos::web;
 use crate::chaos::work::Request;
@@ -23,7 +23,7 @@ use std::time::Duration;
 pub const DATABASES: [&str; 2] = ["main", "side"];
 const APPS: usize = 3;
 const HTTP_CLIENTS: usize = 2;
-const REST: Duration = Duration::from_millis(20);
+const CLIENT_DELAY: Duration = Duration::from_millis(20);
 
 /// The tables.
 pub fn schema() -> Value {
@@ -190,7 +190,7 @@ impl Load {
             *ledger.outcomes.entry(outcome.name()).or_default() += 1;
             drop(ledger);
             if !matches!(outcome, Outcome::Done(_)) {
-                sleep(REST);
+                sleep(CLIENT_DELAY);
             }
         }
         let ended = app.map_or(Ok(()), App::end);
@@ -220,7 +220,7 @@ impl Load {
         };
         let sent = writeln!(running.stdin, "{}", ask(&place, request, false, 0));
         let line = sent.map_err(|error| error.to_string());
-        let line = line.and_then(|()| running.lines.recv_timeout(HANG).map_err(|error| error.to_string()));
+        let line = line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
         match line {
             Ok(line) => answer(&line).unwrap_or_else(Outcome::Unknown),
             Err(why) => {
@@ -259,7 +259,7 @@ impl Load {
             }
             for _ in 0..10 {
                 if !self.ends() {
-                    sleep(REST);
+                    sleep(CLIENT_DELAY);
                 }
             }
         }

@@ -18,7 +18,7 @@ use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
-use crate::{patience, poll};
+use crate::{default_timeout, poll};
 use anyhow::{Context as _, bail, ensure};
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -377,7 +377,7 @@ impl World {
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let limit = patience();
+        let limit = default_timeout();
         let found = poll(limit, || {
             if let Some(found) = condition(self) {
                 return Ok(Some(found));
@@ -437,8 +437,8 @@ impl World {
         let address = self.cluster.node(leader)?.http.clone();
         // What was damaged is found, and repaired.
         let mut faults = Vec::new();
-        let identical = poll(if self.damaged { patience() } else { Duration::ZERO }, || {
-            let report = verify(&address, true, true, patience())?;
+        let identical = poll(if self.damaged { default_timeout() } else { Duration::ZERO }, || {
+            let report = verify(&address, true, true, default_timeout())?;
             faults = report.faults;
             Ok(report.identical.then_some(()))
         })?;

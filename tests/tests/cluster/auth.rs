@@ -165,8 +165,8 @@ fn every_path_asks_for_its_permission() {
         Some(200),
         "another user is not held up"
     );
-    let patient = || status("GET", "/status", Some(("victim", "secret"))) == Some(200);
-    test.wait("the user to be let in again", patient);
+    let is_admitted = || status("GET", "/status", Some(("victim", "secret"))) == Some(200);
+    test.wait("the user to be let in again", is_admitted);
     test.stop(1);
 }
 

@@ -11,12 +11,12 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Fixture, have_app};
-use quire_tests::{MAX_PATIENCE, http, is_long, patience, retry, step};
+use quire_tests::{MAX_DEFAULT_TIMEOUT, http, is_long, default_timeout, retry, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Of a packet between two nodes; a round trip takes twice that.
-const FAR: Duration = Duration::from_millis(150);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
 
 fn term(fixture: &Fixture) -> u64 {
     fixture.test.node(fixture.leader()).raft()["term"].as_u64().unwrap()
@@ -58,7 +58,7 @@ fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f6
     let insert = "INSERT INTO wire(body) VALUES (hex(randomblob(50)))";
     // What is sent first has no history.
     app.rows(insert).unwrap();
-    let deadline = Instant::now() + patience();
+    let deadline = Instant::now() + default_timeout();
     loop {
         let (bytes, seconds) = measure(&mut || (0..COMMITS).for_each(|_| drop(app.rows(insert).unwrap())));
         let (idle, pause) = measure(&mut || std::thread::sleep(Duration::from_secs(1)));
@@ -74,7 +74,7 @@ fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f6
 /// adds time, so one sample proves that the protocol needs no more.
 fn await_round_trips(what: &str, limit: f64, mut seconds: impl FnMut() -> f64) -> f64 {
     let trips = retry(|| {
-        let trips = seconds() / (2.0 * FAR.as_secs_f64());
+        let trips = seconds() / (2.0 * ONE_WAY_DELAY.as_secs_f64());
         ensure!(trips < limit, "{what} takes {trips:.2} round trips");
         Ok(trips)
     });
@@ -86,7 +86,7 @@ fn commits_and_reads_take_few_round_trips() {
     if !have_app() {
         return;
     }
-    let fixture = Fixture::start_far(&[], FAR);
+    let fixture = Fixture::start_far(&[], ONE_WAY_DELAY);
     if !fixture.can_cut() {
         return;
     }
@@ -109,7 +109,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
         return;
     }
     // That all three vote in the end is the first half of it.
-    let mut fixture = Fixture::start_far(&[QUICK_ELECTIONS], FAR);
+    let mut fixture = Fixture::start_far(&[QUICK_ELECTIONS], ONE_WAY_DELAY);
     if !fixture.can_cut() {
         return;
     }
@@ -134,7 +134,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     fixture.check();
 
     // Too far for heartbeats, and not yet for a connection, without which nothing could be measured.
-    fixture.spread(FAR * 7 / 3);
+    fixture.spread(ONE_WAY_DELAY * 7 / 3);
     let says_so = || {
         fixture.test.node(leader).store()["too_far"].as_str().is_some_and(|why| why.contains("a round trip to"))
     };
@@ -149,7 +149,7 @@ fn a_killed_leader_is_replaced_before_its_time_is_over() {
     if !have_app() {
         return;
     }
-    let silence = (2 * MAX_PATIENCE).as_millis().to_string();
+    let silence = (2 * MAX_DEFAULT_TIMEOUT).as_millis().to_string();
     let mut fixture = Fixture::start(&["--election-timeout-ms", &silence]);
     for _ in 0..2 {
         let leader = fixture.leader();
@@ -250,8 +250,8 @@ fn a_leader_stays_under_load_on_slow_disks() {
     if !is_measured() {
         return;
     }
-    const LASTS: Duration = Duration::from_secs(600);
-    const CHANGE: Duration = Duration::from_secs(5);
+    const RUN_DURATION: Duration = Duration::from_secs(600);
+    const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
     let dir = fixture.test.dir.path().to_owned();
     let library = disk::build(&dir).unwrap();
@@ -269,12 +269,12 @@ fn a_leader_stays_under_load_on_slow_disks() {
     fixture.wait_acks(100);
     let (leader, before) = (fixture.leader(), term(&fixture));
     let (began, mut rng) = (Instant::now(), Rng::new(seed()));
-    while began.elapsed() < LASTS {
+    while began.elapsed() < RUN_DURATION {
         for disk in &disks {
             let sync = rng.pick(&[2, 20, 100, 400]);
             disk.slow(Duration::from_millis(sync), Duration::from_micros(100)).unwrap();
         }
-        std::thread::sleep(CHANGE);
+        std::thread::sleep(CHANGE_INTERVAL);
         assert_eq!((fixture.leader(), term(&fixture)), (leader, before), "after {:?}", began.elapsed());
     }
     disks.iter().for_each(|disk| disk.heal().unwrap());

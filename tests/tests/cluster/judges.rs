@@ -65,14 +65,14 @@ fn build() -> Result<Judges, String> {
         step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
-    let mptester = compile(patient(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
+    let mptester = compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
     Ok(Judges { speedtest, mptester, scripts: source.join("mptest") })
 }
 
 /// mptester's source, which waits here until its other processes have added what they counted to the sum: as it is, it
 /// gives them a tenth of a second for that, since `trySql` never returns the `SQLITE_ROW` that its loop waits on. A busy machine
 /// also needs more than 10 s for some of its tasks.
-fn patient(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
+fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
     const READS_THE_SUM: &str = r#"pStmt = prepareSql("SELECT nError, nTest FROM counters");"#;
     const WAITS: &str = r#"pStmt = prepareSql("SELECT 1 FROM client");
     for(iTimeout=60000; iTimeout>0 && sqlite3_step(pStmt)!=SQLITE_DONE; iTimeout-=10){
@@ -83,18 +83,18 @@ fn patient(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
     "#;
     let mut text = std::fs::read_to_string(source.join("mptest/mptest.c"))?;
     let waits_for_the_sum = format!("{WAITS}{READS_THE_SUM}");
-    for (hasty, patient) in [
+    for (short, long) in [
         (READS_THE_SUM, waits_for_the_sum.as_str()),
         ("waitForClient(0, 2000,", "waitForClient(0, 60000,"),
         ("atoi(azArg[1]) : 10000;", "atoi(azArg[1]) : 60000;"),
         ("DEFAULT_TIMEOUT 10000", "DEFAULT_TIMEOUT 60000"),
     ] {
         assert!(text.contains(hasty), "{hasty}");
-        text = text.replace(hasty, patient);
+        text = text.replace(short, long);
     }
-    let patient = place.join("mptest.c");
-    std::fs::write(&patient, text)?;
-    Ok(patient)
+    let patched = place.join("mptest.c");
+    std::fs::write(&patched, text)?;
+    Ok(patched)
 }
 
 /// Runs a judge on a database; what it printed.

@@ -11,7 +11,7 @@ use quire_node::cli::verify::verify;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::quire;
 use quire_tests::crash::{App, SCHEMA, Fixture, have_app};
-use quire_tests::{is_long, patience};
+use quire_tests::{is_long, default_timeout};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -211,7 +211,7 @@ fn judge(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usi
     for writer in writers {
         fixture.test.wait_applied(&writer.database);
     }
-    let report = verify(&fixture.test.cluster.nodes[0].http, true, false, patience()).unwrap();
+    let report = verify(&fixture.test.cluster.nodes[0].http, true, false, default_timeout()).unwrap();
     assert!(report.identical, "{:?}\n{}", report.faults, fixture.test.cluster.logs(30));
     let log = fixture.test.cluster.nodes[0].dir.join("raft");
     let log = entries(&quire(&["inspect", "log", log.to_str().unwrap(), "--json"]).stdout);

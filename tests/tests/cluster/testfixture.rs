@@ -17,7 +17,7 @@ use quire_tests::cluster::TestCluster;
 use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
 use quire_tests::hosts::skip;
 use quire_tests::toolchains::step;
-use quire_tests::{http, patience, programs};
+use quire_tests::{http, default_timeout, programs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -47,10 +47,10 @@ const FILES: &str = "
 /// What is run in the short form, on a node alone.
 const SHORT: &str = "savepoint savepoint2 vacuum incrvacuum wal2 wal6 wal8 walmode";
 /// A run that says nothing for so long hangs.
-const SILENCE: Duration = Duration::from_secs(90);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A run is cut short after this, or `QUIRE_FIXTURE_SECONDS`; some files have thousands of cases, each on a database of
 /// its own.
-const LONGEST: Duration = Duration::from_secs(120);
+const MAX_RUN_DURATION: Duration = Duration::from_secs(120);
 
 /// Builds `testfixture`, unless it is there.
 fn build() -> Result<PathBuf, String> {
@@ -99,7 +99,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let began = Instant::now();
     let seconds = std::env::var("QUIRE_FIXTURE_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
-    let longest = seconds.map_or(LONGEST, Duration::from_secs);
+    let longest = seconds.map_or(MAX_RUN_DURATION, Duration::from_secs);
     let (mut length, mut heard) = (0, began);
     let (mut is_cut, mut hangs) = (false, false);
     // It is left unreaped, so that the group's number stays its own until all of the group has been ended.
@@ -110,7 +110,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
             (length, heard) = (now, Instant::now());
         }
         is_cut = began.elapsed() > longest;
-        hangs = heard.elapsed() > SILENCE;
+        hangs = heard.elapsed() > SILENCE_TIMEOUT;
         sleep(Duration::from_millis(20));
     }
     killpg(group, Signal::SIGKILL).unwrap();
@@ -151,7 +151,7 @@ impl Place {
     /// All nodes have the same. Then it goes: a file of tests makes hundreds.
     fn check_and_clear(&self, file: &str) {
         let address = &self.test.cluster.nodes[0].http;
-        let report = verify(address, false, false, patience()).unwrap();
+        let report = verify(address, false, false, default_timeout()).unwrap();
         assert!(report.identical, "{file}: {report:#?}\n{}", self.test.cluster.logs(30));
         for name in report.databases.keys().filter(|name| name.starts_with('f')) {
             http::ok(address, &format!("/db/drop?db={name}"), "");

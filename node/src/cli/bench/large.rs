@@ -4,7 +4,7 @@
 //! measurement waits until they are done.
 
 use super::{CREATE, Testbed, median_of, plain, say_unless};
-use crate::cli::local::{LocalNode, patience};
+use crate::cli::local::{LocalNode, default_timeout};
 use crate::config::args::BenchLargeArgs;
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -64,5 +64,5 @@ fn await_checkpoints(testbed: &Testbed) -> anyhow::Result<()> {
         let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
         node.database_status(DATABASE)["durable_index"].as_u64() >= last
     };
-    testbed.cluster.wait("the checkpoints", 10 * patience(), |cluster| cluster.nodes.iter().all(is_done))
+    testbed.cluster.wait("the checkpoints", 10 * default_timeout(), |cluster| cluster.nodes.iter().all(is_done))
 }

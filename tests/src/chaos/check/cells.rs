@@ -12,7 +12,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// How long the search for one cell's order may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Tester = LinearizabilityTester<u64, Register<Option<u64>>>;
 
@@ -86,7 +86,7 @@ fn check_cell(records: &[&Record], last: Option<u64>) -> Result<(), &'static str
     end.map_err(|_| "no read of the end")?;
     let (tx, rx) = channel();
     std::thread::spawn(move || tx.send(tester.is_consistent()));
-    match rx.recv_timeout(PATIENCE) {
+    match rx.recv_timeout(SEARCH_TIMEOUT) {
         Ok(true) => Ok(()),
         Ok(false) => Err("not linearizable"),
         Err(_) => Err("no order found in time: not decided"),
